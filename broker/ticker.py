@@ -33,6 +33,7 @@ class Ticker(SupervisedTask):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(broker.long_polls.run, broker.flush)
             nursery.start_soon(broker.held_pops.polls.run, broker.flush)
+            nursery.start_soon(broker.held_pops.run_paused, broker.flush)
             nursery.start_soon(self._tick)
 
     async def _tick(self) -> None:

@@ -8,9 +8,11 @@ Invariant: A pop never claims a message after its consumer has left the consumer
 unsubscribed from the topic, even if the connection stays open.
 """
 
+from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
 
+import trio
 from attrs import define, field
 
 from dledger_py.broker.consume.long_polls import ANY_QUEUE, HOLD_MS_MAX, HeldPull, LongPolls
@@ -18,6 +20,12 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
+
+EMPTY_SEARCHES_MAX: Final = 10_000
+"""The maximum number of remembered empty searches.
+
+The cache is cleared when it is full. Each suspended pop then repeats its search.
+"""
 
 _CLOSE_CALLBACK_KEY: Final = "held pops watch"
 _DEPARTURES_KEY: Final = "departures from groups"
@@ -40,6 +48,10 @@ class HeldPops:
     """The number of times that messages have arrived while pops were suspended."""
     departures: int = field(default=0, init=False)
     """The number of times that a consumer has left a group or changed its subscriptions."""
+    _empty_searches: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
+    """The value of `arrivals` when a search last found nothing, by group, topic and queue id."""
+    _paused: deque[Callable[[], None]] = field(factory=deque, init=False)
+    _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
 
     @property
     def busy(self) -> bool:
@@ -116,6 +128,43 @@ class HeldPops:
         for pull in held_pulls:
             self.polls.release(pull)
         held_pulls.clear()
+
+    def record_empty_search(self, request: PopMessage) -> None:
+        """Remember that an unfiltered search found no messages."""
+        if len(self._empty_searches) >= EMPTY_SEARCHES_MAX:
+            self._empty_searches.clear()
+        key = (request.consumer_group, request.topic, request.queue_id)
+        self._empty_searches[key] = self.arrivals
+
+    def is_known_empty(self, request: PopMessage) -> bool:
+        """Check whether an equivalent search has found nothing since messages last arrived.
+
+        When many pops are waiting and one message arrives, only two have to search: the first
+        claims the message, and the second finds nothing.
+        """
+        key = (request.consumer_group, request.topic, request.queue_id)
+        return self._empty_searches.get(key) == self.arrivals
+
+    def call_soon(self, resume: Callable[[], None]) -> None:
+        """Resume a paused search after the event loop has served other requests."""
+        self._paused.append(resume)
+        self._wakeups.unpark()
+
+    def resume_one(self) -> bool:
+        """Resume the search that has been paused the longest. Return False if there is none."""
+        if not self._paused:
+            return False
+        self._paused.popleft()()
+        return True
+
+    async def run_paused(self, flush: Callable[[], None]) -> None:
+        """Resume one paused search per event-loop iteration, until cancelled."""
+        while True:
+            await trio.lowlevel.checkpoint()
+            if self.resume_one():
+                flush()
+            else:
+                await self._wakeups.park()
 
     def end_all(self) -> None:
         """Respond to all suspended requests because the member is shutting down."""

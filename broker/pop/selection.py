@@ -10,7 +10,7 @@ Messages that do not match the filter are skipped. Skipping advances the consume
 just as a pop does. However, the broker defers proposing a skip until a message matches, many
 messages have been skipped, or a suspended pop finishes.
 
-See also: `state.pops` defines which messages can be claimed. `pop_handler` suspends pops, reads the
+See also: `state.pops` defines which messages can be claimed. `operation` suspends pops, reads the
 messages and sends the response.
 """
 

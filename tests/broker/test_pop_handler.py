@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dledger_py.broker.pop import batch as pop_batch
-from dledger_py.broker.pop import pop_handler as handler
+from dledger_py.broker.pop import operation, search
 from dledger_py.broker.pop import selection as pop_selection
 from dledger_py.broker.state import pops as table
 from dledger_py.broker.state.codec import decode_command
@@ -402,7 +402,7 @@ def test_messages_popped_from_another_leader_are_not_popped_again(harness) -> No
 
 
 def test_a_pop_that_always_loses_the_race_eventually_gets_a_response(harness, monkeypatch) -> None:
-    monkeypatch.setattr(handler, "LOST_RACES_MAX", 0)
+    monkeypatch.setattr(operation, "LOST_RACES_MAX", 0)
     harness.send(b"0", b"1")
     client = harness.connect()
     harness.put(pop(max_msg_nums=1), by=client)
@@ -564,7 +564,7 @@ def _send(queue_id: int) -> SendMessage:
 @pytest.fixture
 def wide(harness, monkeypatch) -> PopHarness:
     """Return a harness whose group has an offset far past the end of each of ten queues."""
-    monkeypatch.setattr(handler, "CLAIMS_MAX", 4)
+    monkeypatch.setattr(search, "CLAIMS_MAX", 4)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=10, write_queue_nums=10, perm=6))
     for queue_id in range(10):
         request = UpdateConsumerOffset(
@@ -603,7 +603,7 @@ def test_skipped_queues_are_recorded_in_parts(harness, counts, monkeypatch) -> N
     harness.ask(CreateTopic(topic="orders", read_queue_nums=10, write_queue_nums=10, perm=6))
     for queue_id in range(10):
         harness.send(b"0", queue_id=queue_id, tag="other")
-    monkeypatch.setattr(handler, "CLAIMS_MAX", 4)
+    monkeypatch.setattr(operation, "CLAIMS_MAX", 4)
     for _ in range(3):
         assert [] == harness.pop(exp_type="TAG", exp="mine").bodies
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.broker.pop.pop_handler import SEARCH_MS_MAX
+from dledger_py.broker.pop.search import SEARCH_MS_MAX
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.commands.topics import CreateTopic
@@ -71,8 +71,7 @@ def test_a_long_search_yields_to_other_requests_and_continues(harness, monkeypat
     monkeypatch.setattr(PopSelection, "select", slow)
     answer = harness.ask(pop(exp_type="TAG", exp="a", max_msg_nums=1))
     while answer is None:
-        assert harness.cold_reads.jobs, "the search has stalled"
-        harness.cold_reads.run()
+        assert harness.held_pops.resume_one(), "the search has stalled"
         harness.end_iteration()
         answer = harness.client.answers[-1] if harness.client.answers[-1].body else None
 

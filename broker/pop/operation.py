@@ -1,0 +1,316 @@
+"""One pop, from its request to its response.
+
+    SEARCHING ─┬─► CLAIMING ─► READING ─► DONE     the usual path
+               ├─► WAITING                         no message is available
+               ├─► LOADING                         a filter needs records that are not cached
+               └─► PAUSED                          the search has used up its time slice
+
+WAITING, LOADING and PAUSED lead back to SEARCHING, and so does CLAIMING if the pop receives no
+message. Each state has one method that enters it. The `_on_*` methods are the callbacks that end a
+state. Pops use callbacks to avoid the cost of starting a task for each request.
+
+Invariants: A pop has at most one pending callback, and it receives exactly one response unless its
+connection closes. Messages are sent only after their claim has been committed.
+
+See also: docs/features/pop.md has the full diagram.
+"""
+
+from collections.abc import Sequence
+from enum import Enum, auto
+from itertools import islice
+from typing import Final
+
+from attrs import define, field
+
+from dledger_py.broker.consume.long_polls import HeldPull
+from dledger_py.broker.consume_checks import MessageFilter
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import GroupNotFound
+from dledger_py.broker.message_access import check_popped_access, filter_for_pop
+from dledger_py.broker.pop.batch import Outcomes
+from dledger_py.broker.pop.claims import propose_claims
+from dledger_py.broker.pop.owners import PopOwners
+from dledger_py.broker.pop.queues import PopQueues
+from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
+from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
+from dledger_py.broker.pop.selection import RECHECK_MS, SelectedMessages
+from dledger_py.broker.state.replies import Reason
+from dledger_py.remoting.commands.pop import PopMessage, PopReply
+from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
+from dledger_py.remoting.wire.codes import ResponseCode
+
+LOST_RACES_MAX: Final = 16
+"""How many times a pop may repeat its search after losing its messages to other pops."""
+
+
+class PopState(Enum):
+    """What a pop is doing or waiting for."""
+
+    SEARCHING = auto()
+    PAUSED = auto()
+    LOADING = auto()
+    WAITING = auto()
+    CLAIMING = auto()
+    READING = auto()
+    DONE = auto()
+
+
+@define(eq=False, kw_only=True)
+class PopOperation:
+    """The state and the steps of one pop. Call `search` on the leader, or `wait` on a follower."""
+
+    broker: BrokerContext
+    queues: PopQueues
+    owners: PopOwners
+    request: PopMessage
+    context: RequestContext
+    message_filter: MessageFilter
+    until_ms: int
+    """When the client's timeout expires, on the monotonic clock."""
+    may_wait: bool
+    deferred: DeferredResponse[PopReply]
+    departures: int
+    """The value of `HeldPops.departures` when the request arrived."""
+    state: PopState = field(default=PopState.SEARCHING, init=False)
+    _search: Search = field(init=False)
+    _held_pulls: list[HeldPull] = field(factory=list, init=False)
+    _lost_races: int = field(default=0, init=False)
+    _stamped_ms: int = field(default=0, init=False)
+    _results: Sequence[PopResponse] = field(default=(), init=False)
+
+    # --- SEARCHING, PAUSED and LOADING -----------------------------------------------------------
+
+    def search(self) -> None:
+        """Claim messages, wait for messages, or respond that there are none."""
+        if self._consumer_has_left():
+            self._respond_empty("the consumer has left")
+        elif not self._run_search():
+            self.wait(min(self._search.blocked_ms, default=None))
+
+    def _run_search(self) -> bool:
+        """Search the queues and enter the next state. Return False if there are no messages."""
+        if self.state is not PopState.PAUSED:
+            self._search = Search(
+                selection=self.queues.selection,
+                queries=self.queues.queries(self.request, self.message_filter),
+                messages_max=max(1, self.request.max_msg_nums),
+                one_queue=bool(self.request.one_queue),
+                messages_total=self.broker.state.queues.messages_total,
+            )
+        self.state = PopState.SEARCHING
+        match self._search.run():
+            case SearchResult.FOUND:
+                self._claim()
+            case SearchResult.NOT_CACHED:
+                self._load()
+            case SearchResult.INTERRUPTED:
+                self._pause()
+            case SearchResult.EMPTY if self._search.is_full:
+                self._respond_full()
+            case SearchResult.EMPTY:
+                self._record_empty_search()
+                return False
+        return True
+
+    def _record_empty_search(self) -> None:
+        if not self.may_wait and self.message_filter is not None:
+            self._skip_unmatched()
+        if self._search.messages_total != self.broker.state.queues.messages_total:
+            # A message may have arrived in a queue that the search has already checked.
+            self._search.blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
+        elif self.message_filter is None and not self.request.order:
+            self.broker.held_pops.record_empty_search(self.request)
+
+    def _skip_unmatched(self) -> None:
+        """Propose an entry that skips the messages that did not match the filter.
+
+        The outcome does not matter, because the next pop would propose the same skip.
+        """
+        selection = self.queues.selection
+        skips = map(selection.skipped, self.queues.queries(self.request, self.message_filter))
+        if parts := [*islice(filter(None, skips), CLAIMS_MAX)]:
+            propose_claims(selection, self.request, parts)
+
+    def _pause(self) -> None:
+        self.state = PopState.PAUSED
+        self.broker.held_pops.call_soon(self._on_resumed)
+
+    def _load(self) -> None:
+        self.state = PopState.LOADING
+        load = self.queues.selection.reader_for(self._search.uncached)
+        self.broker.cold_reads.submit(load, self._on_resumed, self._fail)
+
+    def _on_resumed(self, _result: object = None) -> None:
+        """Search again after an interruption, during which anything may have changed."""
+        if not self._readmit():
+            return
+        if self.broker.leadership.leads:
+            self.search()
+        else:
+            self._respond_empty("this member is no longer the leader")
+
+    # --- WAITING ---------------------------------------------------------------------------------
+
+    def wait(self, blocked_until_ms: int | None = None) -> None:
+        """Suspend the pop until a message arrives or an ordered queue is unblocked."""
+        broker = self.broker
+        if not self.may_wait or broker.monotonic_ms() >= self.until_ms:
+            self._respond_empty("no message was found")
+        elif not broker.held_pops.polls.has_room():
+            self._respond_full("too many long polls are waiting on this broker")
+        elif not self.deferred.abandoned:
+            self.state = PopState.WAITING
+            deadline_ms = self.until_ms
+            if blocked_until_ms is not None:
+                free_in_ms = max(0, blocked_until_ms - broker.now_ms())
+                deadline_ms = min(deadline_ms, broker.monotonic_ms() + free_in_ms)
+            self._held_pulls = broker.held_pops.hold(
+                self.request, self.context, deadline_ms, self._on_arrival, self._on_wait_ended
+            )
+
+    def _on_arrival(self) -> bool:
+        """Try to claim new messages without giving up the wait. Return whether the wait is over."""
+        broker = self.broker
+        if not self._is_waiting() or self.request.order or self._consumer_has_left():
+            return True  # An ordered pop must recompute how long its queue is blocked.
+        if not broker.leadership.leads:
+            if not self.queues.available(self.request):
+                return False
+            broker.held_pops.release(self._held_pulls)
+            self._forward()
+            return True
+        if broker.held_pops.is_known_empty(self.request):
+            return False
+        if not self._run_search():
+            self.state = PopState.WAITING
+            return False
+        broker.held_pops.release(self._held_pulls)
+        return True
+
+    def _on_wait_ended(self) -> None:
+        """Continue after a timeout, or after a change to a queue, the topic or the leader."""
+        broker = self.broker
+        broker.held_pops.release(self._held_pulls)
+        if not self._is_waiting():
+            return
+        if broker.held_pops.ending or broker.monotonic_ms() >= self.until_ms:
+            self.may_wait = False
+        if not broker.leadership.leads:
+            self._respond_empty("no message was found")
+        elif self._readmit():
+            self.search()
+
+    def _is_waiting(self) -> bool:
+        return self.state is PopState.WAITING and not self.deferred.abandoned
+
+    def _forward(self) -> None:
+        self.state = PopState.DONE
+        try:
+            self.broker.leadership.relay(self.context)
+        except Refused as error:
+            self._fail(error)
+
+    # --- CLAIMING --------------------------------------------------------------------------------
+
+    def _claim(self) -> None:
+        self.state = PopState.CLAIMING
+        selection, parts = self.queues.selection, self._search.parts
+        propose_claims(selection, self.request, parts, self._on_claimed, self._fail)
+
+    def _on_claimed(self, stamped_ms: int, outcomes: Outcomes) -> None:
+        self._stamped_ms = stamped_ms
+        self._results = [
+            PopResponse(part=part, counts=outcome)
+            for part, outcome in zip(self._search.parts, outcomes, strict=True)
+            if part.chosen and not isinstance(outcome, Reason)
+        ]
+        lost_race = any(isinstance(outcome, Reason) for outcome in outcomes)
+        if self._results:
+            self._read()
+        elif self.deferred.abandoned:
+            self.state = PopState.DONE
+        elif Reason.TABLE_FULL in outcomes:
+            self._respond_full()
+        elif Reason.UNKNOWN_GROUP in outcomes and self._lost_races:
+            # The group does not exist, and the attempt to create it has failed.
+            self._fail(GroupNotFound(self.request.consumer_group))
+        elif lost_race and self._lost_races >= LOST_RACES_MAX:
+            self._respond_empty("other consumers popped the messages first")
+        else:
+            self._lost_races += lost_race
+            self._on_resumed()
+
+    # --- READING ---------------------------------------------------------------------------------
+
+    def _read(self) -> None:
+        self.state = PopState.READING
+        pops = [
+            (result.part.key, (result.part.claim.runs[0][0], self._stamped_ms))
+            for result in self._results
+        ]
+        if self.deferred.abandoned or self._consumer_has_left():
+            self.owners.release_undelivered(pops)
+            self._respond_empty("the consumer has left")
+            return
+        self.owners.record_pops(self.context.connection, self.request.consumer_group, pops)
+        self.broker.cold_reads.read(self._read_records, self._on_read, self._fail)
+
+    def _read_records(self, *, nowait: bool) -> list[bytes]:
+        """Return the records of each claimed queue. This method may run in a worker thread."""
+        return [result.read(self.broker.reader, nowait=nowait) for result in self._results]
+
+    def _on_read(self, bodies: list[bytes]) -> None:
+        broker, request, results = self.broker, self.request, self._results
+        if broker.guard.checks:
+            for result, body in zip(results, bodies, strict=True):
+                check_popped_access(broker, self.context, result.part.key[1], body)
+        remaining_count = self.queues.count_left(request, self.message_filter)
+        response = build_response(
+            request, broker.config.broker_name, self._stamped_ms, results, bodies, remaining_count
+        )
+        self._count_delivery([result.part for result in results], len(response.body))
+        self.state = PopState.DONE
+        self.deferred.respond(response)
+
+    def _count_delivery(self, parts: Sequence[SelectedMessages], size: int) -> None:
+        broker, request = self.broker, self.request
+        messages = sum(len(part.chosen) for part in parts)
+        broker.rates.pulls_found.total += 1
+        broker.rates.count_delivered(request.topic, request.consumer_group, messages, size)
+        for part in parts:
+            broker.client_table.pulled(*part.key, part.claim.next_offset)
+
+    # --- DONE ------------------------------------------------------------------------------------
+
+    def _respond_empty(
+        self, remark: str, code: ResponseCode = ResponseCode.POLLING_TIMEOUT
+    ) -> None:
+        self.state = PopState.DONE
+        if not self.deferred.abandoned:
+            self.broker.rates.pulls_missed.total += 1
+            self.deferred.respond(empty_response(self.request, code, remark))
+
+    def _respond_full(self, remark: str = "too many messages are in flight") -> None:
+        self._respond_empty(remark, ResponseCode.POLLING_FULL)
+
+    def _fail(self, error: Exception) -> None:
+        self.state = PopState.DONE
+        self.deferred.refuse(error)
+
+    # --- checks that several states use ----------------------------------------------------------
+
+    def _readmit(self) -> bool:
+        """Validate the request again. If it has become invalid, fail the pop and return False."""
+        try:
+            requested_filter = self.queues.admit(self.request)
+            self.message_filter = filter_for_pop(
+                self.broker, self.context, self.request, requested_filter
+            )
+        except Refused as error:  # For example, the topic was deleted.
+            self._fail(error)
+            return False
+        return True
+
+    def _consumer_has_left(self) -> bool:
+        connection = self.context.connection
+        return self.broker.held_pops.has_left(connection, self.request, self.departures)

@@ -1,0 +1,113 @@
+"""Searches a topic's queues for the messages of one pop, in time slices.
+
+See also: `queues` determines the order of the queues, `selection` examines a single queue, and
+`operation` acts on the result.
+"""
+
+from collections.abc import Iterator
+from enum import Enum, auto
+from typing import Final
+
+from attrs import define, field
+
+from dledger_py.broker.pop.selection import (
+    InFlightLimitReached,
+    PopSelection,
+    QueueBlocked,
+    QueueQuery,
+    SelectedMessages,
+)
+from dledger_py.broker.store.message_reader import BYTES_MAX
+
+CLAIMS_MAX: Final = 1_024
+"""The maximum number of queues in one proposed pop.
+
+A pop reaches this limit only when it skips trimmed or non-matching messages in many queues. A topic
+can have 65,536 queues, which is too many for one log entry.
+"""
+
+SEARCH_MS_MAX: Final = 10
+"""How long a pop may search before it yields to the event loop. A search takes this long only with
+thousands of queues, or with hundreds of queues and a filter that rarely matches.
+"""
+
+
+class SearchResult(Enum):
+    """The reason why `Search.run` returned."""
+
+    FOUND = auto()
+    """`Search.parts` contains the messages to claim."""
+    NOT_CACHED = auto()
+    """The records of `Search.uncached` must be read from disk first."""
+    INTERRUPTED = auto()
+    """The time slice has ended. Call `run` again to continue with the next queue."""
+    EMPTY = auto()
+    """No queue has a message for this pop."""
+
+
+@define(eq=False, kw_only=True)
+class Search:
+    """One pass over the queues of a pop."""
+
+    selection: PopSelection
+    queries: Iterator[QueueQuery]
+    messages_max: int
+    one_queue: bool
+    """Whether all messages must come from the same queue."""
+    messages_total: int
+    """The total number of stored messages when the search started."""
+    uncached: QueueQuery = field(init=False)
+    """The query whose records are not cached, if the result is `NOT_CACHED`."""
+    parts: list[SelectedMessages] = field(factory=list, init=False)
+    blocked_ms: list[int] = field(factory=list, init=False)
+    """The times at which ordered queues with messages in flight will be unblocked."""
+    is_full: bool = field(default=False, init=False)
+    """Whether any queue has reached its limit of messages in flight."""
+    _messages: int = field(default=0, init=False)
+    _bytes: int = field(default=0, init=False)
+
+    def run(self) -> SearchResult:
+        """Examine queues until the response is full, the time slice ends or no queue is left."""
+        monotonic_ms = self.selection.broker.monotonic_ms
+        until_ms = monotonic_ms() + SEARCH_MS_MAX
+        for query in self.queries:
+            try:
+                is_complete = self._examine(query)
+            except BlockingIOError:
+                self.uncached = query
+                return self._found_or(SearchResult.NOT_CACHED)
+            if is_complete:
+                return SearchResult.FOUND
+            if monotonic_ms() >= until_ms:
+                return self._found_or(SearchResult.INTERRUPTED)
+        return self._found_or(SearchResult.EMPTY)
+
+    def _found_or(self, result: SearchResult) -> SearchResult:
+        return SearchResult.FOUND if self.parts else result
+
+    def _examine(self, query: QueueQuery) -> bool:
+        """Add a queue's messages to `parts`, and return whether the response is complete."""
+        try:
+            part = self.selection.select(
+                query, self.messages_max - self._messages, BYTES_MAX - self._bytes
+            )
+        except InFlightLimitReached:
+            self.is_full = True
+            return False
+        if isinstance(part, QueueBlocked):
+            self.blocked_ms.append(part.until_ms)
+            return False
+        # Previously failed messages get a separate response. Otherwise, a second failure would stop
+        # the consumer before it reached the other queues' messages.
+        if part is None or (part.follows_failure and self._messages):
+            return False
+        self.parts.append(part)
+        self._messages += len(part.chosen)
+        self._bytes += part.size
+        return (
+            part.follows_failure
+            or (self.one_queue and self._messages > 0)
+            or self._messages >= self.messages_max
+            or self._bytes >= BYTES_MAX
+            or len(self.parts) >= CLAIMS_MAX
+        )
