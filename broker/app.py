@@ -17,6 +17,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ server               listens for clients once the log has been replayed
     ├─ registrar            registers this member with the name servers
     ├─ retention            * trims the oldest messages
+    ├─ lite cleanup         * deletes expired lite topics and subscriptions
     ├─ key index            indexes the log in the background for lookups by key
     ├─ check back           * asks producers for the state of open transactions
     ├─ feature level        * raises the group's feature level once all members support it
@@ -68,6 +69,7 @@ from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.monitoring.monitor import BrokerMonitor
 from dledger_py.broker.pop.future_pops import FuturePops
+from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.retention.unread_losses import UnreadLosses
@@ -128,10 +130,12 @@ class Broker:
         self.feature_levels = FeatureLevelUpgrader(context)
         self.preferred_leader = PreferredLeader(context, self.clock_monitor)
         self.pop_queues = PopQueues(context, components.pop_selection(context))
+        self.lite_clients = LiteClients(context)
+        self.lite_cleanup = components.lite_cleanup(context)
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
         self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.sharing)
-        self.effects = EffectPerformer(context, self.deliveries, self.redelivery)
+        self.effects = EffectPerformer(context, self.deliveries, self.redelivery, self.lite_clients)
         context.serve(
             request_handlers(
                 context,
@@ -139,6 +143,7 @@ class Broker:
                 encoder=components.message_encoder(context),
                 pop_owners=self.pop_owners,
                 pop_queues=self.pop_queues,
+                lite_clients=self.lite_clients,
                 redelivery=self.redelivery,
                 retention=self.retention,
                 key_index=self.key_index,
@@ -171,6 +176,7 @@ class Broker:
             Child("server", lambda: self._client_listener),
             Child("registrar", lambda: context.registrar),
             Child("retention", lambda: self.retention),
+            Child("lite cleanup", lambda: self.lite_cleanup),
             Child("key index", lambda: self.key_index),
             Child("check back", lambda: self.check_back),
             Child("feature level", lambda: self.feature_levels),

@@ -64,6 +64,7 @@ _LONG_POLL_CODES: Final = frozenset(
         RequestCode.PULL_MESSAGE,
         RequestCode.LITE_PULL_MESSAGE,
         RequestCode.POP_MESSAGE,
+        RequestCode.POP_LITE_MESSAGE,
         RequestCode.NOTIFICATION,
     }
 )

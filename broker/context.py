@@ -41,6 +41,7 @@ from dledger_py.broker.store.cold_reads import ColdReads
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.descriptors import queue_files_max
 from dledger_py.broker.store.disk_monitor import DiskMonitor
+from dledger_py.broker.store.lite_index import LiteIndex
 from dledger_py.broker.store.message_reader import (
     IndexedReader,
     LogReader,
@@ -106,6 +107,7 @@ class BrokerContext:
         self.ledger = ledger
         self.state = state
         self.queues = queues
+        self.lite_index = LiteIndex(state.lite_topics, queues)
         self.deduplication_cache = deduplication_cache  # None if deduplication is disabled.
         self.deduplication_loader = deduplication_loader
 

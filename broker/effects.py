@@ -11,6 +11,7 @@ from attrs import define
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.formats import UNIT_TAGS_CODE
+from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import (
@@ -19,15 +20,19 @@ from dledger_py.broker.state.effects import (
     DropQueues,
     DueTimeAdvanced,
     GroupsChanged,
+    IndexLiteMessages,
     IndexMessages,
+    LiteSubscriptionChanged,
     OffsetsReset,
     QueueFreed,
     TopicsChanged,
     TrimQueues,
     UsersChanged,
 )
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.ledger.machine import Applied, Committed
+from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 
 @define(eq=False)
@@ -37,6 +42,7 @@ class EffectPerformer:
     broker: BrokerContext
     deliveries: Deliveries
     redelivery: Redelivery
+    lite_clients: LiteClients
 
     def perform(self, committed: Committed, applied: Applied) -> None:
         """Execute the effects of one entry in order."""
@@ -46,7 +52,9 @@ class EffectPerformer:
         # When a pop request wakes up, it claims messages from all queues. If any requests are
         # waiting, index the queues one at a time, so that the first request does not take all the
         # messages.
-        if committed.payload[0] == put_messages.TAG and not broker.held_pops.busy:
+        payload = committed.payload
+        is_plain_put = payload[0] == put_messages.TAG and payload[1] == put_messages.VERSION
+        if is_plain_put and not broker.held_pops.busy:
             self._index(applied.effects)  # This command has no other effects.
         else:
             for effect in applied.effects:
@@ -71,6 +79,12 @@ class EffectPerformer:
         match effect:
             case IndexMessages():
                 self._index([effect])
+            case IndexLiteMessages(first_offset, units, lite_topics):
+                broker.queues.index(LITE_INDEX, 0, first_offset, units)
+                for parent, name in lite_topics:
+                    self.lite_clients.wake(parent, name)
+            case LiteSubscriptionChanged():
+                self.lite_clients.subscription_changed(effect)
             case TrimQueues(queues):
                 for topic, queue_id, first_offset in queues:
                     broker.queues.trim(topic, queue_id, first_offset)
@@ -88,6 +102,7 @@ class EffectPerformer:
                 broker.registrar.changed(topics)
             case GroupsChanged(groups):
                 for group in groups:
+                    self.lite_clients.group_changed(group)
                     if group not in broker.state.groups:
                         broker.rates.forget_group(group)
             case UsersChanged():
@@ -98,4 +113,7 @@ class EffectPerformer:
             case DueTimeAdvanced(group, topic, queue_id):
                 self.redelivery.schedule((group, topic, queue_id))
             case QueueFreed(group, topic, _queue_id):
-                broker.held_pops.wake_unblocked(group, topic)
+                if lite_name := split_lite_queue_name(topic):
+                    self.lite_clients.wake(*lite_name, group)
+                else:
+                    broker.held_pops.wake_unblocked(group, topic)

@@ -83,6 +83,24 @@ class TooManyHalfMessages(Refused):
         )
 
 
+class TooManyLiteTopics(Refused):
+    """The message would create a lite topic beyond the limit."""
+
+    code = ResponseCode.LMQ_QUOTA_EXCEEDED
+
+    def __init__(self, name: str, count_max: int) -> None:
+        super().__init__(
+            f"cannot create lite topic {name!r}: the broker group already has {count_max} lite "
+            "topics; set lite.topic.expiration on the parent topic, or raise lite_topics_max"
+        )
+
+
+class TooManySubscriptions(Refused):
+    """A client or the broker group has too many subscriptions to lite topics."""
+
+    code = ResponseCode.LITE_SUBSCRIPTION_QUOTA_EXCEEDED
+
+
 class TopicNotFound(Refused):
     """The topic does not exist and cannot be created automatically."""
 

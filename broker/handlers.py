@@ -30,6 +30,9 @@ from dledger_py.broker.delay.recall import RecallHandler
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.pop.acknowledgements import AckHandler
+from dledger_py.broker.pop.lite_clients import LiteClients
+from dledger_py.broker.pop.lite_queues import LiteQueues
+from dledger_py.broker.pop.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.peek import PeekHandler
 from dledger_py.broker.pop.pop_handler import PopHandler
@@ -56,6 +59,7 @@ def request_handlers(
     encoder: MessageEncoder,
     pop_owners: PopOwners,
     pop_queues: PopQueues,
+    lite_clients: LiteClients,
     redelivery: Redelivery,
     retention: Retention,
     key_index: KeyIndex,
@@ -65,6 +69,7 @@ def request_handlers(
     lookups = LookupHandler(broker, KeySearch(broker, key_index))
     calls = heartbeats.sharing.calls
     topic_checks = TopicChecks(broker)
+    lite_queues = LiteQueues(broker, pop_queues.selection, clients=lite_clients)
     cache = broker.deduplication_cache
     duplicates = DuplicateLookup(broker, cache) if cache is not None else None
     all_routes = with_unsupported_routes(
@@ -80,8 +85,9 @@ def request_handlers(
                 OffsetHandler(broker),
                 LockHandler(broker),
                 AssignmentHandler(broker, TopicQueues(broker)),
-                PopHandler(broker, pop_queues, pop_owners),
-                PeekHandler(broker, pop_queues),
+                PopHandler(broker, pop_queues, lite_queues, pop_owners),
+                PeekHandler(broker, pop_queues, lite_queues),
+                LiteSubscriptionHandler(broker, lite_clients),
                 AckHandler(broker),
                 heartbeats,
                 heartbeats.sharing,

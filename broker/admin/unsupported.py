@@ -85,7 +85,7 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
         "moving popped messages between stores (POP_ROLLBACK)",
         "popped messages are tracked only in the replicated state",
     ),
-    **dict.fromkeys((*range(200070, 200073), *range(200074, 200080)), _LITE),
+    **dict.fromkeys((200072, *range(200074, 200080)), _LITE),
 }
 
 

@@ -33,6 +33,7 @@ from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.broker.state.pops import MESSAGES_MAX, count_offsets, offsets_to_runs
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.lite import lite_queue_name
 from dledger_py.remoting.commands.pop import (
     IN_ORDER,
     RENEWABLE,
@@ -206,6 +207,8 @@ class AckHandler:
         except Malformed:
             self._check_location(request)  # RocketMQ reports these errors first.
             raise
+        if request.lite_topic:
+            return self._resolve_lite(request, request.lite_topic), handle
         is_v2 = handle.origin is Origin.RETRY_V2 or handle.revive_qid == RETRY_V2_QID
         if is_v2 and not names.is_retry_topic(request.topic):
             stored_topic = names.pop_retry_topic_name(request.consumer_group, request.topic)
@@ -215,18 +218,36 @@ class AckHandler:
         self._check_location(request)
         return request, handle
 
+    def _resolve_lite(self, request: RequestT, name: str) -> RequestT:
+        """Return a copy of the request that names the queue of a lite topic.
+
+        **Raises** `Refused` if the lite topic does not have this offset.
+        """
+        state = self.broker.state
+        parent = known_topic(state, request.topic).name
+        self._check_group(request.consumer_group)
+        row = state.lite_topics.get(parent, name)
+        if row is None or not 0 <= request.offset < row.next_offset:
+            raise NothingFound(
+                f"lite topic {name[:100]!r} of topic {parent!r} has no message at offset "
+                f"{request.offset}"
+            )
+        return evolve(request, topic=lite_queue_name(parent, name), queue_id=row.queue_id)
+
+    def _check_group(self, group: str) -> None:
+        """Accept any valid group name. An unknown group simply has no messages in flight."""
+        if group not in self.broker.state.groups:
+            error = names.group_name_error(group)
+            if error is not None:
+                raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
+
     def _check_location(self, request: AckMessage | ChangeInvisibleTime) -> None:
         """Validate the consumer group, topic, queue id and offset of the request.
 
         **Raises** `Refused` if any of them is invalid.
         """
         broker = self.broker
-        group = request.consumer_group
-        # A valid but unknown group is accepted. It simply has no messages in flight.
-        if group not in broker.state.groups:
-            error = names.group_name_error(group)
-            if error is not None:
-                raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
+        self._check_group(request.consumer_group)
         topic, queue_id = known_topic(broker.state, request.topic), request.queue_id
         if not 0 <= queue_id < topic.queues:
             raise IllegalMessage(

@@ -17,7 +17,9 @@ from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
     HandleChange,
+    KeyedPop,
     Pop,
+    PopKeyedMessages,
     PopMessages,
     SuspendMessages,
 )
@@ -51,7 +53,7 @@ class PopBatch:
     _pipeline: Pipeline = field(init=False)
     _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
-    """The total number of claims in the batched pops."""
+    """The total number of claims and admitted messages in the batched pops."""
     _acks: list[Ack] = field(factory=list, init=False)
     _ack_callbacks: list[tuple[AckCallback, ErrorCallback]] = field(factory=list, init=False)
     _changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
@@ -69,6 +71,8 @@ class PopBatch:
         self._pops.append((pop, on_popped, on_error))
         self.is_due = True
         self._claims += len(pop.claims)
+        if isinstance(pop, KeyedPop):
+            self._claims += sum(len(claim.admitted) for claim in pop.claims)
         if len(self._pops) >= POPS_MAX or self._claims >= CLAIMS_MAX:
             self._propose_pops()
 
@@ -124,16 +128,26 @@ class PopBatch:
     def _propose_pops(self) -> None:
         pops, self._pops, self._claims = self._pops, [], 0
         stamped_ms = self._now_ms()
+        if plain := [item for item in pops if not isinstance(item[0], KeyedPop)]:
+            command = PopMessages(stamped_ms=stamped_ms, pops=tuple(pop for pop, *_ in plain))
+            self._propose_pop_command(command, plain)
+        if keyed := [item for item in pops if isinstance(item[0], KeyedPop)]:
+            keyed_pops = tuple(pop for pop, *_ in keyed if isinstance(pop, KeyedPop))
+            self._propose_pop_command(
+                PopKeyedMessages(stamped_ms=stamped_ms, pops=keyed_pops), keyed
+            )
 
+    def _propose_pop_command(
+        self, command: PopMessages, pops: list[tuple[Pop, PopCallback, ErrorCallback]]
+    ) -> None:
         def on_applied(reply: Popped) -> None:
             for (_pop, on_popped, _on_error), outcomes in zip(pops, reply.outcomes, strict=True):
-                on_popped(stamped_ms, outcomes)
+                on_popped(command.stamped_ms, outcomes)
 
         def on_error(error: Exception) -> None:
             for _pop, _on_popped, on_pop_error in pops:
                 on_pop_error(error)
 
-        command = PopMessages(stamped_ms=stamped_ms, pops=tuple(pop for pop, *_ in pops))
         self._pipeline.propose(encode_command(command), on_applied, on_error)
 
     def _propose_acks(self) -> None:

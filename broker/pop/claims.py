@@ -2,9 +2,13 @@
 
 from collections.abc import Sequence
 
+from attrs import asdict
+
 from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
-from dledger_py.broker.pop.selection import PopSelection, SelectedMessages
-from dledger_py.broker.state.commands.pops import Pop
+from dledger_py.broker.pop.selected import SelectedMessages
+from dledger_py.broker.pop.selection import PopSelection
+from dledger_py.broker.state.commands.pops import KeyedPop, Pop
+from dledger_py.broker.state.pops import Claim, KeyedClaim
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.pop import PopMessage
 
@@ -35,11 +39,34 @@ def propose_claims(
         release_cursors((Reason.OUTDATED,) * len(parts))
         on_error(error)
 
-    command = Pop(
-        group=request.consumer_group,
-        invisible_ms=request.invisible_time,
+    selection.broker.pop_batch.pop(_command(request, parts), on_applied, on_lost)
+
+
+def _command(request: PopMessage, parts: Sequence[SelectedMessages]) -> Pop:
+    group, invisible_ms = request.consumer_group, request.invisible_time
+    attempt_id = (request.attempt_id or "") if request.order else ""
+    claims = tuple(part.claim for part in parts)
+    if any(isinstance(claim, KeyedClaim) for claim in claims):
+        return KeyedPop(
+            group=group,
+            invisible_ms=invisible_ms,
+            ordered=True,
+            attempt_id=attempt_id,
+            claims=tuple(map(_as_keyed, claims)),
+        )
+    return Pop(
+        group=group,
+        invisible_ms=invisible_ms,
         ordered=request.order,
-        attempt_id=(request.attempt_id or "") if request.order else "",
-        claims=tuple(part.claim for part in parts),
+        attempt_id=attempt_id,
+        claims=claims,
     )
-    selection.broker.pop_batch.pop(command, on_applied, on_lost)
+
+
+def _as_keyed(claim: Claim) -> KeyedClaim:
+    """Convert a claim for messages that were popped in order per queue, which admits nothing."""
+    return (
+        claim
+        if isinstance(claim, KeyedClaim)
+        else KeyedClaim(**asdict(claim, recurse=False), admitted=())
+    )

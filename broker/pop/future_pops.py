@@ -31,7 +31,7 @@ class FuturePops(Scheduler[Pop]):
             return
         for key, queue in state.pops.queues():
             ordered_handles = dict.fromkeys(
-                (0, message.pop_ms) for message in queue.order.held.values()
+                (message.first_offset or 0, message.pop_ms) for message in queue.order.popped()
             )
             for handle in (*queue.checkpoints, *ordered_handles):
                 if handle[1] > now_ms:
@@ -63,5 +63,5 @@ def _until_ms(queue: PopQueue, handle: Handle) -> int:
     """Return when the pop's last message becomes visible, or 0 if none is in flight."""
     if (checkpoint := queue.checkpoints.get(handle)) is not None:
         return checkpoint.until_ms
-    messages = queue.order.held.values()
-    return max((message.until_ms for message in messages if message.pop_ms == handle[1]), default=0)
+    messages = queue.order.popped()
+    return max((message.until_ms for message in messages if message.has_handle(handle)), default=0)

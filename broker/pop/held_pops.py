@@ -17,7 +17,9 @@ from attrs import define, field
 
 from dledger_py.broker.consume.long_polls import ANY_QUEUE, HOLD_MS_MAX, HeldPull, LongPolls
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.pop.lite_requests import lite_client_id
 from dledger_py.broker.state import names
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
 
@@ -105,6 +107,8 @@ class HeldPops:
             connection.on_close(lambda: self.polls.drop(connection.id))
         group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
         keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
+        if (client_id := lite_client_id(request)) is not None:
+            keys = [_lite_wait_key(group, client_id), _lite_wait_key(group, None)]
         held_pulls = [
             HeldPull(
                 topic=wait_topic,
@@ -187,6 +191,19 @@ class HeldPops:
         """Wake waiting pops because an ordered queue may be unblocked earlier than expected."""
         if self.polls.busy:
             self.polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
+
+    def wake_lite(self, group: str, client_id: str | None = None) -> None:
+        """Wake the pops that wait for the lite topics of one client, or of a whole group."""
+        self.polls.wake(*_lite_wait_key(group, client_id), ())
+
+
+def _lite_wait_key(group: str, client_id: str | None) -> tuple[str, int]:
+    """Return the key for a client's lite topics, or the key that all clients of a group share.
+
+    Clients share a limited number of keys, because `LongPolls` remembers every key. A collision
+    only causes an unnecessary search.
+    """
+    return QUEUE_NAME_PREFIX + group, ANY_QUEUE if client_id is None else hash(client_id) % 16_384
 
 
 def _retry_wait_key(group: str, topic: str) -> str:

@@ -29,11 +29,12 @@ from dledger_py.broker.errors import GroupNotFound
 from dledger_py.broker.message_access import check_popped_access, filter_for_pop
 from dledger_py.broker.pop.batch import Outcomes
 from dledger_py.broker.pop.claims import propose_claims
+from dledger_py.broker.pop.lite_requests import LitePop
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
-from dledger_py.broker.pop.selection import RECHECK_MS, SelectedMessages
+from dledger_py.broker.pop.selected import RECHECK_MS, SelectedMessages
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
@@ -222,7 +223,7 @@ class PopOperation:
         self._results = [
             PopResponse(part=part, counts=outcome)
             for part, outcome in zip(self._search.parts, outcomes, strict=True)
-            if part.chosen and not isinstance(outcome, Reason)
+            if part.count and not isinstance(outcome, Reason)
         ]
         lost_race = any(isinstance(outcome, Reason) for outcome in outcomes)
         if self._results:
@@ -274,10 +275,10 @@ class PopOperation:
 
     def _count_delivery(self, parts: Sequence[SelectedMessages], size: int) -> None:
         broker, request = self.broker, self.request
-        messages = sum(len(part.chosen) for part in parts)
+        messages = sum(part.count for part in parts)
         broker.rates.pulls_found.total += 1
         broker.rates.count_delivered(request.topic, request.consumer_group, messages, size)
-        for part in parts:
+        for part in () if isinstance(request, LitePop) else parts:
             broker.client_table.pulled(*part.key, part.claim.next_offset)
 
     # --- DONE ------------------------------------------------------------------------------------

@@ -17,9 +17,10 @@ from dledger_py.access.permissions import SUB
 from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import MessageAccess
+from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
 from dledger_py.broker.pop.responses import PopResponse
-from dledger_py.broker.pop.selection import InFlightLimitReached, SelectedMessages
+from dledger_py.broker.pop.selected import InFlightLimitReached, SelectedMessages
 from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pop import (
     Notification,
@@ -39,6 +40,7 @@ class PeekHandler:
 
     broker: BrokerContext
     pop_queues: PopQueues
+    lite_queues: LiteQueues
 
     @handles(Notification)
     def notify(
@@ -50,8 +52,12 @@ class PeekHandler:
         client then sends a new request.
         """
         broker = self.broker
-        self.pop_queues.check(request)
-        if self.pop_queues.available(request):
+        queues: PopQueues = self.pop_queues
+        if (client_id := request.lite_client_id) is not None:
+            queues = self.lite_queues
+            self.lite_queues.clients.record_connection(request.consumer_group, client_id, context)
+        queues.check(request)
+        if queues.available(request):
             return Response(NotificationReply(has_msg=True))
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
         if not wait_ms:
@@ -64,16 +70,13 @@ class PeekHandler:
         def respond() -> None:
             if not deferred.completed:
                 broker.held_pops.release(held_pulls)
-                deferred.respond(
-                    Response(NotificationReply(has_msg=self.pop_queues.available(request)))
-                )
+                deferred.respond(Response(NotificationReply(has_msg=queues.available(request))))
 
         def should_wake() -> bool:
-            queues = self.pop_queues
             return queues.available(request) or queues.blocked_until_ms(request) < until_ms
 
         now_ms = broker.now_ms()
-        until_ms = int(min(now_ms + wait_ms, self.pop_queues.blocked_until_ms(request)))
+        until_ms = int(min(now_ms + wait_ms, queues.blocked_until_ms(request)))
         deadline_ms = broker.monotonic_ms() + until_ms - now_ms
         held_pulls += broker.held_pops.hold(request, context, deadline_ms, should_wake, respond)
         return deferred
@@ -129,9 +132,9 @@ class PeekHandler:
                 BlockingIOError,
             ):  # Filtering a shared retry topic may read the disk.
                 continue
-            if isinstance(part, SelectedMessages) and part.chosen:
+            if isinstance(part, SelectedMessages) and part.count:
                 parts.append(part)
-                messages_left -= len(part.chosen)
+                messages_left -= part.count
                 bytes_left -= part.size
-                remaining_count -= len(part.chosen)
+                remaining_count -= part.count
         return parts, max(0, remaining_count)

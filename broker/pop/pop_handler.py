@@ -20,19 +20,23 @@ from attrs import define
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_access import filter_for_pop
+from dledger_py.broker.pop.lite_queues import LiteQueues
+from dledger_py.broker.pop.lite_requests import as_lite_pop
 from dledger_py.broker.pop.operation import PopOperation
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
+from dledger_py.remoting.commands.lite import PopLiteMessage
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 
 
 @define(eq=False)
 class PopHandler:
-    """Handles pop requests (code 200050)."""
+    """Handles pop requests (codes 200050 and 200070)."""
 
     broker: BrokerContext
     pop_queues: PopQueues
+    lite_queues: LiteQueues
     owners: PopOwners
 
     @handles(PopMessage)
@@ -40,26 +44,41 @@ class PopHandler:
         self, request: PopMessage, context: RequestContext
     ) -> Response[PopReply] | DeferredResponse[PopReply]:
         """Respond with messages, or suspend the request until messages are available."""
+        return self._start(self.pop_queues, request, context)
+
+    @handles(PopLiteMessage)
+    def pop_lite(
+        self, request: PopLiteMessage, context: RequestContext
+    ) -> Response[PopReply] | DeferredResponse[PopReply]:
+        """Pop messages in order from the lite topics that a client subscribes to."""
+        self.lite_queues.clients.record_connection(
+            request.consumer_group, request.client_id, context
+        )
+        return self._start(self.lite_queues, as_lite_pop(request), context)
+
+    def _start(
+        self, queues: PopQueues, request: PopMessage, context: RequestContext
+    ) -> Response[PopReply] | DeferredResponse[PopReply]:
         broker = self.broker
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
         is_leader = broker.leadership.leads
-        if not is_leader and not self.pop_queues.knows(request):
+        if not is_leader and not queues.knows(request):
             return broker.leadership.relay(context)  # The leader's state may be more recent.
         operation = PopOperation(
             broker=broker,
-            queues=self.pop_queues,
+            queues=queues,
             owners=self.owners,
             request=request,
             context=context,
             deferred=context.deferred(),
-            message_filter=filter_for_pop(broker, context, request, self.pop_queues.admit(request)),
+            message_filter=filter_for_pop(broker, context, request, queues.admit(request)),
             until_ms=broker.monotonic_ms() + wait_ms,
             may_wait=wait_ms > 0 and FORWARDED_BY not in context.frame.fields,
             departures=broker.held_pops.departures,
         )
         if is_leader:
             operation.search()
-        elif operation.may_wait and not self.pop_queues.available(request):
+        elif operation.may_wait and not queues.available(request):
             operation.wait()
         else:
             return broker.leadership.relay(context)

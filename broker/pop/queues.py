@@ -23,9 +23,11 @@ from dledger_py.broker.errors import (
     InvalidParameter,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
-from dledger_py.broker.pop.selection import PopSelection, QueueQuery
-from dledger_py.broker.produce.message_types import is_fifo
+from dledger_py.broker.pop.selected import QueueQuery
+from dledger_py.broker.pop.selection import PopSelection
+from dledger_py.broker.produce.message_types import PRIORITY, is_fifo, topic_type
 from dledger_py.broker.state import names
+from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
@@ -59,6 +61,14 @@ REMEMBERED_WARNINGS_MAX: Final = 10_000
 """How many (consumer group, topic) pairs are remembered to avoid duplicate warnings. Beyond this
 limit, warnings may be repeated.
 """
+
+
+def check_message_count(count: int) -> None:
+    """Check the number of messages that a pop requests. **Raises** `InvalidParameter`."""
+    if count > MESSAGES_MAX:
+        raise InvalidParameter(
+            f"too many messages requested: {count} (the limit is {MESSAGES_MAX})"
+        )
 
 
 @define(eq=False)
@@ -110,10 +120,7 @@ class PopQueues:
 
         **Raises** `Refused` if any of them is not valid for a pop.
         """
-        if max_msg_nums > MESSAGES_MAX:
-            raise InvalidParameter(
-                f"too many messages requested: {max_msg_nums} (the limit is {MESSAGES_MAX})"
-            )
+        check_message_count(max_msg_nums)
         queue_id = None if request.queue_id == ANY_QUEUE else request.queue_id
         check_readable(self.broker.state, request.topic, queue_id, verb="popping")
         group = consuming_group(self.broker.state, request.consumer_group)
@@ -135,36 +142,65 @@ class PopQueues:
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
     ) -> Iterator[QueueQuery]:
         """Yield a query for each queue that the request should search, in search order."""
-        group, topic = request.consumer_group, request.topic
-        ordered = not isinstance(request, PeekMessage) and request.order
-        attempt_id = "" if isinstance(request, PeekMessage) else request.attempt_id or ""
-        origin, retries = Origin.TOPIC, []
-        if names.is_retry_topic(topic):
-            origin = Origin.RETRY_V2 if names.split_pop_retry_topic(topic) else Origin.RETRY
-            message_filter = own_retries_filter(self.broker.state, group, topic) or message_filter
+        state, group, topic = self.broker.state, request.consumer_group, request.topic
+        template = self._template(request, message_filter)
+        retries = []
+        if not names.is_retry_topic(topic):
+            retries = self._retry_queries(group, topic, template)
         else:
-            retries = self._retry_queries(group, topic, attempt_id, ordered=ordered)
-        draw = random.randrange(RETRIES_FIRST_RATIO) if retries else -1
-        if draw == 0:
-            yield from retries
-        is_single_queue = request.queue_id >= 0
-        for queue_id in (
-            (request.queue_id,) if is_single_queue else self._unconsumed_queue_ids(group, topic)
-        ):
-            yield QueueQuery(
-                key=(group, topic, queue_id),
-                origin=origin,
-                message_filter=message_filter,
-                init_mode=request.init_mode if isinstance(request, PopMessage) else FROM_FIRST,
-                ordered=ordered,
-                attempt_id=attempt_id,
+            template = template._replace(
+                origin=Origin.RETRY_V2 if names.split_pop_retry_topic(topic) else Origin.RETRY,
+                message_filter=own_retries_filter(state, group, topic) or message_filter,
             )
-        if draw > 0:
+        by_priority = not template.ordered and self._draws_priority(group, topic)
+        retries_first = (
+            bool(retries) and not by_priority and not random.randrange(RETRIES_FIRST_RATIO)
+        )
+        if retries_first:
+            yield from retries
+        if request.queue_id >= 0:
+            yield template
+        else:
+            for queue_id in self._unconsumed_queue_ids(group, topic, by_priority=by_priority):
+                yield template._replace(key=(group, topic, queue_id))
+        if not retries_first:
             yield from retries
 
-    def _retry_queries(
-        self, group: str, topic: str, attempt_id: str, *, ordered: bool
-    ) -> list[QueueQuery]:
+    def _template(
+        self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
+    ) -> QueueQuery:
+        """Return the query for the queue that the request names."""
+        key = (request.consumer_group, request.topic, request.queue_id)
+        if isinstance(request, PeekMessage):
+            return QueueQuery(key, Origin.TOPIC, message_filter, FROM_FIRST)
+        return QueueQuery(
+            key=key,
+            origin=Origin.TOPIC,
+            message_filter=message_filter,
+            init_mode=request.init_mode if isinstance(request, PopMessage) else FROM_FIRST,
+            ordered=request.order,
+            attempt_id=request.attempt_id or "",
+            keyed=request.order and self._is_keyed(request),
+            one_key=isinstance(request, PopMessage) and bool(request.one_queue),
+        )
+
+    def _is_keyed(self, request: PopMessage | Notification) -> bool:
+        """Check whether an ordered request needs order only within each message group."""
+        state = self.broker.state
+        if not state.feature_level.has(KEYED_POPS):
+            return False
+        if isinstance(request, PopMessage) and request.by_message_group is not None:
+            return request.by_message_group
+        return state.groups.options(request.consumer_group).by_message_group
+
+    def _draws_priority(self, group: str, topic: str) -> bool:
+        """Decide whether this pop searches by priority. The other pops prevent starvation."""
+        state = self.broker.state
+        if topic_type(state.topics.get(topic)) != PRIORITY:
+            return False
+        return random.randrange(100) < state.groups.options(group).priority_percent
+
+    def _retry_queries(self, group: str, topic: str, template: QueueQuery) -> list[QueueQuery]:
         """Return the queries for the queues that contain retries.
 
         A consumer group that pops in order has retries only if dead letters were resent, or if it
@@ -173,13 +209,11 @@ class PopQueues:
         state = self.broker.state
         name, legacy_name = names.pop_retry_topic_names(group, topic)
         return [
-            QueueQuery(
+            template._replace(
                 key=(group, stored_topic, queue_id),
                 origin=origin,
                 message_filter=own_retries_filter(state, group, stored_topic),
                 init_mode=FROM_FIRST,
-                ordered=ordered,
-                attempt_id=attempt_id,
             )
             for stored_topic, origin in ((legacy_name, Origin.RETRY), (name, Origin.RETRY_V2))
             if stored_topic in state.topics
@@ -192,23 +226,22 @@ class PopQueues:
 
     def blocked_until_ms(self, request: Notification) -> float:
         """Return the earliest time at which an ordered queue is unblocked, or infinity."""
-        queries = self.queries(request, None) if request.order else ()
-        queues = (self.broker.state.pops.get(query.key) for query in queries)
-        return min(
-            (queue.order.blocked_until_ms() for queue in queues if queue and queue.order.held),
-            default=math.inf,
-        )
+        is_ordered = request.order or request.lite_client_id is not None
+        queries = self.queries(request, None) if is_ordered else ()
+        return min(map(self.selection.blocked_until_ms, queries), default=math.inf)
 
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
         """Count the group's undelivered messages, in at most `COUNTED_QUEUES_MAX` queues."""
         queues = islice(self.queries(request, message_filter), COUNTED_QUEUES_MAX)
         return sum(self.selection.count_left(query) for query in queues)
 
-    def _unconsumed_queue_ids(self, group: str, topic: str) -> Iterator[int]:
-        """Yield the ids of the queues with unconsumed messages, starting at a random queue.
+    def _unconsumed_queue_ids(
+        self, group: str, topic: str, *, by_priority: bool = False
+    ) -> Iterator[int]:
+        """Yield the ids of the queues with unconsumed messages.
 
-        Messages in flight count as unconsumed, because the group's offset does not advance past
-        them.
+        They start at a random queue, or descend from the highest priority. Messages in flight count
+        as unconsumed, because the group's offset does not advance past them.
         """
         broker = self.broker
         config = broker.state.topics.get(topic)
@@ -225,7 +258,9 @@ class PopQueues:
         ]
         if not offsets.keys() <= queues.keys():  # An unused queue has an offset.
             queue_ids += offsets.keys() - queues.keys()
-        first = random.randrange(len(queue_ids)) if queue_ids else 0
+        if by_priority:
+            queue_ids.sort(reverse=True)
+        first = random.randrange(len(queue_ids)) if queue_ids and not by_priority else 0
         for queue_id in chain(islice(queue_ids, first, None), islice(queue_ids, first)):
             if queue_id < config.read_queues:
                 yield queue_id

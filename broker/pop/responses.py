@@ -18,9 +18,11 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.broker.pop.selection import SelectedMessages
+from dledger_py.broker.pop.lite_requests import LitePop
+from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.record_copies import encode_for_client, fit_properties
 from dledger_py.broker.store.message_reader import MessageReader
+from dledger_py.remoting.commands.lite import lite_order_counts
 from dledger_py.remoting.commands.pop import (
     IN_ORDER,
     Handle,
@@ -55,15 +57,17 @@ class PopResponse:
         part = self.part
         if part.fetched is not None:
             return part.fetched.body
-        result = reader.read(
-            part.units,
-            part.first_unit_offset,
-            part.chosen,
-            messages_max=len(part.chosen),
-            bytes_max=_NO_BYTE_LIMIT,
-            nowait=nowait,
+        return b"".join(
+            reader.read(
+                span.units,
+                span.first_offset,
+                span.chosen,
+                messages_max=len(span.chosen),
+                bytes_max=_NO_BYTE_LIMIT,
+                nowait=nowait,
+            ).body
+            for span in part.spans
         )
-        return result.body
 
 
 def build_response(
@@ -75,6 +79,8 @@ def build_response(
     remaining_count: int,
 ) -> Response[PopReply]:
     """Build the response from the claimed messages and their encoded records."""
+    if isinstance(request, LitePop):
+        return _lite_response(request, stamped_ms, results, bodies)
     revive_qid = IN_ORDER if request.order else 0
     queues = list(map(_popped_queue, results))
 
@@ -123,6 +129,25 @@ def build_response(
         body=b"".join(starmap(client_records, zip(results, bodies, strict=True))),
         remark="FOUND",
     )
+
+
+def _lite_response(
+    request: LitePop, stamped_ms: int, results: Sequence[PopResponse], bodies: Sequence[bytes]
+) -> Response[PopReply]:
+    """Build the response to a lite pop, in which each message names its lite topic and offset."""
+    records = []
+    for result, body in zip(results, bodies, strict=True):
+        for record in decode_records(body):
+            text = props.append(record.properties, props.MULTI_DISPATCH, result.part.key[1])
+            text = props.append(text, props.MULTI_QUEUE_OFFSET, str(record.queue_offset))
+            records.append(encode_for_client(evolve(record, properties=text)))
+    header = PopReply(
+        pop_time=stamped_ms,
+        invisible_time=request.invisible_time,
+        revive_qid=IN_ORDER,
+        order_count_info=lite_order_counts(count for result in results for count in result.counts),
+    )
+    return Response(header, body=b"".join(records), remark="FOUND")
 
 
 def empty_response(request: PopMessage, code: ResponseCode, remark: str) -> Response[PopReply]:

@@ -10,13 +10,13 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.pop.selection import (
+from dledger_py.broker.pop.selected import (
     InFlightLimitReached,
-    PopSelection,
     QueueBlocked,
     QueueQuery,
     SelectedMessages,
 )
+from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.store.message_reader import BYTES_MAX
 
 CLAIMS_MAX: Final = 1_024
@@ -102,7 +102,7 @@ class Search:
         if part is None or (part.follows_failure and self._messages):
             return False
         self.parts.append(part)
-        self._messages += len(part.chosen)
+        self._messages += part.count
         self._bytes += part.size
         return (
             part.follows_failure

@@ -14,22 +14,39 @@ See also: `state.pops` defines which messages can be claimed. `operation` suspen
 messages and sends the response.
 """
 
+import math
 from collections.abc import Callable, Sequence
+from itertools import islice
 from typing import Final
 
-from attrs import define, field, frozen
+from attrs import define, field
 
+from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
-from dledger_py.broker.formats import UNIT, UNIT_LOCATION
+from dledger_py.broker.formats import UNIT
+from dledger_py.broker.pop.keyed_selection import LOOK_AHEAD_STEP, KeyedSelection, admission_room
+from dledger_py.broker.pop.selected import (
+    RECHECK_MS,
+    Cursor,
+    InFlightLimitReached,
+    QueueBlocked,
+    QueueIndex,
+    QueueQuery,
+    SelectedMessages,
+    Span,
+    count_within,
+    spans_of,
+    unit_size,
+)
 from dledger_py.broker.state import pops
-from dledger_py.broker.state.commands.pops import next_pop_offset
+from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
+from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, offsets_to_runs
 from dledger_py.broker.store.message_reader import FetchedRecords, matching_indexes
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
-
-MessageFilter = frozenset[int] | SqlFilter | None
 
 SCANNED_MAX: Final = 4_000
 """The number of index entries to read from a queue at a time. Each read takes about 0.3 ms.
@@ -43,70 +60,8 @@ SKIPPED_MESSAGES_MAX: Final = 2_000
 FILTERING_MS_MAX: Final = 5
 """How long an SQL92 filter may run on the event loop for each queue."""
 
-RECHECK_MS: Final = 200
-"""How long to wait before rechecking a queue that has proposals in flight."""
-
 CURSORS_MAX: Final = 100_000
 """The maximum number of cursors. At this limit, cursors without proposals in flight are dropped."""
-
-
-@frozen(kw_only=True)
-class QueueQuery:
-    """The parameters of a pop's search in one queue."""
-
-    key: PopKey
-    origin: Origin
-    message_filter: MessageFilter
-    init_mode: int
-    ordered: bool = False
-    attempt_id: str = ""
-
-
-@frozen(kw_only=True)
-class SelectedMessages:
-    """The messages selected from one queue, with their locations in the log."""
-
-    key: PopKey
-    origin: Origin
-    claim: Claim
-    units: bytes
-    first_unit_offset: int
-    """The queue offset of the first unit."""
-    chosen: Sequence[int]
-    """The indexes of the selected units."""
-    size: int
-    fetched: FetchedRecords | None = None
-    """The records, if the filter had to read them."""
-    follows_failure: bool = False
-    """Whether these are ordered messages that were popped before but not acknowledged."""
-
-    @property
-    def offsets(self) -> list[int]:
-        """The queue offsets of the selected messages."""
-        return [self.first_unit_offset + index for index in self.chosen]
-
-
-@frozen
-class QueueBlocked:
-    """Indicates that an ordered queue cannot be popped because it has messages in flight."""
-
-    until_ms: int
-
-
-class InFlightLimitReached(Exception):
-    """Raised when no more messages can be popped because too many are in flight."""
-
-
-@define(eq=False)
-class Cursor:
-    """The expected progress of a consumer group in a queue."""
-
-    next_offset: int
-    """The group's predicted next offset. It is valid only while proposals are in flight."""
-    in_flight: int = 0
-    scanned_to: int = 0
-    """No message before this offset matches `message_filter`."""
-    message_filter: MessageFilter = None
 
 
 @define(eq=False)
@@ -138,11 +93,13 @@ class PopSelection:
             # Messages from unordered pops are in flight. Ordered consumption starts once they have
             # been acknowledged or redelivered.
             return QueueBlocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
+        if self._is_keyed(query, queue):
+            return self._select_keyed(query, queue, limit, bytes_max)
+        if _is_lite(query.key) and (skip := self._skip_trimmed_lite(query, queue)):
+            return skip
         if queue is not None and queue.order.held:
             return self._select_released(query, queue, limit, bytes_max)
-        offset = self._next_offset(query.key, query.init_mode)
-        _group, topic, queue_id = query.key
-        end = broker.queues.next_offset(topic, queue_id)
+        offset, end = self._next_offset(query), self._end_offset(query)
         if offset > end:
             return self._skip_to(query, end, end)
         if offset == end:
@@ -158,10 +115,28 @@ class PopSelection:
         if queue is not None and query.ordered and queue.checkpoints:
             return False
         if queue is not None and queue.order.held:
-            return self._blocked_until_ms(query, queue) <= broker.now_ms()
-        _group, topic, queue_id = query.key
-        end = broker.queues.next_offset(topic, queue_id)
-        return self._next_offset(query.key, query.init_mode) != end
+            if self.blocked_until_ms(query) <= broker.now_ms():
+                return True
+            if not self._is_keyed(query, queue) or admission_room(broker, queue.order) <= 0:
+                return False
+        return self._next_offset(query) != self._end_offset(query)
+
+    def blocked_until_ms(self, query: QueueQuery) -> float:
+        """Return when an ordered queue's unacknowledged messages can next be popped.
+
+        The result is 0 if the query repeats an earlier pop, and infinity if there are no such
+        messages.
+        """
+        queue = self.broker.state.pops.get(query.key)
+        if queue is None or not queue.order.held:
+            return math.inf
+        order = queue.order
+        return min(
+            0
+            if query.ordered and sequence.is_retry(query.attempt_id)
+            else sequence.blocked_until_ms()
+            for sequence in (order.by_key.values() if self._is_keyed(query, queue) else (order,))
+        )
 
     def reader_for(self, query: QueueQuery) -> Callable[[], object]:
         """Return a function that loads the uncached records that `select` needs.
@@ -169,27 +144,28 @@ class PopSelection:
         Run the function in a worker thread before calling `select` again.
         """
         _group, topic, queue_id = query.key
-        offset = self._next_offset(query.key, query.init_mode)
+        offset, reader = self._next_offset(query), self.broker.reader
+        if query.keyed:
+            following = self.broker.queues.range(topic, queue_id, offset, LOOK_AHEAD_STEP)
+            return lambda: list(reader.read_properties(following))
         cursor = self._cursors.get(query.key)
         if cursor is not None and cursor.message_filter == query.message_filter:
             offset = max(offset, cursor.scanned_to)
         units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
         message_filter = query.message_filter
         assert isinstance(message_filter, SqlFilter)
-        return lambda: self.broker.reader.select(units, offset, message_filter.matches)
+        return lambda: reader.select(units, offset, message_filter.matches)
 
     def count_left(self, query: QueueQuery) -> int:
         """Count the messages in a queue that have not been delivered to the consumer group yet."""
-        _group, topic, queue_id = query.key
-        end = self.broker.queues.next_offset(topic, queue_id)
-        return max(0, end - self._next_offset(query.key, query.init_mode))
+        return max(0, self._end_offset(query) - self._next_offset(query))
 
     def skipped(self, query: QueueQuery) -> SelectedMessages | None:
         """Return a claim that skips the non-matching messages scanned so far, if any."""
         cursor = self._cursors.get(query.key)
         if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
             return None
-        offset = self._next_offset(query.key, query.init_mode)
+        offset = self._next_offset(query)
         return (
             self._skip_to(query, offset, cursor.scanned_to) if offset < cursor.scanned_to else None
         )
@@ -198,54 +174,67 @@ class PopSelection:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
         cursor = self._cursor(part.key)
         cursor.next_offset = part.claim.next_offset
-        cursor.in_flight += 1
+        cursor.proposed.append(part)
         cursor.scanned_to = 0
         return cursor
 
     def mark_completed(self, part: SelectedMessages, cursor: Cursor, *, succeeded: bool) -> None:
         """Record a proposal's completion. If the proposal was declined or lost, drop the cursor."""
-        cursor.in_flight -= 1
-        is_obsolete = not succeeded or (cursor.in_flight <= 0 and not cursor.scanned_to)
+        cursor.proposed.remove(part)
+        is_obsolete = not succeeded or not (cursor.proposed or cursor.scanned_to)
         if is_obsolete and self._cursors.get(part.key) is cursor:
             del self._cursors[part.key]
+        if part.keys:  # Other pops may have skipped these keys while the claim was in flight.
+            self.broker.held_pops.wake_unblocked(*part.key[:2])
 
     def forget(self) -> None:
         """Drop all cursors after a leader change."""
         self._cursors.clear()
 
-    def _next_offset(self, key: PopKey, init_mode: int) -> int:
+    def _index(self, key: PopKey) -> QueueIndex:
+        return self.broker.lite_index if _is_lite(key) else self.broker.queues
+
+    def _end_offset(self, query: QueueQuery) -> int:
+        return self._index(query.key).next_offset(*query.key[1:])
+
+    @staticmethod
+    def _is_keyed(query: QueueQuery, queue: PopQueue | None) -> bool:
+        return query.keyed and (queue is None or queue.order.allows_keyed_pops)
+
+    def _next_offset(self, query: QueueQuery) -> int:
         """Return the offset at which the next pop starts.
 
         The offset can be past the end of the queue if the queue was re-created.
         """
-        broker = self.broker
+        broker, key = self.broker, query.key
         _group, topic, queue_id = key
-        first = broker.queues.min_offset(topic, queue_id)
+        first = broker.queues.min_offset(topic, queue_id)  # This is 0 for a lite topic.
         cursor = self._cursors.get(key)
-        if cursor is not None and cursor.in_flight > 0:
+        if cursor is not None and cursor.proposed:
             return max(cursor.next_offset, first)
-        offset = next_pop_offset(broker.state, key)
+        if self._is_keyed(query, broker.state.pops.get(key)):
+            offset = next_admitted_offset(broker.state, key)
+        else:
+            offset = next_pop_offset(broker.state, key)
         if offset is None:
             # As with pulls, a new consumer group starts at the first message if the queue has never
             # been trimmed.
             initial_offset = broker.state.deletions.first_offset(topic, queue_id)
-            if init_mode == FROM_FIRST or first == initial_offset:
+            if query.init_mode == FROM_FIRST or first == initial_offset:
                 return first
             return max(first, broker.queues.next_offset(topic, queue_id) - 1)
         return max(offset, first)
 
     def _is_in_flight(self, key: PopKey) -> bool:
         cursor = self._cursors.get(key)
-        return cursor is not None and cursor.in_flight > 0
+        return cursor is not None and bool(cursor.proposed)
 
     def _cursor(self, key: PopKey) -> Cursor:
         cursor = self._cursors.get(key)
         if cursor is None:
             if len(self._cursors) >= CURSORS_MAX:
                 self._cursors = {
-                    other_key: other
-                    for other_key, other in self._cursors.items()
-                    if other.in_flight > 0
+                    other_key: other for other_key, other in self._cursors.items() if other.proposed
                 }
             cursor = self._cursors[key] = Cursor(0)
         return cursor
@@ -255,15 +244,41 @@ class PopSelection:
         claim = Claim(
             topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
         )
-        return SelectedMessages(
-            key=query.key,
-            origin=query.origin,
-            claim=claim,
-            units=b"",
-            first_unit_offset=first,
-            chosen=(),
-            size=0,
+        return SelectedMessages(key=query.key, origin=query.origin, claim=claim)
+
+    def _skip_trimmed_lite(
+        self, query: QueueQuery, queue: PopQueue | None
+    ) -> SelectedMessages | None:
+        """Return a claim that skips a lite topic's trimmed messages, if the group has to.
+
+        The replicated state does not know the first offset of a lite topic, so trimming the log
+        cannot move the group's offset.
+        """
+        is_blocked = queue is not None and self.blocked_until_ms(query) > self.broker.now_ms()
+        if is_blocked or self._is_in_flight(query.key):
+            return None
+        index, (_group, topic, queue_id) = self.broker.lite_index, query.key
+        offset = self._next_offset(query)
+        if offset >= self._end_offset(query) or index.range(topic, queue_id, offset, 1):
+            return None
+        return self._skip_to(query, offset, index.min_offset(topic, queue_id))
+
+    def _select_keyed(
+        self, query: QueueQuery, queue: PopQueue | None, limit: int, bytes_max: int
+    ) -> SelectedMessages | QueueBlocked | None:
+        offset, end = self._next_offset(query), self._end_offset(query)
+        if offset > end:
+            return self._skip_to(query, end, end)
+        cursor = self._cursors.get(query.key)
+        selection = KeyedSelection(
+            broker=self.broker,
+            query=query,
+            order=OrderedQueue() if queue is None else queue.order,
+            proposed=() if cursor is None else cursor.proposed,
+            first_offset=offset,
+            limit=limit,
         )
+        return selection.select(bytes_max)
 
     def _select_next(
         self, query: QueueQuery, offset: int, end: int, limit: int, bytes_max: int
@@ -281,7 +296,7 @@ class PopSelection:
         if scanned_to == end:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
-        units = self.broker.queues.range(topic, queue_id, scanned_to, scan_count)
+        units = self._index(query.key).range(topic, queue_id, scanned_to, scan_count)
         selected_indexes, next_offset, fetched = self._apply_filter(
             query.message_filter, units, scanned_to, limit, bytes_max
         )
@@ -302,14 +317,14 @@ class PopSelection:
             next_offset=next_offset,
             runs=offsets_to_runs(offsets),
         )
+        span = Span(scanned_to, units, selected_indexes)
         return SelectedMessages(
             key=query.key,
             origin=query.origin,
             claim=claim,
-            units=units,
-            first_unit_offset=scanned_to,
-            chosen=selected_indexes,
-            size=_total_size(units, selected_indexes),
+            spans=(span,),
+            count=len(offsets),
+            size=span.size,
             fetched=fetched,
         )
 
@@ -346,41 +361,36 @@ class PopSelection:
     ) -> SelectedMessages | QueueBlocked | None:
         """Select ordered messages that were popped earlier and are available again."""
         broker = self.broker
-        until_ms = self._blocked_until_ms(query, queue)
+        until_ms = int(self.blocked_until_ms(query))
         if self._is_in_flight(query.key):
             return QueueBlocked(max(until_ms, broker.now_ms() + RECHECK_MS))
         if until_ms > broker.now_ms():
             return QueueBlocked(until_ms)
         _group, topic, queue_id = query.key
-        held_offsets = tuple(queue.order.held)[:limit]
-        first = held_offsets[0]
-        units = broker.queues.range(topic, queue_id, first, held_offsets[-1] - first + 1)
-        selected_indexes = _truncate_to_limits(
-            units, [offset - first for offset in held_offsets], limit, bytes_max
-        )
-        offsets = [first + index for index in selected_indexes]
+        index = self._index(query.key)
+        offsets = list(islice(queue.order.held, limit))
+        offsets = offsets[: count_within(index, query.key, offsets, bytes_max)]
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
-            first_offset=first,
+            first_offset=offsets[0],
             next_offset=offsets[-1] + 1,
             runs=offsets_to_runs(offsets),
         )
+        spans = spans_of(index, query.key, claim.runs)
         return SelectedMessages(
             key=query.key,
             origin=query.origin,
             claim=claim,
-            units=units,
-            first_unit_offset=first,
-            chosen=selected_indexes,
-            size=_total_size(units, selected_indexes),
+            spans=spans,
+            count=len(offsets),
+            size=sum(span.size for span in spans),
             follows_failure=until_ms > 0,  # `until_ms` is 0 if the pop reuses the attempt id.
         )
 
-    def _blocked_until_ms(self, query: QueueQuery, queue: PopQueue) -> int:
-        if query.attempt_id and query.ordered and query.attempt_id == queue.order.attempt_id:
-            return 0
-        return queue.order.blocked_until_ms()
+
+def _is_lite(key: PopKey) -> bool:
+    return key[1].startswith(QUEUE_NAME_PREFIX)
 
 
 def _truncate_to_limits(
@@ -390,12 +400,8 @@ def _truncate_to_limits(
     selected_indexes: list[int] = []
     total = 0
     for index in indexes[:limit]:
-        total += UNIT_LOCATION.unpack_from(units, index * UNIT.size)[1]
+        total += unit_size(units, index)
         if selected_indexes and total > bytes_max:
             break
         selected_indexes.append(index)
     return selected_indexes
-
-
-def _total_size(units: bytes, selected_indexes: Sequence[int]) -> int:
-    return sum(UNIT_LOCATION.unpack_from(units, index * UNIT.size)[1] for index in selected_indexes)

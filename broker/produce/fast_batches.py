@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 from zlib_ng.zlib_ng import crc32
 
 from dledger_py import native
+from dledger_py.broker.produce.routing import ROUTING_PROPERTIES
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.remoting.wire import properties as props
@@ -30,6 +31,7 @@ _SLOW_PATH_MARKERS: Final = tuple(
         props.TIMER_DELIVER_MS,
         props.START_DELIVER_TIME,
         props.TRANSACTION_PREPARED,
+        *ROUTING_PROPERTIES,
         *UNSUPPORTED_PROPERTIES,
     )
 )

@@ -32,8 +32,9 @@ from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_responses import FastResponses
 from dledger_py.broker.produce.message_encoding import encode_broker_properties
-from dledger_py.broker.produce.message_types import accepts_any_type
+from dledger_py.broker.produce.message_types import checks_types
 from dledger_py.broker.produce.put_batch import PutBatch
+from dledger_py.broker.produce.routing import ROUTING_PROPERTIES
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
@@ -59,6 +60,7 @@ _SLOW_PATH_MARKERS: Final = (
     props.MSG_REGION,
     props.POP_CK,
     props.START_DELIVER_TIME,
+    *ROUTING_PROPERTIES,
     *(key for key in UNSUPPORTED_PROPERTIES if not key.startswith("TIMER_")),
 )
 """A message is left to `SendHandler` if any of these strings appears in its properties."""
@@ -284,7 +286,7 @@ class FastSends:
             or names.is_retry_topic(name)
             or len(encoded_name) > TOPIC_SIZE_V1_MAX
             or len(self._store_host) != 8
-            or (self._config.check_message_types and not accepts_any_type(config))
+            or checks_types(self._config, config)
         ):
             return None
         if len(self._topics) >= _TOPICS_MAX:

@@ -29,7 +29,13 @@ from dledger_py.broker.delay.requested_delays import (
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
-from dledger_py.broker.produce.message_types import accepts_any_type, check_type
+from dledger_py.broker.produce.message_types import PRIORITY, check_type, checks_types, message_type
+from dledger_py.broker.produce.routing import (
+    LITE_BYTES_MAX,
+    check_batchable,
+    check_lite_message,
+    priority_queue_id,
+)
 from dledger_py.broker.produce.topic_checks import SendTarget
 from dledger_py.broker.produce.unsupported_properties import check_supported
 from dledger_py.broker.record_copies import fit_properties
@@ -83,6 +89,9 @@ class EncodedMessages:
     recall_handle: str | None = None
     """The recall handle, if the message has an explicit delivery time.
     """
+    is_lite: bool = False
+    queue_id: int | None = None
+    """The destination queue, if it may differ from the one that the producer requested."""
 
 
 @define(eq=False)
@@ -134,17 +143,24 @@ class MessageEncoder:
         text = request.properties
         properties = props.decode(text)
         is_resent = _is_resent(topic.name, properties)
-        if not (names.is_retry_topic(topic.name) or names.is_dead_letter_topic(topic.name)):
-            check_supported(properties)
         if self._normalise_delivery_time(properties, is_resent=is_resent):
             text = props.encode(properties)
-        if config.check_message_types:
+        is_lite = False
+        if not (names.is_retry_topic(topic.name) or names.is_dead_letter_topic(topic.name)):
+            check_supported(properties)
+            if is_lite := props.LITE_TOPIC in properties:
+                check_lite_message(broker, topic, properties)
+            elif message_type(properties) == PRIORITY:
+                queue_id = priority_queue_id(topic, properties[props.PRIORITY])
+            elif props.PRIORITY in properties:  # As in RocketMQ, the other types take precedence.
+                text = _without_keys(text, {props.PRIORITY})
+        if checks_types(config, topic):
             check_type(topic, properties)
         is_half = self._is_half(request, properties)
         delay = parse_delay_for_topic(
             topic.name, properties, broker.now_ms(), config.delay_levels_ms
         )
-        spare_bytes = 0
+        spare_bytes = LITE_BYTES_MAX if is_lite else 0
         if is_half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.
                 delay, spare_bytes = None, DELAY_BYTES_MAX
@@ -170,7 +186,9 @@ class MessageEncoder:
         encoded_properties = text.encode()
         if len(encoded_properties) + spare_bytes > props.PROPERTIES_SIZE_MAX:
             fitted_content = (
-                self._shrink_to_fit(text, body, topic, delay) if is_resent and not is_half else None
+                self._shrink_to_fit(text, body, topic, delay)
+                if is_resent and not spare_bytes and not is_half
+                else None
             )
             if fitted_content is None:
                 raise IllegalMessage(
@@ -193,7 +211,12 @@ class MessageEncoder:
         record = self._record(
             request, topic, queue, request.flag, born_host, body, encoded_properties
         )
-        return EncodedMessages(unique_id, ((*queue, _tag_code(properties), record),))
+        return EncodedMessages(
+            unique_id,
+            ((*queue, _tag_code(properties), record),),
+            is_lite=is_lite,
+            queue_id=None if is_half else queue_id,
+        )
 
     def _shrink_to_fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
@@ -245,7 +268,9 @@ class MessageEncoder:
             raise IllegalMessage("batch request does not support retry group")
         if request.sys_flag & records.TRANSACTION_MASK:
             raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
-        check_supported(props.decode(request.properties))
+        batch_properties = props.decode(request.properties)
+        check_supported(batch_properties)
+        check_batchable(batch_properties)
         unique_id = props.find(request.properties, props.UNIQ_KEY) or self.new_unique_id()
         fast_messages = self._fast_batch(request, target, body, born_host)
         if fast_messages is not None:
@@ -261,6 +286,7 @@ class MessageEncoder:
                     f"malformed batch: message properties are not valid UTF-8: {error}"
                 ) from error
             check_supported(properties)
+            check_batchable(properties)
             convert_start_deliver_time(properties)
             if parse_delay(properties, broker.now_ms()) is not None:
                 raise IllegalMessage(
@@ -268,7 +294,7 @@ class MessageEncoder:
                 )
             if half_records.is_marked_as_half(properties):
                 raise IllegalMessage(HALF_MESSAGE_IN_BATCH)
-            if config.check_message_types:
+            if checks_types(config, topic):
                 check_type(topic, properties)
             record = self._record(
                 request, topic, queue, item.flag, born_host, item.body, item.properties
@@ -290,7 +316,7 @@ class MessageEncoder:
         name, store_host = topic.name.encode(), broker.store_host
         if (
             topic.filter_type != "SINGLE_TAG"
-            or (broker.config.check_message_types and not accepts_any_type(topic))
+            or checks_types(broker.config, topic)
             or len(born_host) != 8
             or len(store_host) != 8
             or len(name) > records.TOPIC_SIZE_V1_MAX

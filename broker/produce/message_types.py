@@ -13,6 +13,7 @@ from typing import Final
 
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.half_records import is_marked_as_half
+from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.wire import properties as props
@@ -23,6 +24,8 @@ NORMAL: Final = "NORMAL"
 FIFO: Final = "FIFO"
 DELAY: Final = "DELAY"
 TRANSACTION: Final = "TRANSACTION"
+PRIORITY: Final = "PRIORITY"
+LITE: Final = "LITE"
 MIXED: Final = "MIXED"
 
 _DELAY_PROPERTIES: Final = (
@@ -36,16 +39,36 @@ _DELAY_PROPERTIES: Final = (
 def message_type(properties: Mapping[str, str]) -> str:
     """Return the type of a message.
 
-    If the properties indicate several types, the order of precedence is transaction, delay, FIFO.
+    If the properties indicate several types, the order of precedence is transaction, delay, FIFO,
+    priority, lite.
     """
     if is_marked_as_half(properties):
         return TRANSACTION
     if any(key in properties for key in _DELAY_PROPERTIES):
         return DELAY
-    return FIFO if props.SHARDING_KEY in properties else NORMAL
+    if props.SHARDING_KEY in properties:
+        return FIFO
+    if props.PRIORITY in properties:
+        return PRIORITY
+    return LITE if props.LITE_TOPIC in properties else NORMAL
 
 
-def accepts_any_type(topic: TopicConfig) -> bool:
+def topic_type(topic: TopicConfig | None) -> str:
+    """Return the type of message that a topic is meant for."""
+    return dict(topic.attributes).get(ATTRIBUTE, NORMAL) if topic and topic.attributes else NORMAL
+
+
+def checks_types(config: BrokerConfig, topic: TopicConfig) -> bool:
+    """Check whether sends to this topic need `check_type`.
+
+    A lite parent always does, because lite consumers would never receive its other messages.
+    """
+    if config.check_message_types:
+        return not _accepts_any_type(topic)
+    return topic_type(topic) == LITE
+
+
+def _accepts_any_type(topic: TopicConfig) -> bool:
     """Check whether the topic accepts messages of any type.
 
     This is true of retry and dead-letter topics, because consumers send back messages of all types.
@@ -62,9 +85,7 @@ def check_type(topic: TopicConfig, properties: Mapping[str, str]) -> None:
 
     **Raises** `IllegalMessage` if the topic does not accept that type.
     """
-    if accepts_any_type(topic):
-        return
-    expected = dict(topic.attributes).get(ATTRIBUTE, NORMAL)
+    expected = topic_type(topic)
     actual = message_type(properties)
     if actual != expected:
         raise IllegalMessage(

@@ -18,7 +18,7 @@ from attrs import define, field
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.proposing.pipeline import Pipeline
 from dledger_py.broker.proposing.proposer import Proposer
-from dledger_py.broker.state.put_messages import Message, encode_put_messages
+from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.statistics.durations import Durations
 
@@ -63,6 +63,7 @@ class PutBatch:
     record_bytes: int = field(default=0, init=False)
     _sends: list[tuple[int, int, Completed, Failed]] = field(factory=list, init=False)
     """For each send, the index of its first message, its message count, and its callbacks."""
+    _has_lite_messages: bool = field(default=False, init=False)
     _fast_sends: list[FastSend] = field(factory=list, init=False)
     _identities: dict[int, int] = field(factory=dict, init=False)
     """The index of the first message of each send, keyed by identity."""
@@ -88,6 +89,7 @@ class PutBatch:
         *,
         identity: int = 0,
         others: Sequence[int] = (),
+        is_lite: bool = False,
     ) -> None:
         """Store these messages consecutively and atomically.
 
@@ -109,6 +111,7 @@ class PutBatch:
             self._other_identities += others
         self._sends.append((len(batch), len(messages), completed, failed))
         batch.extend(messages)
+        self._has_lite_messages |= is_lite
         self.record_bytes += size
 
     def add_fast(self, message: Message, identity: int, *response_fields: object) -> None:
@@ -163,6 +166,8 @@ class PutBatch:
         if not self.messages:
             return
         payload = encode_put_messages(self._now_ms(), self.messages)
+        if self._has_lite_messages:
+            payload, self._has_lite_messages = with_lite_version(payload), False
         sends, fast_sends, identities = self._sends, self._fast_sends, self._identities
         others, durations, count = self._other_identities, self._durations, len(self.messages)
         self.messages, self.record_bytes, self._sends, self._fast_sends = [], 0, [], []

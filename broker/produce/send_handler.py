@@ -14,7 +14,7 @@ AbstractSendMessageProcessor.java.
 from collections.abc import Sequence
 from typing import Any, Final, cast
 
-from attrs import define
+from attrs import define, evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
@@ -75,6 +75,8 @@ class SendHandler:
         if not body and not request.batch:
             raise IllegalMessage("the message body is empty")
         encoded = self.encoder.encode(request, target, body, client_host(context))
+        if encoded.queue_id is not None and encoded.queue_id != target.queue_id:
+            target = evolve(target, queue_id=encoded.queue_id)
         send = _Send(
             handler=self,
             target=target,
@@ -138,7 +140,14 @@ class _Send:
         others: Sequence[int] = ()
         if identity and self.is_batch and handler.duplicates is not None:
             others = handler.duplicates.remaining_identities(messages)
-        broker.put_batch.add(messages, completed, failed, identity=identity, others=others)
+        broker.put_batch.add(
+            messages,
+            completed,
+            failed,
+            identity=identity,
+            others=others,
+            is_lite=self.encoded.is_lite,
+        )
 
     def stored(self, replies: Sequence[MessageReply]) -> None:
         """Respond with the ids and queue offset of the stored messages.

@@ -11,13 +11,8 @@ from typing import Final
 
 from dledger_py.broker.errors import IllegalMessage
 
-_PRIORITY: Final = "_SYS_MSG_PRIORITY_"
-_PROXY_MARKER: Final = "__BORNHOST"
-
 UNSUPPORTED_PROPERTIES: Final = {
-    "INNER_MULTI_DISPATCH": "light message queues; send the message to each topic instead",
-    "__LITE_TOPIC": "lite topics; use a topic, a tag or a message group instead",
-    _PRIORITY: "delivery by priority; use one topic for each priority instead",
+    "INNER_MULTI_DISPATCH": "light message queues; use lite topics instead",
     "TIMER_DEL_UNIQKEY": "deleting a delayed message by sending another message; recall it instead",
 }
 """For each property, the unsupported feature and a suggested alternative."""
@@ -26,13 +21,10 @@ UNSUPPORTED_PROPERTIES: Final = {
 def check_supported(properties: Mapping[str, str]) -> None:
     """Check that the broker supports all of a message's properties.
 
-    A priority is accepted on a message that was sent over gRPC, because that protocol returns the
-    priority to consumers as a message field (see docs/grpc.md).
-
     **Raises** `IllegalMessage` if a property would be ignored.
     """
     for key, feature in UNSUPPORTED_PROPERTIES.items():
-        if key in properties and not (key == _PRIORITY and _PROXY_MARKER in properties):
+        if key in properties:
             raise IllegalMessage(
                 f"property {key} is {properties[key][:40]!r}, but this broker does not support"
                 f" {feature}"

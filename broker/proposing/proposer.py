@@ -17,6 +17,7 @@ from dledger_py.broker.errors import (
     NoLeader,
     OutcomeUnknown,
     TooBusy,
+    TooManySubscriptions,
     TopicNotFound,
 )
 from dledger_py.broker.registration.registrar import Registrar
@@ -158,6 +159,8 @@ def _declined_error(reply: Declined) -> Exception:
     match reply.reason:
         case Reason.TABLE_FULL | Reason.INVALID_ATTRIBUTE | Reason.EXISTS:
             return Refused(reply.detail)  # RocketMQ has no specific codes for these.
+        case Reason.QUOTA_EXCEEDED:
+            return TooManySubscriptions(reply.detail)
         case Reason.OUTDATED:
             return IllegalOperation(f"too late: {reply.detail}")
         case Reason.UNKNOWN_TOPIC:

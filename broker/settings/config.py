@@ -223,6 +223,11 @@ class BrokerConfig:
         doc="when a message is acknowledged: with sync, once a majority of members have it on "
         "disk; with async, once a majority have it in memory, shortly before it reaches the disk",
     )
+    lite_topics_max: int = setting(
+        2_000_000,
+        doc="the maximum number of lite topics in the broker group; a message that would create "
+        "another one is rejected",
+    )
     deduplication_messages: int = setting(
         60_000,
         doc="the number of recent messages to remember in order to detect duplicate sends; each "

@@ -39,6 +39,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "deduplication_messages": (0, 4_000_000),  # 320 MB of memory
     "deduplication_s": (0, 7 * 86_400),
     "default_topic_queues": (1, QUEUES_MAX),
+    "lite_topics_max": (0, 20_000_000),  # about 1 GB of memory
     "max_message_bytes": (1, MESSAGE_BYTES_LIMIT),
     "client_memory_bytes": (0, PETABYTE),
     "grpc.memory_bytes": (0, PETABYTE),

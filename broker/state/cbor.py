@@ -2,7 +2,7 @@
 
 A class is encoded as an array of its fields, in definition order. Tuples and
 NamedTuples are also encoded as arrays, without field names. The only other values are 64-bit
-integers, strings, booleans and null.
+integers, strings, byte strings, booleans and null.
 
 Invariants: Every value has exactly one encoding. The decoder re-encodes its result and compares the
 bytes, so it rejects overlong integers, indefinite lengths, trailing bytes, tags and maps. The
@@ -68,8 +68,8 @@ class Converter(Generic[T]):
 def converter(kind: type[T]) -> Converter[T]:
     """Derive the converter for a type from its annotations.
 
-    The supported types are `int`, `str`, `bool` and `X | None`, as well as tuples, NamedTuples and
-    attrs classes whose fields have supported types.
+    The supported types are `int`, `str`, `bytes`, `bool` and `X | None`, as well as tuples,
+    NamedTuples and attrs classes whose fields have supported types.
     """
     return _converter(kind)
 
@@ -126,6 +126,7 @@ def _check_i64(value: Primitives) -> int:
 
 _SCALARS: Final[dict[Any, Converter[Any]]] = {
     str: _exact_type(str),
+    bytes: _exact_type(bytes),
     bool: _exact_type(bool),
     int: Converter(_i64, _check_i64),
 }

@@ -22,6 +22,7 @@ from dledger_py.broker.state.commands.delays import (
     RecallMessage,
     decode_move,
 )
+from dledger_py.broker.state.commands.lite import ChangeLiteSubscription, CleanUpLiteTopics
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
@@ -29,6 +30,7 @@ from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
     AcknowledgeMessages,
     ExpirePops,
+    PopKeyedMessages,
     PopMessages,
     RedeliverMessages,
     SetRequestMode,
@@ -88,6 +90,9 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     28: PutPolicies,
     29: DeletePolicies,
     30: SuspendMessages,
+    31: PopKeyedMessages,
+    32: ChangeLiteSubscription,
+    33: CleanUpLiteTopics,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

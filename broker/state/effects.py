@@ -36,6 +36,30 @@ class IndexMessages(Struct, frozen=True, gc=False):
 
 
 @frozen
+class IndexLiteMessages:
+    """Messages were stored in lite topics. Index them, and wake the subscribers' long polls."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+    first_offset: int
+    units: bytes
+    """The units for consecutive offsets of the queue `names.LITE_INDEX`."""
+    topics: tuple[tuple[str, str], ...]
+    """The (parent, name) of each lite topic that received a message."""
+
+
+@frozen(kw_only=True)
+class LiteSubscriptionChanged:
+    """A client's set of lite topics changed, or the client was denied an exclusive lite topic."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+    group: str
+    client_id: str
+    added: tuple[str, ...] = ()
+    evicted: tuple[str, ...] = ()
+    """The lite topics that another client holds exclusively. The client must be notified."""
+
+
+@frozen
 class DropQueues:
     """A topic was deleted. Delete its index, and wake its long polls."""
 
@@ -122,6 +146,8 @@ class QueueFreed:
 
 Effect = (
     IndexMessages
+    | IndexLiteMessages
+    | LiteSubscriptionChanged
     | DropQueues
     | BeginQueues
     | TrimQueues

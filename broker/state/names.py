@@ -30,6 +30,11 @@ TRACE_TOPIC: Final = "RMQ_SYS_TRACE_TOPIC"
 TIMER_TOPIC: Final = "rmq_sys_wheel_timer"
 CHECKPOINT_TOPIC: Final = "CHECKPOINT_TOPIC"
 
+LITE_INDEX: Final = "$lite"
+"""The name of the queue that indexes the messages of all lite topics (see `lite_topics`). It is not
+a topic, and no topic can have this name.
+"""
+
 SYSTEM_TOPICS: Final = frozenset(
     {
         TEMPLATE_TOPIC,

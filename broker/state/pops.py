@@ -18,11 +18,7 @@ offsets, a bit mask of the messages that are still in flight, and their due time
 identifies a checkpoint by its first offset and the timestamp of the pop. When a message's invisible
 time changes, the message moves to a separate checkpoint.
 
-In a group that consumes in order (see `OrderedState`), a queue has one consumer at a time.
-Other pops receive nothing until all in-flight messages are acknowledged or due. An
-unacknowledged message stays at its offset. The next pop returns that message again, with a count of
-failed attempts. The count is incremented only for the first unacknowledged message, because an
-ordered consumer stops at the first failure.
+A group that consumes in order has no checkpoints (see `ordered_pops`).
 
 Invariants: A message is in flight under one handle at a time. A handle becomes invalid when it is
 replaced or when its message is finished. A pop is declined unless its first offset matches the
@@ -46,6 +42,7 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.replies import Reason
 
 IN_FLIGHT_MAX: Final = 10_000
@@ -56,6 +53,11 @@ IN_FLIGHT_MAX: Final = 10_000
 CHECKPOINTS_MAX: Final = 100_000
 """The maximum number of checkpoints across all groups. This limit and `IN_FLIGHT_MAX` affect the
 results of commands, so raising either requires a coordinated upgrade.
+"""
+
+KEYED_MESSAGES_MAX: Final = 8_192
+"""The maximum number of messages that keyed pops may admit per queue and group. It is below
+`IN_FLIGHT_MAX`, so that other kinds of pops can still take over these messages.
 """
 
 MESSAGES_MAX: Final = 63
@@ -125,6 +127,30 @@ class Claim:
     """The claimed offsets in ascending order. If there are none, the group only skips messages."""
 
 
+@frozen(kw_only=True)
+class KeyedClaim(Claim):
+    """The messages that a keyed pop admits and claims in one queue.
+
+    `first_offset` and `next_offset` delimit the messages that the pop examined. The claimed offsets
+    may precede them, if an earlier pop admitted those messages.
+    """
+
+    admitted: tuple[tuple[int, int], ...]
+    """The (offset, key) of each examined message that matches the filter, in offset order."""
+
+
+class KeyRow(NamedTuple):
+    """The admitted messages of one key, as stored in a snapshot."""
+
+    group: str
+    topic: str
+    queue_id: int
+    key: int
+    attempt_id: str
+    messages: tuple[tuple[int, int | None], ...]
+    """The offset of each message, and the first offset of its handle."""
+
+
 @define
 class Checkpoint:
     """The messages that one pop received from one queue."""
@@ -160,54 +186,17 @@ class Checkpoint:
 
 
 @define
-class OrderedMessage:
-    """An in-flight message that is consumed in order."""
-
-    pop_ms: int
-    until_ms: int
-    count: int
-    """The number of attempts that failed before this pop."""
-    changed: bool = field(default=False, eq=False, kw_only=True)
-    """Whether the consumer changed the invisible time, as in `Checkpoint.changed`."""
-    suspended: bool = field(default=False, kw_only=True)
-    """True if the consumer did not try to process the message. Either the consumer suspended it, or
-    the latest pop did not include it.
-    """
-
-
-@define
-class OrderedState:
-    """The unacknowledged messages of a queue that is consumed in order."""
-
-    attempt_id: str = ""
-    """The id of the latest pop. A pop with the same id is a retry after a lost response."""
-    held: dict[int, OrderedMessage] = field(factory=dict)
-    """The messages, keyed by offset in ascending order."""
-
-    def blocked_until_ms(self) -> int:
-        """Return the time when the queue becomes unblocked, or 0 if nothing is in flight."""
-        return max((message.until_ms for message in self.held.values()), default=0)
-
-    def count_failure(self) -> None:
-        """Count a failed attempt for the message at which the consumer stopped.
-
-        All messages are then marked as suspended until they are popped again.
-        """
-        first = next(iter(self.held.values()))
-        first.count += not first.suspended
-        for message in self.held.values():
-            message.suspended = True
-
-
-@define
 class PopQueue:
     """The in-flight messages of one consumer group in one queue."""
 
     next_offset: int
     """The offset of the group's next pop."""
     checkpoints: dict[Handle, Checkpoint] = field(factory=dict)
-    order: OrderedState = field(factory=OrderedState)
+    order: OrderedQueue = field(factory=OrderedQueue)
     in_flight: int = 0
+    """The number of unacknowledged messages, including those that wait for their key."""
+    counted_keyed: int = field(default=0, eq=False)
+    """This queue's share of `Pops.keyed_messages`."""
     _by_lowest: list[tuple[int, Handle]] = field(factory=list, eq=False)
     _by_time: list[tuple[int, Handle]] = field(factory=list, eq=False)
     # Both heaps are derived from the checkpoints, and may contain stale entries.
@@ -266,16 +255,14 @@ class PopQueue:
     def has(self, handle: Handle) -> bool:
         """Check whether any message is in flight under this handle."""
         return handle in self.checkpoints or any(
-            message.pop_ms == handle[1] for message in self.order.held.values()
+            message.has_handle(handle) for message in self.order.popped()
         )
 
     def offsets_in_flight(self, handle: Handle) -> Sequence[int]:
         """Return the offsets of the messages that are in flight under this handle."""
         if handle in self.checkpoints:
             return self.checkpoints[handle].in_flight()
-        return [
-            offset for offset, message in self.order.held.items() if message.pop_ms == handle[1]
-        ]
+        return [offset for offset, message in self.order.held.items() if message.has_handle(handle)]
 
     def expire(self, handle: Handle, stamped_ms: int) -> None:
         """Mark the messages that are in flight under this handle as due."""
@@ -283,8 +270,8 @@ class PopQueue:
         if checkpoint is not None and checkpoint.until_ms > stamped_ms:
             checkpoint.until_ms = stamped_ms
             heapq.heappush(self._by_time, (stamped_ms, handle))
-        for message in self.order.held.values():
-            if message.pop_ms == handle[1]:
+        for message in self.order.popped():
+            if message.has_handle(handle):
                 message.until_ms = min(message.until_ms, stamped_ms)
 
     def add(self, handle: Handle, checkpoint: Checkpoint) -> None:
@@ -325,6 +312,8 @@ class Pops:
     """The number of checkpoints plus the number of queues that are consumed in order. Readers can
     skip the table while this is 0.
     """
+    keyed_messages: int = 0
+    """The number of unacknowledged messages that keyed pops have admitted."""
     _queues: IndexedDict[PopKey, PopQueue] = field(factory=IndexedDict)
 
     def get(self, key: PopKey) -> PopQueue | None:
@@ -386,23 +375,48 @@ class Pops:
             self.count += 1
         messages = queue.order.held
         if messages:
-            is_retry = bool(attempt_id) and attempt_id == queue.order.attempt_id
+            is_retry = queue.order.is_retry(attempt_id)
             if not is_retry and not self._may_take_over(queue, offsets, stamped_ms):
                 return Reason.OUTDATED
             if not messages.keys() >= set(offsets):
                 return Reason.OUTDATED
             if exact_attempts and not is_retry:
                 queue.order.count_failure()
-            increment = not exact_attempts and not is_retry
-            counts = tuple(messages[offset].count + increment for offset in offsets)
+            for offset in offsets:
+                messages[offset].count += not exact_attempts and not is_retry
+                messages[offset].deliver(stamped_ms, invisible_ms)
         else:
             queue.next_offset = claim.next_offset
             queue.in_flight = len(offsets)
-            counts = (0,) * len(offsets)
+            for offset in offsets:
+                messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, 0)
         queue.order.attempt_id = attempt_id
-        for offset, failures in zip(offsets, counts, strict=True):
-            messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, failures)
-        return counts
+        return tuple(messages[offset].count for offset in offsets)
+
+    def pop_keyed(
+        self, key: PopKey, claim: KeyedClaim, *, stamped_ms: int, invisible_ms: int, attempt_id: str
+    ) -> Reason | tuple[int, ...]:
+        """Admit and pop messages in order per key. The result is the same as for `pop_in_order`."""
+        queue = self._queues.get(key) or PopQueue(claim.next_offset)
+        order, offsets = queue.order, runs_to_offsets(claim.runs)
+        if queue.checkpoints:
+            return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
+        if not order.may_pop_keyed(offsets, dict(claim.admitted), stamped_ms, attempt_id):
+            return Reason.OUTDATED
+        if len(order.held) + len(claim.admitted) > KEYED_MESSAGES_MAX:
+            return Reason.TABLE_FULL
+        if claim.admitted and not order.held:
+            if self.count >= CHECKPOINTS_MAX:
+                return Reason.TABLE_FULL
+            self._queues[key] = queue
+            self.count += 1
+        for offset, message_key in claim.admitted:
+            order.admit(offset, message_key)
+        queue.in_flight += len(claim.admitted)
+        queue.next_offset = claim.next_offset
+        return order.pop_keyed(
+            offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
+        )
 
     def ack(self, key: PopKey, handle: Handle, offset: int) -> bool:
         """Acknowledge a message. Return False if it is not in flight under this handle."""
@@ -410,8 +424,8 @@ class Pops:
         if queue is None:
             return False
         message = queue.order.held.get(offset)
-        if message is not None and message.pop_ms == handle[1]:
-            del queue.order.held[offset]
+        if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
+            queue.order.remove(offset)
             queue.in_flight -= 1
             self.count -= not queue.order.held
             return True
@@ -436,7 +450,7 @@ class Pops:
         """
         queue = self._queues.get(key)
         message = queue.order.held.get(offset) if queue is not None else None
-        if message is not None and message.pop_ms == handle[1]:
+        if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
             message.suspended = suspended
             return message.pop_ms
@@ -468,15 +482,23 @@ class Pops:
         queue = self._queues.get(key)
         if queue is None:
             return None
+        self.recount_keyed(queue)
         if not queue.checkpoints and not queue.order.held:
             del self._queues[key]
         return queue.progress
+
+    def recount_keyed(self, queue: PopQueue) -> None:
+        """Update `keyed_messages` after a change to a queue."""
+        keyed = len(queue.order.held) if queue.order.by_key else 0
+        self.keyed_messages += keyed - queue.counted_keyed
+        queue.counted_keyed = keyed
 
     def drop(self, key: PopKey) -> None:
         """Remove all of a queue's in-flight messages. This invalidates their handles."""
         queue = self._queues.pop(key, None)
         if queue is not None:
             self.count -= len(queue.checkpoints) + bool(queue.order.held)
+            self.keyed_messages -= queue.counted_keyed
 
     def trim(self, starts: Mapping[tuple[str, int], int]) -> tuple[PopKey, ...]:
         """Remove trimmed messages. `starts` contains the new first offset of each queue.
@@ -484,24 +506,26 @@ class Pops:
         Return the keys of the queues that changed. The caller must call `complete` for each of
         them.
         """
-        affected_queues = [
-            (key, queue)
-            for key, queue in self._queues.items()
-            if queue.progress < starts.get(key[1:], 0)
+        keys = [
+            key for key, queue in self._queues.items() if queue.progress < starts.get(key[1:], 0)
         ]
-        for key, queue in affected_queues:
-            first = starts[key[1:]]
-            self.count -= len(queue.checkpoints) + bool(queue.order.held)
-            for handle, checkpoint in list(queue.checkpoints.items()):
-                for offset in checkpoint.in_flight():
-                    if offset < first:
-                        queue.remove(handle, offset)
-            for offset in [offset for offset in queue.order.held if offset < first]:
-                del queue.order.held[offset]
-                queue.in_flight -= 1
-            queue.next_offset = max(queue.next_offset, first)
-            self.count += len(queue.checkpoints) + bool(queue.order.held)
-        return tuple(key for key, _queue in affected_queues)
+        for key in keys:
+            self.trim_queue(key, starts[key[1:]])
+        return tuple(keys)
+
+    def trim_queue(self, key: PopKey, first: int) -> None:
+        """Remove a queue's messages below an offset. The caller must call `complete`."""
+        queue = self._queues[key]
+        self.count -= len(queue.checkpoints) + bool(queue.order.held)
+        for handle, checkpoint in list(queue.checkpoints.items()):
+            for offset in checkpoint.in_flight():
+                if offset < first:
+                    queue.remove(handle, offset)
+        for offset in [offset for offset in queue.order.held if offset < first]:
+            queue.order.remove(offset)
+            queue.in_flight -= 1
+        queue.next_offset = max(queue.next_offset, first)
+        self.count += len(queue.checkpoints) + bool(queue.order.held)
 
     def drop_topic(self, topic: str) -> None:
         """Remove the in-flight messages of a deleted topic from every group."""
@@ -549,9 +573,22 @@ class Pops:
             rows += [
                 Suspension(*key, offset, message.pop_ms)
                 for offset, message in queue.order.held.items()
-                if message.suspended
+                if message.suspended and message.pop_ms != NEVER_POPPED
             ]
         return sorted(rows)
+
+    def key_rows(self) -> list[Primitives]:
+        """Return the fields of a `KeyRow` for each key that has admitted messages, sorted."""
+        return sorted(
+            (
+                *key,
+                message_key,
+                sequence.attempt_id,
+                [(offset, message.first_offset) for offset, message in sequence.held.items()],
+            )
+            for key, queue in self._queues.items()
+            for message_key, sequence in queue.order.by_key.items()
+        )
 
     def restore(self, key: PopKey, queue: PopQueue) -> None:
         """Restore one queue from a snapshot."""
@@ -569,7 +606,7 @@ class Pops:
         if not self._may_take_over(queue, offsets, stamped_ms):
             return Reason.OUTDATED
         for offset in offsets:
-            del messages[offset]
+            queue.order.remove(offset)
         queue.in_flight -= len(offsets)
         self.count += bool(messages)
         checkpoint = Checkpoint(offsets, (1 << len(offsets)) - 1, stamped_ms + invisible_ms)

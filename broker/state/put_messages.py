@@ -2,7 +2,7 @@
 
     offset  size  field                                    integers are big-endian
     0       1     tag (1)
-    1       1     version (1)
+    1       1     version (1, or 2 if some records belong to lite topics)
     2       8     stamped_ms
     10      2     number of queues q
     12      4     number of messages m
@@ -27,6 +27,8 @@ from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 
 TAG: Final = 1
 VERSION: Final = 1
+LITE_VERSION: Final = 2
+"""This version has the same layout, but members also add its records to their lite topics."""
 
 HEAD = struct.Struct(">BBqHI")
 assert HEAD.size == 16
@@ -57,6 +59,8 @@ class PutMessages(Struct, frozen=True, kw_only=True):
     records_at: int
     """The offset of the first record within the payload."""
     payload_bytes: int
+    lite_records: memoryview | None = None
+    """The records, if the command has `LITE_VERSION`."""
 
 
 def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
@@ -85,6 +89,11 @@ def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
     return b"".join(parts + table + records)
 
 
+def with_lite_version(payload: bytes) -> bytes:
+    """Mark an encoded `PutMessages` as containing messages for lite topics."""
+    return bytes((TAG, LITE_VERSION)) + payload[2:]
+
+
 def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     """Decode the payload of a `PutMessages` command.
 
@@ -97,7 +106,7 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     try:
         tag, version, stamped_ms, queue_count, message_count = HEAD.unpack_from(view)
         assert tag == TAG
-        if version != VERSION:
+        if version not in (VERSION, LITE_VERSION):
             raise UnknownCommand(tag, version)
         offset = HEAD.size
         queues = []
@@ -123,4 +132,5 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
         table=view[offset:records_at],
         records_at=records_at,
         payload_bytes=len(view),
+        lite_records=view[records_at:] if version == LITE_VERSION else None,
     )

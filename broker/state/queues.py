@@ -102,6 +102,13 @@ class Queues:
         for (topic, queue_id), offset in offsets.items():
             self.restore(topic, queue_id, QueueRange(min_offset=offset, next_offset=offset))
 
+    def extend(self, name: str, count: int, stamped_ms: int) -> int:
+        """Assign `count` offsets in a queue that belongs to no topic, and return the first one."""
+        queue = self.by_topic.setdefault(name, {}).setdefault(0, QueueRange())
+        queue.next_offset += count
+        queue.last_stored_ms = stamped_ms
+        return queue.next_offset - count
+
     def ends(self, topic: str) -> dict[int, int]:
         """Return the next offset of every used queue in the topic, keyed by queue id."""
         return {number: queue.next_offset for number, queue in self.by_topic.get(topic, {}).items()}

@@ -22,6 +22,8 @@ class Reason(Enum):
     INVALID_SETTING = "invalid setting"
     INVALID_ATTRIBUTE = "invalid attribute"
     TABLE_FULL = "table full"
+    QUOTA_EXCEEDED = "quota exceeded"
+    """There are too many subscriptions to lite topics."""
     OUTDATED = "outdated"
     """The state has changed since the command was proposed."""
     NOT_PENDING = "not pending"

@@ -32,16 +32,17 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 
 MAGIC: Final = b"DLEDGMS\0"
-VERSION: Final = 6
-VERSIONS: Final = (1, 2, 3, 4, 5, 6)
+VERSION: Final = 7
+VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
-# version 5 added feature levels above 1, and version 6 added suspended messages.
+# version 5 added feature levels above 1, and version 6 added suspended messages. Version 7 added
+# the keys of popped messages, and lite topics.
 
 _FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
-    4: (6, SectionKind.SUSPENSIONS),
+    4: (7, SectionKind.LITE_SUBSCRIPTIONS),
 }
 """The snapshot version and last section kind to write at each feature level."""
 

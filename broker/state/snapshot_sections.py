@@ -12,6 +12,7 @@ requires a new kind and a new snapshot version.
 
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
+from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -24,13 +25,17 @@ from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lite_subscriptions import SubscriptionRow, subscription_rows
+from dledger_py.broker.state.lite_topics import ParentRow
 from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
+from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
+from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Checkpoint,
-    OrderedMessage,
-    OrderedState,
+    KeyRow,
     PopQueue,
     Run,
     Suspension,
@@ -43,9 +48,11 @@ from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import PendingHalfMessage
+from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 # The maximum number of rows per section. Encoding a full section holds the GIL for about 1 ms.
 ROWS_MAX: Final = 1000
+LARGE_ROWS_MAX: Final = 32  # This limit applies if each row is a collection.
 BODY_BYTES_MAX: Final = 256 * 1024  # A larger section is split in half, unless it has only one row.
 
 
@@ -72,6 +79,11 @@ class SectionKind(IntEnum):
     DELETIONS = 17
     USERS = 18
     SUSPENSIONS = 19
+    POP_KEYS = 20
+    LITE_PARENTS = 21
+    LITE_TOPICS = 22
+    LITE_MARKS = 23
+    LITE_SUBSCRIPTIONS = 24
 
 
 @frozen(kw_only=True)
@@ -194,7 +206,8 @@ def _restore_counters(tables: Tables, counters: Counters) -> None:
 
 
 def _restore_queue(tables: Tables, row: QueueRow) -> None:
-    if row.topic not in tables.topics or not 0 <= row.min_offset <= row.next_offset:
+    exists = row.topic in tables.topics or row.topic == LITE_INDEX
+    if not exists or not 0 <= row.min_offset <= row.next_offset:
         raise MalformedCommand(
             f"invalid offset range {row.min_offset}-{row.next_offset} for topic {row.topic!r}, "
             f"queue {row.queue_id}"
@@ -262,16 +275,19 @@ def _restore_pops(tables: Tables, row: PopRow) -> None:
     queue = PopQueue(row.next_offset)
     for checkpoint in row.checkpoints:
         _restore_checkpoint(queue, checkpoint)
-    queue.order = OrderedState(
+    queue.order = OrderedQueue(
         row.attempt_id, {offset: OrderedMessage(*fields) for offset, *fields in row.held}
     )
+    for message in queue.order.held.values():
+        message.suspended = message.pop_ms == NEVER_POPPED
     queue.in_flight += len(queue.order.held)
     if not queue.in_flight or list(queue.order.held) != sorted(queue.order.held):
         raise MalformedCommand(
             f"the snapshot's list of in-flight messages for topic {row.topic!r}, queue "
             f"{row.queue_id} is empty or not sorted by offset"
         )
-    if tables.offsets.get(*key) != queue.progress:
+    # The offsets in lite topics are restored later.
+    if not split_lite_queue_name(row.topic) and tables.offsets.get(*key) != queue.progress:
         raise MalformedCommand(
             f"first in-flight offset {queue.progress} does not match the group's offset (topic "
             f"{row.topic!r}, queue {row.queue_id})"
@@ -301,6 +317,22 @@ def _restore_suspension(tables: Tables, row: Suspension) -> None:
             f"suspended message is not in flight (topic {row.topic!r}, offset {row.offset})"
         )
     message.suspended = True
+
+
+def _restore_key(tables: Tables, row: KeyRow) -> None:
+    queue = tables.pops.get((row.group, row.topic, row.queue_id))
+    if queue is None or not row.messages:
+        raise MalformedCommand(f"a message group of topic {row.topic!r} has no messages in flight")
+    for offset, first_offset in row.messages:
+        message = queue.order.held.get(offset)
+        if message is None or message.key is not None:
+            raise MalformedCommand(
+                f"message {offset} of topic {row.topic!r} is not in flight or has two keys"
+            )
+        message.first_offset = first_offset
+        queue.order.assign_key(offset, row.key)
+    queue.order.by_key[row.key].attempt_id = row.attempt_id
+    tables.pops.recount_keyed(queue)
 
 
 def _restore_request_mode(tables: Tables, row: tuple[str, str, str, int]) -> None:
@@ -338,11 +370,11 @@ def _encode_in_halves(rows: Sequence[Primitives]) -> Iterator[bytes]:
 
 def _table_section(
     row: Any,
-    capture: Callable[[Tables], Sequence[Any]],
+    capture: Callable[[Tables], Any],
     restore: Callable[[Tables, Any], None],
     *,
     key: Callable[[Any], Any],
-    bodies: Callable[[Sequence[Any]], Iterator[bytes]] = _bodies,
+    bodies: Callable[[Any], Iterator[bytes]] = _bodies,
 ) -> Section:
     """Define a section whose rows have the type `row`."""
     rows = converter(tuple[row, ...]).from_primitives
@@ -376,6 +408,23 @@ def _single_value_section(
         rows=lambda plain: (value.from_primitives(plain),),
         key=None,
         restore=restore,
+    )
+
+
+def _lazy_bodies(rows: Iterator[Primitives], rows_max: int) -> Iterator[bytes]:
+    """Encode rows that are produced during encoding, with at most `rows_max` in each body."""
+    while batch := list(islice(rows, rows_max)):
+        yield from _encode_in_halves(batch)
+
+
+def _packed_section(table_of: Callable[[Tables], PackedTable[Any]]) -> Section:
+    """Define a section that contains the buckets of a packed table."""
+    return _table_section(
+        tuple[int, bytes],
+        lambda tables: table_of(tables).copy_buckets(),
+        lambda tables, row: table_of(tables).restore(*row),
+        key=itemgetter(0),
+        bodies=lambda buckets: _lazy_bodies(bucket_rows(buckets), LARGE_ROWS_MAX),
     )
 
 
@@ -476,6 +525,24 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
     ),
     SectionKind.SUSPENSIONS: _table_section(
         Suspension, lambda tables: tables.pops.suspensions(), _restore_suspension, key=tuple
+    ),
+    SectionKind.POP_KEYS: _table_section(
+        KeyRow, lambda tables: tables.pops.key_rows(), _restore_key, key=itemgetter(0, 1, 2, 3)
+    ),
+    SectionKind.LITE_PARENTS: _table_section(
+        ParentRow,
+        lambda tables: tables.lite_topics.parent_rows(),
+        lambda tables, row: tables.lite_topics.restore_parent(row),
+        key=itemgetter(0),
+    ),
+    SectionKind.LITE_TOPICS: _packed_section(lambda tables: tables.lite_topics.rows),
+    SectionKind.LITE_MARKS: _packed_section(lambda tables: tables.lite_topics.marks),
+    SectionKind.LITE_SUBSCRIPTIONS: _table_section(
+        SubscriptionRow,
+        lambda tables: dict(tables.lite_subscriptions.by_client),
+        lambda tables, row: tables.lite_subscriptions.restore(row),
+        key=itemgetter(0, 1),
+        bodies=lambda by_client: _lazy_bodies(subscription_rows(by_client), LARGE_ROWS_MAX),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

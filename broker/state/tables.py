@@ -19,10 +19,12 @@ from dledger_py.broker.state.deletions import Deletions
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
+from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
+from dledger_py.broker.state.lite_topics import LiteTopics, lite_messages
 from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.pops import Pops
+from dledger_py.broker.state.pops import PopKey, Pops
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.request_modes import RequestModes
@@ -30,6 +32,7 @@ from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.ledger.machine import Applied
+from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 _TOPIC = converter(TopicConfig)
 _GROUP = converter(GroupConfig)
@@ -54,15 +57,37 @@ class Tables:
     request_modes: RequestModes = field(factory=RequestModes)
     deletions: Deletions = field(factory=Deletions)
     users: Users = field(factory=Users)
+    lite_topics: LiteTopics = field(factory=LiteTopics)
+    lite_subscriptions: LiteSubscriptions = field(factory=LiteSubscriptions)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
 
     def put_messages(self, command: PutMessages, position: int) -> Applied:
         """Store messages. `position` is the log position of the command's payload."""
+        for_lite_topics = lite_messages(command, position)
         applied = self.queues.put(command, self.topics, position)
         for effect in applied.effects:  # There is one effect per queue that received messages.
             if type(effect) is IndexMessages and effect.topic == names.HALF_TOPIC:
                 self.transactions.begin(effect.first_offset, effect.units, command.stamped_ms)
-        return applied
+        if not for_lite_topics:
+            return applied
+        first = self.queues.extend(names.LITE_INDEX, len(for_lite_topics), command.stamped_ms)
+        indexed = self.lite_topics.add(for_lite_topics, applied.reply, first, command.stamped_ms)
+        return Applied(applied.reply, [*applied.effects, indexed])
+
+    def progress(self, key: PopKey) -> int | None:
+        """Return a consumer group's offset in a queue or a lite topic, or None if it has none."""
+        group, topic, queue_id = key
+        if lite_name := split_lite_queue_name(topic):
+            return self.lite_topics.offset(group, *lite_name, queue_id)
+        return self.offsets.get(group, topic, queue_id)
+
+    def put_progress(self, key: PopKey, offset: int) -> None:
+        """Store a consumer group's offset in a queue or a lite topic, which must exist."""
+        group, topic, queue_id = key
+        if lite_name := split_lite_queue_name(topic):
+            self.lite_topics.put_offset(group, *lite_name, offset)
+        else:
+            self.offsets.put(group, topic, queue_id, offset)
 
     def replace_with(self, other: "Tables") -> None:
         """Take over the contents of `other`. The caller must not use `other` afterwards.
@@ -95,6 +120,9 @@ class Tables:
             self.feature_level.number,
             *map(_USER.to_primitives, self.users),
             *map(list, self.pops.suspensions()),
+            *self.pops.key_rows(),
+            *self.lite_topics.state(),
+            *self.lite_subscriptions.state(),
         ]
 
     def state_digest(self) -> bytes:

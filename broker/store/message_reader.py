@@ -147,6 +147,20 @@ class MessageReader:
                     return _join_records(parts, first_offset + next_unit)
         return _join_records(parts, first_offset + next_unit)
 
+    def read_properties(self, units: bytes, *, nowait: bool = False) -> Iterator[Mapping[str, str]]:
+        """Yield the properties of the leading units, until `SELECT_BYTES_MAX` have been read.
+
+        Blocking behaviour and exceptions are the same as for `read`.
+        """
+        for start, length, numbers in _plan_all_reads(units):
+            buffer = self.log.read_bytes(start, length, nowait=nowait)
+            view = memoryview(buffer)
+            for number in numbers:
+                position, size = _unpack_location(units, number * UNIT.size)
+                if not is_intact(view, position - start, size):
+                    raise _corruption_error(position, size, buffer, position - start)
+                yield properties.decode(properties_of(view, position - start, size))
+
     def stored_ms(self, position: int, *, nowait: bool = False) -> int:
         """Return the store time of the record at a position. See `read` for `nowait` and errors."""
         return store_timestamp_ms(self.log.read_bytes(position, _TIME_HEAD_BYTES, nowait=nowait))

@@ -21,10 +21,11 @@ from attrs import evolve
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.codec import CONDITIONAL_PUT_DECODERS, messages_in
-from dledger_py.broker.state.effects import DropQueues, Effect, IndexMessages
+from dledger_py.broker.state.effects import DropQueues, Effect, IndexLiteMessages, IndexMessages
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.topics import QUEUES_MAX
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.ledger.machine import Committed
@@ -41,8 +42,7 @@ def rebuild_queues(
     """
     next_offsets = {
         (topic, queue_id): state.queues.next_offset(topic, queue_id)
-        for topic in state.topics.names()
-        for queue_id in state.queues.queue_ids(topic)
+        for topic, queue_id in state.queues.all()
     }
     counts, deletions = _count(state, commands())
     bases: dict[Queue, int] = {}
@@ -100,6 +100,8 @@ def _replay(
         for effect in _effects(machine, state, command):
             if isinstance(effect, IndexMessages | DropQueues):
                 yield effect
+            elif isinstance(effect, IndexLiteMessages):
+                yield IndexMessages(LITE_INDEX, 0, effect.first_offset, effect.units)
 
 
 def _effects(

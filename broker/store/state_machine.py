@@ -57,8 +57,7 @@ class BrokerStateMachine:
                 min_offset=restored_state.queues.min_offset(topic, queue_id),
                 next_offset=restored_state.queues.next_offset(topic, queue_id),
             )
-            for topic in restored_state.topics.names()
-            for queue_id in restored_state.queues.queue_ids(topic)
+            for topic, queue_id in restored_state.queues.all()
         }
         try:
             self.queues.resume(ranges, snapshot_position=point.position)

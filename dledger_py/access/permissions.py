@@ -19,6 +19,7 @@ from dledger_py.remoting.commands.assignments import AssignmentQuery, RequestMod
 from dledger_py.remoting.commands.groups import GroupConfig, GroupConfigs
 from dledger_py.remoting.commands.heartbeats import HeartbeatData
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.lite import SubscriptionChanges
 from dledger_py.remoting.commands.locks import QueueLockBody
 from dledger_py.remoting.commands.pop import BatchAcks
 from dledger_py.remoting.commands.topics import TopicConfigs
@@ -205,6 +206,15 @@ def _batch_ack(frame: Frame) -> Iterator[Permission]:
 
 
 @_Computed
+def _lite_subscriptions(frame: Frame) -> Iterator[Permission]:
+    """Sub on each group and each parent topic."""
+    for change in (
+        decode_body(SubscriptionChanges, frame.body).subscription_set if frame.body else ()
+    ):
+        yield from (on_group(change.group, SUB), on_topic(change.topic, SUB))
+
+
+@_Computed
 def _assignment(frame: Frame) -> Iterable[Permission]:
     """Sub on the topic; Sub on the group."""
     request = decode_body(AssignmentQuery, frame.body)
@@ -270,6 +280,8 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.PULL_MESSAGE: _CONSUMES,
     Code.LITE_PULL_MESSAGE: _CONSUMES,
     Code.POP_MESSAGE: _CONSUMES,
+    Code.POP_LITE_MESSAGE: _CONSUMES,
+    Code.LITE_SUBSCRIPTION_CTL: (_lite_subscriptions,),
     Code.PEEK_MESSAGE: _CONSUMES,
     Code.NOTIFICATION: _CONSUMES,
     Code.ACK_MESSAGE: (_popped_topic, _group(SUB)),
@@ -390,6 +402,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     # Servers send these requests to clients and do not handle them.
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,
+    Code.NOTIFY_UNSUBSCRIBE_LITE: _UPDATES_CLUSTER,
     Code.RESET_CONSUMER_CLIENT_OFFSET: _UPDATES_CLUSTER,
     Code.GET_CONSUMER_STATUS_FROM_CLIENT: _UPDATES_CLUSTER,
     Code.PUSH_REPLY_MESSAGE_TO_CLIENT: _UPDATES_CLUSTER,

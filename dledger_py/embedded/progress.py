@@ -1,7 +1,8 @@
 """Determines how far a consumer group has processed the stored messages."""
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.pops import Checkpoint, OrderedMessage, PopQueue
+from dledger_py.broker.state.ordered_pops import OrderedMessage
+from dledger_py.broker.state.pops import Checkpoint, PopQueue
 from dledger_py.client.messages import Message
 from dledger_py.client.telemetry.probes import Watch
 from dledger_py.embedded.journal import is_readable_by

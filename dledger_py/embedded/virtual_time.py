@@ -16,7 +16,8 @@ from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.delay.requested_delays import INTEGER_PATTERN
 from dledger_py.broker.leadership.scheduler import KeyT, Scheduler
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.pop.selection import PopSelection, QueueBlocked, QueueQuery, SelectedMessages
+from dledger_py.broker.pop.selected import QueueBlocked, QueueQuery, SelectedMessages
+from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.produce.message_encoding import MessageEncoder
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.transaction.check_back import CheckBack

@@ -6,6 +6,7 @@
     delays              move delayed messages when they are due, or recall them
     transactions        resolve half messages, and count transaction checks
     pops                pop, acknowledge and redeliver messages
+    lite                subscribe to lite topics, and delete expired ones
     users               create, update and delete users and their policies
     log                 trim the log, and raise the feature level
 

@@ -8,6 +8,7 @@ See also: `state.pops` defines *in flight* and contains the table that these com
 """
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from attrs import frozen
@@ -16,10 +17,11 @@ from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, KEYED_POPS
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Claim,
+    KeyedClaim,
     PopKey,
     Run,
     count_offsets,
@@ -30,6 +32,7 @@ from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, R
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
+from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
@@ -112,6 +115,20 @@ class PopMessages:
             for pop in self.pops
         )
         return Applied(Popped(outcomes=outcomes), effects)
+
+
+@frozen(kw_only=True)
+class KeyedPop(Pop):
+    """A pop that keeps order per message group."""
+
+    claims: tuple[KeyedClaim, ...]
+
+
+@frozen(kw_only=True)
+class PopKeyedMessages(PopMessages):
+    """Like `PopMessages`, but in order per message group. This requires feature level 4."""
+
+    pops: tuple[KeyedPop, ...]
 
 
 @frozen(kw_only=True)
@@ -300,8 +317,14 @@ def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
     """
     queue = tables.pops.get(key)
     if queue is None:
-        return tables.offsets.get(*key)
+        return tables.progress(key)
     return next(iter(queue.order.held), queue.next_offset)
+
+
+def next_admitted_offset(tables: Tables, key: PopKey) -> int | None:
+    """Like `next_pop_offset`, but return the offset of the next message that a keyed pop admits."""
+    queue = tables.pops.get(key)
+    return tables.progress(key) if queue is None else queue.next_offset
 
 
 def trim_pops(tables: Tables, starts: Sequence[tuple[str, int, int]]) -> list[Effect]:
@@ -364,7 +387,7 @@ def _complete(tables: Tables, key: PopKey, before: _StateBefore) -> list[Effect]
     progress = tables.pops.complete(key)
     if queue is None or progress is None:
         return effects
-    tables.offsets.put(*key, progress)
+    tables.put_progress(key, progress)
     due_before_ms, was_ordered = before
     due_ms = queue.due_ms
     if due_ms is not None and (due_before_ms is None or due_ms < due_before_ms):
@@ -379,55 +402,97 @@ def _claim(
 ) -> Reason | tuple[int, ...]:
     """Pop the messages of one claim, or return the reason why the claim is declined."""
     key = (pop.group, claim.topic, claim.queue_id)
-    reason = _claim_error(tables, key, claim)
-    if reason is not None:
-        return reason
     before = _state_before(tables, key)
-    times = {"stamped_ms": stamped_ms, "invisible_ms": pop.invisible_ms}
-    if pop.ordered:
-        exact = tables.feature_level.has(EXACT_ATTEMPTS)
-        outcome = tables.pops.pop_in_order(
-            key, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times
-        )
-    else:
-        outcome = tables.pops.pop(key, claim, **times)
+    outcome = _pop(tables, key, pop, claim, stamped_ms)
     if isinstance(outcome, Reason):
         return outcome
     reset = tables.resets.get(*key) if tables.resets.count else None
     if reset is not None:
         tables.resets.end(*key, reset[0])
     if tables.pops.get(key) is None:
-        tables.offsets.put(*key, claim.next_offset)
+        tables.put_progress(key, claim.next_offset)
     else:
         effects += _complete(tables, key, before)
     return outcome
 
 
-def _claim_error(tables: Tables, key: PopKey, claim: Claim) -> Reason | None:
-    """Return the reason why the claim is invalid in the current state, or None."""
+def _pop(
+    tables: Tables, key: PopKey, pop: Pop, claim: Claim, stamped_ms: int
+) -> Reason | tuple[int, ...]:
+    """Check a claim, and pass it to the table's method for its kind of pop."""
+    offset_range = _offset_range(tables, key)
+    if isinstance(offset_range, Reason):
+        return offset_range
+    queue = tables.pops.get(key)
+    times = {"stamped_ms": stamped_ms, "invisible_ms": pop.invisible_ms}
+    is_lite = split_lite_queue_name(claim.topic) is not None
+    if is_lite and (not pop.ordered or isinstance(claim, KeyedClaim)):
+        return Reason.INVALID_SETTING
+    # A keyed pop first finishes the messages that were popped in order per queue.
+    if isinstance(claim, KeyedClaim) and (queue is None or queue.order.allows_keyed_pops):
+        if not tables.feature_level.has(KEYED_POPS) or not _is_well_formed_keyed(claim):
+            return Reason.INVALID_SETTING
+        if not _continues(claim, next_admitted_offset(tables, key), offset_range):
+            return Reason.OUTDATED
+        return tables.pops.pop_keyed(key, claim, attempt_id=pop.attempt_id, **times)
+    if not _are_ascending(claim.runs, claim.first_offset):
+        return Reason.INVALID_SETTING
+    if claim.runs and claim.next_offset < sum(claim.runs[-1]):
+        return Reason.OUTDATED
+    if not _continues(claim, next_pop_offset(tables, key), offset_range):
+        return Reason.OUTDATED
+    if not pop.ordered:
+        return tables.pops.pop(key, claim, **times)
+    if is_lite and queue is not None and not claim.runs:
+        tables.pops.trim_queue(key, claim.next_offset)  # The pop skips trimmed messages.
+    exact = tables.feature_level.has(EXACT_ATTEMPTS)
+    return tables.pops.pop_in_order(
+        key, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times
+    )
+
+
+def _offset_range(tables: Tables, key: PopKey) -> Reason | tuple[int, int]:
+    """Return a queue's first and next offset, or the reason why the group cannot pop from it."""
     group, topic, queue_id = key
-    config = tables.topics.get(topic)
+    lite_name = split_lite_queue_name(topic)
+    config = tables.topics.get(topic if lite_name is None else lite_name[0])
     if config is None:
         return Reason.UNKNOWN_TOPIC
     if group not in tables.groups:
         return Reason.UNKNOWN_GROUP
+    if lite_name is not None:
+        lite_topic = tables.lite_topics.get(*lite_name, queue_id)
+        return Reason.UNKNOWN_QUEUE if lite_topic is None else (0, lite_topic.next_offset)
     if not 0 <= queue_id < config.queues:
         return Reason.UNKNOWN_QUEUE
-    if count_offsets(claim.runs) > MESSAGES_MAX:
-        return Reason.INVALID_SETTING
-    runs_end = claim.first_offset
-    for first, count in claim.runs:
-        if first < runs_end or count < 1:
-            return Reason.INVALID_SETTING
-        runs_end = first + count
-    first = tables.queues.min_offset(topic, queue_id)
-    end = tables.queues.next_offset(topic, queue_id)
-    if not claim.first_offset <= claim.next_offset <= end or claim.next_offset < runs_end:
-        return Reason.OUTDATED
-    current = next_pop_offset(tables, key)
-    if current is not None and claim.first_offset != max(current, first) and current <= end:
-        return Reason.OUTDATED
-    return None
+    return tables.queues.min_offset(topic, queue_id), tables.queues.next_offset(topic, queue_id)
+
+
+def _continues(claim: Claim, current: int | None, offset_range: tuple[int, int]) -> bool:
+    """Check that a claim starts at the group's current position, and ends within the queue."""
+    first, end = offset_range
+    if not claim.first_offset <= claim.next_offset <= end:
+        return False
+    return current is None or current > end or claim.first_offset == max(current, first)
+
+
+def _are_ascending(runs: Sequence[Run], start: int) -> bool:
+    """Check that the runs ascend from `start`, and that they fit in a checkpoint."""
+    for first, count in runs:
+        if first < start or count < 1:
+            return False
+        start = first + count
+    return count_offsets(runs) <= MESSAGES_MAX
+
+
+def _is_well_formed_keyed(claim: KeyedClaim) -> bool:
+    bounds = (
+        claim.first_offset - 1,
+        *(offset for offset, _key in claim.admitted),
+        claim.next_offset,
+    )
+    is_sorted = all(earlier < later for earlier, later in pairwise(bounds))
+    return is_sorted and claim.first_offset >= 0 and _are_ascending(claim.runs, 0)
 
 
 def _acknowledged_offsets(runs: tuple[Run, ...]) -> tuple[int, ...]:

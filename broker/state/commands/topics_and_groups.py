@@ -13,6 +13,7 @@ from dledger_py.broker.state.attributes import (
     apply_changes,
     topic_attributes,
 )
+from dledger_py.broker.state.commands.lite import drop_lite_parent, end_subscriptions
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.effects import (
     BeginQueues,
@@ -124,9 +125,12 @@ class DeleteTopic:
         tables.resets.drop_topic(name)
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)
+        lite_effects = drop_lite_parent(tables, name)
         if name == names.HALF_TOPIC:
             tables.transactions.drop()  # The half messages were deleted with the topic.
-        return Applied(Done(changed=True), [DropQueues(name), TopicsChanged((name,))])
+        return Applied(
+            Done(changed=True), [DropQueues(name), TopicsChanged((name,)), *lite_effects]
+        )
 
 
 @frozen(kw_only=True)
@@ -180,10 +184,13 @@ class DeleteGroup:
         tables.resets.drop_group(self.name)
         tables.pops.drop_group(self.name)
         tables.request_modes.drop_group(self.name)
-        cleaned = self.clean_offsets and tables.offsets.drop_group(self.name)
-        return Applied(
-            Done(changed=dropped or cleaned), [GroupsChanged((self.name,))] if dropped else []
+        effects = end_subscriptions(tables, tables.lite_subscriptions.clients_of_group(self.name))
+        if dropped:
+            effects.append(GroupsChanged((self.name,)))
+        had_offsets = self.clean_offsets and (
+            tables.offsets.drop_group(self.name) | tables.lite_topics.drop_group(self.name)
         )
+        return Applied(Done(changed=dropped or had_offsets), effects)
 
 
 def _create(

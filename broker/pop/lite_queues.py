@@ -1,0 +1,87 @@
+"""Validates requests for lite topics, and presents a client's lite topics as queues to search.
+
+A lite pop is an ordered pop (see `operation`) whose queues are lite topics.
+"""
+
+from collections.abc import Iterator
+
+from attrs import define, field
+
+from dledger_py.broker.consume_checks import MessageFilter, check_readable, consuming_group
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import GroupNotFound, InvalidParameter
+from dledger_py.broker.pop.lite_clients import CLIENT_ID_MAX, LiteClients
+from dledger_py.broker.pop.lite_requests import lite_client_id
+from dledger_py.broker.pop.queues import PopQueues, check_message_count
+from dledger_py.broker.pop.selected import QueueQuery
+from dledger_py.broker.produce.message_types import LITE, topic_type
+from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
+from dledger_py.remoting.commands.lite import lite_queue_name
+from dledger_py.remoting.commands.pop import (
+    FROM_FIRST,
+    Notification,
+    Origin,
+    PeekMessage,
+    PopMessage,
+)
+
+
+def check_lite_consumer(broker: BrokerContext, group: str, client_id: str, parent: str) -> None:
+    """Check that a client may consume the lite topics of a parent.
+
+    **Raises** `Refused` if it may not.
+    """
+    if not 0 < len(client_id) <= CLIENT_ID_MAX:
+        raise InvalidParameter(
+            f"clientId must have 1 to {CLIENT_ID_MAX} characters, got {len(client_id)}"
+        )
+    check_readable(broker.state, parent, None, verb="popping")
+    if topic_type(broker.state.topics.get(parent)) != LITE:
+        raise InvalidParameter(
+            f"topic {parent!r} cannot have lite topics; set its attribute {MESSAGE_TYPE} to {LITE}"
+        )
+    config = consuming_group(broker.state, group)
+    advice = f"set the group's attribute {LITE_PARENT} to {parent}"
+    if config is None:
+        raise GroupNotFound(group, f"create the group, and {advice}")
+    if config.options.lite_parent != parent:
+        raise InvalidParameter(
+            f"consumer group {group!r} is not bound to topic {parent!r}; {advice}"
+        )
+
+
+@define(eq=False)
+class LiteQueues(PopQueues):
+    """Determines which lite topics a client can pop from."""
+
+    clients: LiteClients = field(kw_only=True)
+
+    def check(
+        self, request: PopMessage | PeekMessage | Notification, max_msg_nums: int = 1
+    ) -> None:
+        check_message_count(max_msg_nums)
+        client_id = lite_client_id(request) or ""
+        check_lite_consumer(self.broker, request.consumer_group, client_id, request.topic)
+
+    def knows(self, request: PopMessage) -> bool:
+        state = self.broker.state
+        is_bound = state.groups.options(request.consumer_group).lite_parent == request.topic
+        return is_bound and topic_type(state.topics.get(request.topic)) == LITE
+
+    def queries(
+        self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
+    ) -> Iterator[QueueQuery]:
+        assert not isinstance(request, PeekMessage)
+        group, parent = request.consumer_group, request.topic
+        for name, row in self.clients.unfinished((group, lite_client_id(request) or ""), parent):
+            yield QueueQuery(
+                key=(group, lite_queue_name(parent, name), row.queue_id),
+                origin=Origin.TOPIC,
+                message_filter=None,
+                init_mode=FROM_FIRST,
+                ordered=True,
+                attempt_id=request.attempt_id or "",
+            )
+
+    def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
+        return 0  # The response to a lite pop has no such count.

@@ -1,0 +1,106 @@
+"""The handler that subscribes clients to lite topics.
+
+See also: `state.commands.lite` contains the rules for quotas and exclusive subscriptions.
+
+Source: docs/development/protocol/lite-and-priority.md; LiteSubscriptionCtlProcessor.java.
+"""
+
+from typing import Any, Final
+
+from attrs import define, evolve
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import IllegalOperation, InvalidParameter, TooManySubscriptions
+from dledger_py.broker.pop.lite_clients import CLIENT_ID_MAX, LiteClients
+from dledger_py.broker.pop.lite_queues import check_lite_consumer
+from dledger_py.broker.state.commands.lite import ChangeLiteSubscription
+from dledger_py.broker.state.lite_subscriptions import CLIENT_SUBSCRIPTIONS_MAX
+from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.lite import (
+    ChangeLiteSubscriptions,
+    OffsetOption,
+    SubscriptionAction,
+    SubscriptionChange,
+    SubscriptionChanges,
+    lite_name_error,
+)
+from dledger_py.remoting.commands.pop import NUMBER_MAX
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
+
+CHANGES_MAX: Final = 100
+"""The maximum number of changes per request. Each needs a log entry, and proxies send only one."""
+
+
+@define(eq=False)
+class LiteSubscriptionHandler:
+    """Handles changes to lite topic subscriptions (code 200071)."""
+
+    broker: BrokerContext
+    clients: LiteClients
+
+    @handles(ChangeLiteSubscriptions)
+    def change(
+        self, request: ChangeLiteSubscriptions, context: RequestContext
+    ) -> Response[Any] | DeferredResponse[Any]:
+        """Validate all changes, and respond when they have been committed."""
+        broker, body = self.broker, context.frame.body
+        changes = decode_body(SubscriptionChanges, body).subscription_set if body else ()
+        if not 0 < len(changes) <= CHANGES_MAX:
+            raise IllegalOperation(
+                f"expected 1 to {CHANGES_MAX} subscription changes, got {len(changes)}"
+            )
+        if sum(len(change.lite_topic_set) for change in changes) > CLIENT_SUBSCRIPTIONS_MAX:
+            raise TooManySubscriptions(
+                f"a request may name at most {CLIENT_SUBSCRIPTIONS_MAX} lite topics"
+            )
+        for change in changes:
+            self.clients.record_connection(change.group, change.client_id, context)
+        if not broker.leadership.leads:
+            return broker.leadership.relay(context)
+        commands = [command for change in changes if (command := self._command(change))]
+        return broker.proposer.propose_and_respond(commands, context)
+
+    def _command(self, change: SubscriptionChange) -> ChangeLiteSubscription | None:
+        """Return the command for a change, or None if there is nothing to store.
+
+        **Raises** `Refused` if the change is invalid.
+        """
+        state, action = self.broker.state, change.action
+        command = ChangeLiteSubscription(
+            stamped_ms=self.broker.now_ms(),
+            group=change.group,
+            client_id=change.client_id,
+            parent="",
+            action=action.value,
+            names=(),
+        )
+        if action is SubscriptionAction.COMPLETE_REMOVE:
+            # The subscription may still be in flight, so it need not be in the state yet.
+            is_lite_group = bool(state.groups.options(change.group).lite_parent)
+            return command if is_lite_group and len(change.client_id) <= CLIENT_ID_MAX else None
+        check_lite_consumer(self.broker, change.group, change.client_id, change.topic)
+        if state.groups.options(change.group).is_wildcard:
+            if action is SubscriptionAction.PARTIAL_ADD:
+                raise IllegalOperation(
+                    f"consumer group {change.group!r} receives all lite topics, so its clients "
+                    "cannot subscribe to individual ones"
+                )
+            return None
+        names = frozenset(change.lite_topic_set)
+        current = state.lite_subscriptions.names((change.group, change.client_id), change.topic)
+        if action is SubscriptionAction.COMPLETE_ADD and names == current:
+            # Renew the subscription without writing all of its names to the log again.
+            return evolve(command, parent=change.topic, action=SubscriptionAction.PARTIAL_ADD.value)
+        for name in names - current:
+            if error := lite_name_error(name):
+                raise InvalidParameter(error)
+        option = change.offset_option or OffsetOption()
+        if not 0 <= option.value <= NUMBER_MAX:
+            raise InvalidParameter(f"invalid offset option {option.value} (expected 0 or more)")
+        return evolve(
+            command,
+            parent=change.topic,
+            names=tuple(sorted(names)),
+            offset_type=option.type.value,
+            offset_value=option.value,
+        )

@@ -1,0 +1,262 @@
+"""Commands that change subscriptions to lite topics, and delete expired lite topics.
+
+Messages are stored with `PutMessages`, and consumed with the commands in `pops`.
+"""
+
+from collections.abc import Iterable
+
+from attrs import frozen
+
+from dledger_py.broker.state import names
+from dledger_py.broker.state.effects import Effect, LiteSubscriptionChanged, QueueFreed
+from dledger_py.broker.state.feature_level import LITE_TOPICS
+from dledger_py.broker.state.lite_subscriptions import (
+    CLIENT_SUBSCRIPTIONS_MAX,
+    SUBSCRIPTIONS_MAX,
+    LiteClient,
+    Subscription,
+)
+from dledger_py.broker.state.lite_topics import split_row_key
+from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.tables import Tables
+from dledger_py.ledger.machine import Applied
+from dledger_py.remoting.commands.lite import (
+    POLICY_MAX,
+    POLICY_MIN,
+    OffsetType,
+    SubscriptionAction,
+    lite_queue_name,
+    split_lite_queue_name,
+)
+
+
+@frozen(kw_only=True)
+class ChangeLiteSubscription:
+    """Change a client's set of lite topics, and renew its subscription.
+
+    The offset option applies only to the lite topics that `PARTIAL_ADD` adds to the set. A request
+    that is repeated after a leader change therefore does not move an offset twice.
+    """
+
+    stamped_ms: int
+    group: str
+    client_id: str
+    parent: str
+    action: int
+    """A `SubscriptionAction`."""
+    names: tuple[str, ...]
+    offset_type: int = OffsetType.POLICY.value
+    offset_value: int = 0
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        client = (self.group, self.client_id)
+        if self.action == SubscriptionAction.COMPLETE_REMOVE:
+            return Applied(Done(changed=True), end_subscriptions(tables, [client]))
+        if declined := self._check(tables):
+            return Applied(declined)
+        current = tables.lite_subscriptions.names(client, self.parent)
+        if self.action == SubscriptionAction.PARTIAL_REMOVE:
+            return self._remove(tables, current)
+        return self._add(tables, current)
+
+    def _check(self, tables: Tables) -> Declined | None:
+        if not tables.feature_level.has(LITE_TOPICS) or self.action not in list(SubscriptionAction):
+            return Declined(reason=Reason.INVALID_SETTING, detail="the action is not supported")
+        if self.parent not in tables.topics:
+            detail = f"topic {self.parent!r} does not exist"
+            return Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail)
+        if self.group not in tables.groups:
+            detail = f"consumer group {self.group!r} does not exist"
+            return Declined(reason=Reason.UNKNOWN_GROUP, detail=detail)
+        return None
+
+    def _remove(self, tables: Tables, current: frozenset[str]) -> Applied:
+        effects = [self._store(tables, current.difference(self.names))]
+        if tables.groups.options(self.group).resets_on_unsubscribe:
+            for name in sorted(current.intersection(self.names)):
+                effects += reset_lite_offset(tables, self.group, self.parent, name, 0)
+        return Applied(Done(changed=True), effects)
+
+    def _add(self, tables: Tables, current: frozenset[str]) -> Applied:
+        is_partial = self.action == SubscriptionAction.PARTIAL_ADD
+        requested = current.union(self.names) if is_partial else frozenset(self.names)
+        owners = self._exclusive_owners(tables, sorted(requested - current))
+        # A periodic COMPLETE_ADD must not take back a lite topic that another client has taken.
+        denied = () if is_partial else tuple(owners)
+        granted = requested.difference(denied)
+        replaced = sum(map(len, owners.values())) if is_partial else 0
+        if error := self._quota_error(tables, len(current), len(granted), replaced):
+            return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error))
+        added = tuple(sorted(granted - current))
+        effects: list[Effect] = []
+        if is_partial:
+            effects += self._evict(tables, owners)
+            for name in added:
+                effects += self._apply_offset_option(tables, name)
+        effects.append(self._store(tables, granted, added, denied))
+        return Applied(Done(changed=True), effects)
+
+    def _store(
+        self,
+        tables: Tables,
+        granted: frozenset[str],
+        added: tuple[str, ...] = (),
+        denied: tuple[str, ...] = (),
+    ) -> Effect:
+        subscription = Subscription(self.parent, granted, self.stamped_ms)
+        tables.lite_subscriptions.put((self.group, self.client_id), subscription)
+        return LiteSubscriptionChanged(
+            group=self.group, client_id=self.client_id, added=added, evicted=denied
+        )
+
+    def _exclusive_owners(
+        self, tables: Tables, new_names: Iterable[str]
+    ) -> dict[str, list[LiteClient]]:
+        """Return the group's current subscribers of each name, if subscriptions are exclusive."""
+        owners = {}
+        if tables.groups.options(self.group).is_exclusive:
+            for name in new_names:
+                subscribers = tables.lite_subscriptions.subscribers(self.parent, name)
+                if clients := sorted(client for client in subscribers if client[0] == self.group):
+                    owners[name] = clients
+        return owners
+
+    def _quota_error(self, tables: Tables, before: int, after: int, replaced: int) -> str | None:
+        """Check the quotas. A client that exceeds a lowered quota may keep what it has."""
+        if after <= before:
+            return None
+        quota = tables.groups.options(self.group).client_quota
+        if not 0 <= quota <= CLIENT_SUBSCRIPTIONS_MAX:
+            quota = CLIENT_SUBSCRIPTIONS_MAX
+        if after > quota:
+            return (
+                f"a client in consumer group {self.group!r} may subscribe to at most {quota} lite "
+                f"topics, but this client would have {after}"
+            )
+        if tables.lite_subscriptions.count + after - before - replaced > SUBSCRIPTIONS_MAX:
+            return f"a broker group can have at most {SUBSCRIPTIONS_MAX} lite topic subscriptions"
+        return None
+
+    def _evict(self, tables: Tables, owners: dict[str, list[LiteClient]]) -> list[Effect]:
+        effects: list[Effect] = []
+        evicted: dict[LiteClient, list[str]] = {}
+        for name, clients in owners.items():
+            for client in clients:
+                evicted.setdefault(client, []).append(name)
+            if tables.groups.options(self.group).resets_on_eviction:
+                effects += reset_lite_offset(tables, self.group, self.parent, name, 0)
+        for client, lost_names in evicted.items():
+            subscription = tables.lite_subscriptions.by_client[client]
+            kept_names = subscription.names.difference(lost_names)
+            tables.lite_subscriptions.put(client, subscription._replace(names=kept_names))
+            effects.append(
+                LiteSubscriptionChanged(
+                    group=self.group, client_id=client[1], evicted=tuple(lost_names)
+                )
+            )
+        return effects
+
+    def _apply_offset_option(self, tables: Tables, name: str) -> list[Effect]:
+        option, target = (self.offset_type, self.offset_value), None
+        if option == (OffsetType.POLICY, POLICY_MIN):
+            target = 0
+        elif option == (OffsetType.POLICY, POLICY_MAX):
+            target = 2**63 - 1
+        elif self.offset_type == OffsetType.OFFSET:
+            target = self.offset_value
+        elif self.offset_type == OffsetType.TAIL_N:
+            current = tables.lite_topics.offset(self.group, self.parent, name)
+            target = None if current is None else current - self.offset_value
+        if target is None:
+            return []
+        return reset_lite_offset(tables, self.group, self.parent, name, target)
+
+
+@frozen(kw_only=True)
+class CleanUpLiteTopics:
+    """Delete what the leader has found to be expired. Anything that has changed since is kept."""
+
+    stamped_ms: int
+    topics: tuple[tuple[str, int], ...] = ()
+    """The row key of each lite topic, and the index offset of its last message."""
+    marks: tuple[str, ...] = ()
+    """The keys of marks whose messages have been trimmed."""
+    subscriptions: tuple[tuple[str, str, int], ...] = ()
+    """The consumer group, client id and renewal time of each subscription."""
+    pops: tuple[tuple[str, str, int, int], ...] = ()
+    """The key of each abandoned lite topic, and the time at which its last pop expired."""
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        lite_topics, by_client = tables.lite_topics, tables.lite_subscriptions.by_client
+        self._delete_topics(tables)
+        first_index_offset = tables.queues.min_offset(names.LITE_INDEX, 0)
+        for key in self.marks:
+            if (lite_topics.marks.get(key) or 0) < first_index_offset:
+                lite_topics.marks.delete(key)
+        for group, topic, queue_id, until_ms in self.pops:
+            queue = tables.pops.get((group, topic, queue_id))
+            if (
+                queue
+                and split_lite_queue_name(topic)
+                and queue.order.blocked_until_ms() == until_ms
+            ):
+                tables.pops.drop((group, topic, queue_id))
+        lapsed_clients = [
+            (group, client_id)
+            for group, client_id, renewed_ms in self.subscriptions
+            if (row := by_client.get((group, client_id))) and row.renewed_ms == renewed_ms
+        ]
+        return Applied(Done(changed=True), end_subscriptions(tables, lapsed_clients))
+
+    def _delete_topics(self, tables: Tables) -> None:
+        lite_topics = tables.lite_topics
+        parents = {totals.id: name for name, totals in lite_topics.parents.items()}
+        for key, last_index_offset in self.topics:
+            row = lite_topics.rows.get(key)
+            if row is None or row.last_index_offset != last_index_offset:
+                continue
+            parent_id, name = split_row_key(key)
+            if parent_id in parents:
+                lite_topics.delete(parents[parent_id], name)
+                tables.pops.drop_topic(lite_queue_name(parents[parent_id], name))
+            else:  # The parent has been deleted.
+                lite_topics.rows.delete(key)
+
+
+def reset_lite_offset(
+    tables: Tables, group: str, parent: str, name: str, offset: int
+) -> list[Effect]:
+    """Move a group's offset in a lite topic, and invalidate the handles of its popped messages.
+
+    The offset is clamped to the lite topic's range. Nothing happens if the lite topic does not
+    exist or the group is already at that offset.
+    """
+    row = tables.lite_topics.get(parent, name)
+    if row is None:
+        return []
+    key: PopKey = (group, lite_queue_name(parent, name), row.queue_id)
+    offset = max(0, min(offset, row.next_offset))
+    if tables.progress(key) == offset:
+        return []
+    tables.pops.drop(key)
+    tables.put_progress(key, offset)
+    return [QueueFreed(*key)]
+
+
+def end_subscriptions(tables: Tables, clients: Iterable[LiteClient]) -> list[Effect]:
+    """Remove the subscriptions of these clients."""
+    effects: list[Effect] = []
+    for group, client_id in clients:
+        tables.lite_subscriptions.remove((group, client_id))
+        effects.append(LiteSubscriptionChanged(group=group, client_id=client_id))
+    return effects
+
+
+def drop_lite_parent(tables: Tables, parent: str) -> list[Effect]:
+    """Remove the lite topics of a deleted topic, with their subscriptions and popped messages."""
+    if tables.lite_topics.drop_parent(parent):
+        prefix = lite_queue_name(parent, "")
+        for key in [key for key, _queue in tables.pops.queues() if key[1].startswith(prefix)]:
+            tables.pops.drop(key)
+    return end_subscriptions(tables, tables.lite_subscriptions.clients_of_parent(parent))

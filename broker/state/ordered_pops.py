@@ -1,0 +1,173 @@
+"""The unacknowledged messages of a queue that is consumed in order.
+
+By default, the whole queue is one sequence. While any of its popped messages is neither
+acknowledged nor expired, other pops receive nothing. An unacknowledged message stays at its offset,
+and the next pop returns it again with a count of failed attempts. The count is incremented only for
+the first unacknowledged message, because an ordered consumer stops at the first failure.
+
+A *keyed* pop applies the same rules to each message group separately. To reach a message of a free
+group, the pop must get past the messages of blocked groups. It *admits* these messages: they are
+recorded here, and wait until their group is free. A *key* is the hash of a message group.
+
+Invariants: Messages are kept in offset order. Each pop takes a prefix of a sequence, so the popped
+messages of a key precede its waiting messages.
+
+See also: `pops` contains the table of all queues, and `pop.keyed_selection` chooses the messages.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice, takewhile
+from typing import Final
+
+from attrs import define, field
+
+NEVER_POPPED: Final = -1
+"""The `pop_ms` of a message that has been admitted but not delivered."""
+
+
+@define
+class OrderedMessage:
+    """An unacknowledged message that is consumed in order."""
+
+    pop_ms: int
+    until_ms: int
+    count: int
+    """The number of attempts that failed before this pop."""
+    changed: bool = field(default=False, eq=False, kw_only=True)
+    """Whether the consumer changed the invisible time, as in `Checkpoint.changed`."""
+    suspended: bool = field(default=False, kw_only=True)
+    """True if the consumer did not try to process the message. Either the consumer suspended it, or
+    the latest pop did not include it.
+    """
+    key: int | None = field(default=None, kw_only=True)
+    """The hash of the message group, if a keyed pop admitted the message."""
+    first_offset: int | None = field(default=None, kw_only=True)
+    """The first offset of the handle, if a keyed pop delivered the message. It distinguishes pops
+    that have the same timestamp.
+    """
+
+    def has_handle(self, handle: tuple[int, int]) -> bool:
+        """Check whether the pop with this (first offset, timestamp) delivered the message."""
+        return self.pop_ms == handle[1] and self.first_offset in (None, handle[0])
+
+    def deliver(self, stamped_ms: int, invisible_ms: int, first_offset: int | None = None) -> None:
+        """Record that a pop has returned the message."""
+        self.pop_ms, self.until_ms = stamped_ms, stamped_ms + invisible_ms
+        self.first_offset, self.changed, self.suspended = first_offset, False, False
+
+
+@define
+class OrderedState:
+    """The unacknowledged messages of one sequence: a queue, or a message group within a queue."""
+
+    attempt_id: str = ""
+    """The id of the latest pop. A pop with the same id is a retry after a lost response."""
+    held: dict[int, OrderedMessage] = field(factory=dict)
+    """The messages, keyed by offset in ascending order."""
+
+    def is_retry(self, attempt_id: str) -> bool:
+        """Check whether a pop with this id repeats the latest pop."""
+        return bool(attempt_id) and attempt_id == self.attempt_id
+
+    def blocked_until_ms(self) -> int:
+        """Return the time when the sequence becomes unblocked, or 0 if nothing is in flight."""
+        return max((message.until_ms for message in self.popped()), default=0)
+
+    def popped(self) -> Iterator[OrderedMessage]:
+        """Yield the messages that have been delivered at least once."""
+        return takewhile(lambda message: message.pop_ms != NEVER_POPPED, self.held.values())
+
+    def count_failure(self) -> None:
+        """Count a failed attempt for the message at which the consumer stopped.
+
+        All messages are then marked as suspended until they are popped again.
+        """
+        first = next(iter(self.held.values()))
+        first.count += not first.suspended
+        for message in self.popped():
+            message.suspended = True
+
+
+@define
+class OrderedQueue(OrderedState):
+    """The unacknowledged messages of a whole queue."""
+
+    by_key: dict[int, OrderedState] = field(factory=dict)
+    """The same messages, grouped by key. This is empty unless keyed pops admitted the messages."""
+
+    @property
+    def allows_keyed_pops(self) -> bool:
+        """Whether the key of every message is known. Otherwise, the queue is a single sequence."""
+        return bool(self.by_key) or not self.held
+
+    def popped(self) -> Iterator[OrderedMessage]:
+        if self.by_key:
+            return chain.from_iterable(sequence.popped() for sequence in self.by_key.values())
+        return iter(self.held.values())
+
+    def unblock_times_ms(self) -> list[int]:
+        """Return the time at which each sequence becomes unblocked."""
+        sequences = self.by_key.values() or ([self] if self.held else [])
+        return [sequence.blocked_until_ms() for sequence in sequences]
+
+    def admit(self, offset: int, key: int) -> None:
+        """Add a message to the end of its key's sequence."""
+        self.held[offset] = OrderedMessage(NEVER_POPPED, 0, 0, suspended=True)
+        self.assign_key(offset, key)
+
+    def assign_key(self, offset: int, key: int) -> None:
+        """Record the key of a message. Call this in offset order."""
+        message = self.held[offset]
+        message.key = key
+        if key not in self.by_key:
+            self.by_key[key] = OrderedState()
+        self.by_key[key].held[offset] = message
+
+    def remove(self, offset: int) -> None:
+        """Remove a message."""
+        key = self.held.pop(offset).key
+        if key is not None:
+            del self.by_key[key].held[offset]
+            if not self.by_key[key].held:
+                del self.by_key[key]
+
+    def may_pop_keyed(
+        self, offsets: Sequence[int], admitted: Mapping[int, int], stamped_ms: int, attempt_id: str
+    ) -> bool:
+        """Check that the offsets are prefixes of free sequences, once `admitted` has been added.
+
+        `admitted` maps offsets to keys.
+        """
+        claimed: dict[int | None, list[int]] = {}
+        for offset in offsets:
+            key = self.held[offset].key if offset in self.held else admitted.get(offset)
+            claimed.setdefault(key, []).append(offset)
+        added: dict[int, list[int]] = {}
+        for offset, key in admitted.items():
+            added.setdefault(key, []).append(offset)
+        for key, key_offsets in claimed.items():
+            if key is None:
+                return False
+            sequence = self.by_key.get(key) or OrderedState()
+            if sequence.blocked_until_ms() > stamped_ms and not sequence.is_retry(attempt_id):
+                return False
+            prefix = islice(chain(sequence.held, added.get(key, ())), len(key_offsets))
+            if key_offsets != list(prefix):
+                return False
+        return True
+
+    def pop_keyed(
+        self, offsets: Sequence[int], *, stamped_ms: int, invisible_ms: int, attempt_id: str
+    ) -> tuple[int, ...]:
+        """Deliver the messages that `may_pop_keyed` accepted, and return their failed attempts."""
+        messages = [self.held[offset] for offset in offsets]
+        for key in dict.fromkeys(message.key for message in messages):
+            assert key is not None
+            sequence = self.by_key[key]
+            if not sequence.is_retry(attempt_id):
+                sequence.count_failure()
+            sequence.attempt_id = attempt_id
+        self.attempt_id = ""
+        for message in messages:
+            message.deliver(stamped_ms, invisible_ms, offsets[0])
+        return tuple(message.count for message in messages)
