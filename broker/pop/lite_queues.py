@@ -4,6 +4,7 @@ A lite pop is an ordered pop (see `operation`) whose queues are lite topics.
 """
 
 from collections.abc import Iterator
+from itertools import chain
 
 from attrs import define, field
 
@@ -15,6 +16,8 @@ from dledger_py.broker.pop.lite_requests import lite_client_id
 from dledger_py.broker.pop.queues import PopQueues, check_message_count
 from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.produce.message_types import LITE, topic_type
+from dledger_py.broker.state.lite_subscriptions import LiteClient
+from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.commands.lite import lite_queue_name
 from dledger_py.remoting.commands.pop import (
@@ -73,7 +76,12 @@ class LiteQueues(PopQueues):
     ) -> Iterator[QueueQuery]:
         assert not isinstance(request, PeekMessage)
         group, parent = request.consumer_group, request.topic
-        for name, row in self.clients.unfinished((group, lite_client_id(request) or ""), parent):
+        client = (group, lite_client_id(request) or "")
+        repeated = self._repeated(client, parent, request.attempt_id or "")
+        others = (
+            item for item in self.clients.unfinished(client, parent) if item[0] not in repeated
+        )
+        for name, row in chain(repeated.items(), others):
             yield QueueQuery(
                 key=(group, lite_queue_name(parent, name), row.queue_id),
                 origin=Origin.TOPIC,
@@ -82,6 +90,23 @@ class LiteQueues(PopQueues):
                 ordered=True,
                 attempt_id=request.attempt_id or "",
             )
+
+    def _repeated(self, client: LiteClient, parent: str, attempt_id: str) -> dict[str, LiteTopic]:
+        """Return the client's lite topics that an earlier pop with this attempt id received.
+
+        They are searched first. Otherwise the repeated pop could fill its response from other lite
+        topics, and these would stay blocked until their invisible time expired.
+        """
+        state, group = self.broker.state, client[0]
+        repeated = {}
+        for key in state.pops.lite_keys_of_attempt(attempt_id):
+            name = key[1].removeprefix(lite_queue_name(parent, ""))
+            is_wildcard = state.groups.options(group).is_wildcard
+            is_subscribed = is_wildcard or name in state.lite_subscriptions.names(client, parent)
+            row = state.lite_topics.get(parent, name)
+            if key[0] == group and is_subscribed and row is not None:
+                repeated[name] = row
+        return repeated
 
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
         return 0  # The response to a lite pop has no such count.

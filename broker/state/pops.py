@@ -44,6 +44,7 @@ from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.replies import Reason
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
 IN_FLIGHT_MAX: Final = 10_000
 """The maximum number of in-flight messages per queue and group. This corresponds to RocketMQ's
@@ -315,6 +316,8 @@ class Pops:
     keyed_messages: int = 0
     """The number of unacknowledged messages that keyed pops have admitted."""
     _queues: IndexedDict[PopKey, PopQueue] = field(factory=IndexedDict)
+    _lite_attempts: dict[str, set[PopKey]] = field(factory=dict, eq=False)
+    """The lite topics in `_queues`, keyed by the attempt id of their latest pop."""
 
     def get(self, key: PopKey) -> PopQueue | None:
         """Return the state of a queue, or None if the group has no messages in flight from it."""
@@ -323,6 +326,10 @@ class Pops:
     def queues(self) -> Iterable[tuple[PopKey, PopQueue]]:
         """Return all queues with messages in flight. Do not keep the result across an await."""
         return self._queues.items()
+
+    def lite_keys_of_attempt(self, attempt_id: str) -> list[PopKey]:
+        """Return the lite topics whose in-flight messages were popped with this attempt id."""
+        return sorted(self._lite_attempts.get(attempt_id, ()))
 
     def pop(
         self, key: PopKey, claim: Claim, *, stamped_ms: int, invisible_ms: int
@@ -390,7 +397,9 @@ class Pops:
             queue.in_flight = len(offsets)
             for offset in offsets:
                 messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, 0)
+        self._unindex_attempt(key, queue)
         queue.order.attempt_id = attempt_id
+        self._index_attempt(key, queue)
         return tuple(messages[offset].count for offset in offsets)
 
     def pop_keyed(
@@ -485,6 +494,7 @@ class Pops:
         self.recount_keyed(queue)
         if not queue.checkpoints and not queue.order.held:
             del self._queues[key]
+            self._unindex_attempt(key, queue)
         return queue.progress
 
     def recount_keyed(self, queue: PopQueue) -> None:
@@ -499,6 +509,17 @@ class Pops:
         if queue is not None:
             self.count -= len(queue.checkpoints) + bool(queue.order.held)
             self.keyed_messages -= queue.counted_keyed
+            self._unindex_attempt(key, queue)
+
+    def _index_attempt(self, key: PopKey, queue: PopQueue) -> None:
+        if queue.order.attempt_id and key[1].startswith(QUEUE_NAME_PREFIX):
+            self._lite_attempts.setdefault(queue.order.attempt_id, set()).add(key)
+
+    def _unindex_attempt(self, key: PopKey, queue: PopQueue) -> None:
+        if keys := self._lite_attempts.get(queue.order.attempt_id):
+            keys.discard(key)
+            if not keys:
+                del self._lite_attempts[queue.order.attempt_id]
 
     def trim(self, starts: Mapping[tuple[str, int], int]) -> tuple[PopKey, ...]:
         """Remove trimmed messages. `starts` contains the new first offset of each queue.
@@ -593,6 +614,7 @@ class Pops:
     def restore(self, key: PopKey, queue: PopQueue) -> None:
         """Restore one queue from a snapshot."""
         self._queues[key] = queue
+        self._index_attempt(key, queue)
         self.count += len(queue.checkpoints) + bool(queue.order.held)
 
     def _take_over(
