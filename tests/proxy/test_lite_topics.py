@@ -92,6 +92,17 @@ async def test_a_client_receives_its_own_lite_topics_in_order(site, auto_renew):
     assert [(b"other", 1)] == seen(await receive(client))
 
 
+@pytest.mark.parametrize(("language", "body"), [("PYTHON", b"ab"), ("JAVA", b"a")])
+async def test_the_name_that_the_python_client_splits_is_joined(site, language, body):
+    await create_parent(site)
+    client = site.client()
+    client.metadata["x-mq-language"] = language
+    for name in ("a", "ab"):
+        await send(client, name.encode(), lite_topic=name)
+    assert pb.OK == await sync(client, "a", "b")
+    assert [(body, 1)] == seen(await receive(client))
+
+
 async def test_each_waiting_client_is_woken_by_its_own_lite_topic(site):
     await create_parent(site)
     await send(site.client(), b"stored", lite_topic="later")

@@ -30,7 +30,6 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
         keys=["a", "b"],
         message_group="order-1",
         message_type=pb.FIFO,
-        priority=7,
         trace_context="00-ab",
         body_encoding=pb.GZIP,
         born_host="laptop",

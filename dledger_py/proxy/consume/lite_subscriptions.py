@@ -6,6 +6,7 @@ any proxy and any leader without subscribing again.
 Source: RocketMQ's ClientActivity.java, LiteSubscriptionService.java.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -97,7 +98,7 @@ def _to_change(caller: Caller, request: rpc.SyncLiteSubscriptionRequest) -> Subs
     topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
     if request.action not in pb.LiteSubscriptionAction.values():
         raise ProxyError(pb.BAD_REQUEST, f"unknown lite subscription action {request.action}")
-    action, names = SubscriptionAction(request.action), request.lite_topic_set
+    action, names = SubscriptionAction(request.action), _names(caller, request)
     if len(names) > NAMES_MAX:
         raise ProxyError(
             pb.LITE_SUBSCRIPTION_QUOTA_EXCEEDED,
@@ -116,6 +117,19 @@ def _to_change(caller: Caller, request: rpc.SyncLiteSubscriptionRequest) -> Subs
         offset_option=_to_offset_option(request.offset_option) if is_partial_add else None,
         version=request.version,
     )
+
+
+def _names(caller: Caller, request: rpc.SyncLiteSubscriptionRequest) -> Sequence[str]:
+    """Return the lite topics that a request refers to.
+
+    Apache's Python client adds one lite topic per request, but version 5.1.2 sends each character
+    of the name as a separate entry. Joining the entries is also correct for a single intact name.
+    """
+    names = request.lite_topic_set
+    is_python = caller.metadata.get("x-mq-language") == "PYTHON"
+    if is_python and request.action == pb.PARTIAL_ADD and set(map(len, names)) == {1}:
+        return ["".join(names)]
+    return names
 
 
 def _to_offset_option(option: pb.OffsetOption) -> OffsetOption | None:
