@@ -4,8 +4,10 @@ Each handler serves a set of related request codes. Requests with unsupported Ro
 rejected with an explanation.
 """
 
+from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.groups import GroupHandler
+from dledger_py.broker.admin.lite_topics import LiteAdminHandler
 from dledger_py.broker.admin.lookups import LookupHandler
 from dledger_py.broker.admin.members import MemberHandler
 from dledger_py.broker.admin.operations import StatusHandler
@@ -99,6 +101,8 @@ def request_handlers(
                 UserHandler(broker),
                 StatusHandler(broker, RuntimeTable(broker, redelivery)),
                 QueueStatisticsHandler(broker),
+                LiteAdminHandler(broker),
+                BlockedGroupHandler(broker),
                 ResetHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),

@@ -7,6 +7,7 @@ from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.errors import InvalidParameter, QueueNotFound, TopicNotFound
 from dledger_py.broker.state import names
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire import properties as props
@@ -59,3 +60,16 @@ def destination_of(record: Record) -> str:
     if names.producers_may_send(record.topic):
         return record.topic
     return props.find(record.properties, props.REAL_TOPIC) or record.topic
+
+
+def check_has_queue_offsets(state: Tables, group: str, topic: str) -> None:
+    """**Raises** `InvalidParameter` if the group consumes the topic through its lite topics.
+
+    An empty `topic` stands for all of the group's topics.
+    """
+    parent = state.groups.options(group).lite_parent
+    if parent and topic in (parent, ""):
+        raise InvalidParameter(
+            f"lite group {group!r} has offsets in lite topics, not in the queues of {parent!r}; "
+            "use getLiteGroupInfo to see them, and resetOffsetByTime to move them"
+        )

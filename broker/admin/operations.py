@@ -11,6 +11,8 @@ from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NotOnline
+from dledger_py.broker.monitoring.lite_progress import lite_groups
+from dledger_py.broker.produce.message_types import LITE, topic_type
 from dledger_py.broker.statistics.histories import TrafficWindows
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
@@ -104,7 +106,10 @@ class StatusHandler:
         """Return the consumer groups that are consuming a topic or have committed offsets in it."""
         online_groups = self.broker.client_table.consumer_groups_of(request.topic)
         groups_with_offsets = self.broker.state.offsets.groups_of(request.topic)
-        groups = sorted({*online_groups, *groups_with_offsets})
+        state = self.broker.state
+        is_parent = topic_type(state.topics.get(request.topic)) == LITE
+        bound_groups = lite_groups(state).get(request.topic, []) if is_parent else []
+        groups = sorted({*online_groups, *groups_with_offsets, *bound_groups})
         return Response(body=encode_body(GroupList(group_list=tuple(groups))))
 
     @handles(ViewStatistic)

@@ -16,12 +16,15 @@ from dledger_py.broker.clients.client_table import has_unsubscribed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
-from dledger_py.broker.request_checks import known_queue, known_topic
+from dledger_py.broker.monitoring.lite_progress import count_in_flight, offset_sums
+from dledger_py.broker.produce.message_types import PRIORITY, topic_type
+from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
 from dledger_py.remoting.commands.progress import (
     AllConsumeStats,
@@ -88,9 +91,18 @@ class QueueStatisticsHandler:
         """Return a consumer group's progress in each queue of its topics."""
         broker = self.broker
         group = request.consumer_group
-        table = {}
+        table: dict[MessageQueue, QueueProgress] = {}
         tps = 0.0
+        parent = self._lite_parent(group)
+        requested = (
+            request.topic_list.split(";") if request.topic_list else [request.topic or parent]
+        )
+        if parent and parent in requested:
+            stats = await self._lite_stats(group, parent)
+            table, tps = dict(stats.offset_table), stats.consume_tps
         for topic, queue_id in self._queues_of(group, request.topic, request.topic_list):
+            if topic == parent:
+                continue
             table[self._queue(topic, queue_id)] = await self._progress(group, topic, queue_id)
             if queue_id == 0:
                 tps += broker.rates.delivered_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
@@ -120,7 +132,7 @@ class QueueStatisticsHandler:
     @handles(QueryGroupTopics)
     def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Response[None]:
         """Return the topics in which a consumer group has committed offsets."""
-        topics = self.broker.state.offsets.topics_of(request.group)
+        topics = self._consumed_topics(request.group)
         return Response(body=encode_body(TopicList(topic_list=tuple(sorted(topics)))))
 
     @handles(QuerySubscription)
@@ -137,6 +149,7 @@ class QueueStatisticsHandler:
     async def time_spans(self, request: QueryTimeSpans, context: RequestContext) -> Response[None]:
         """Return the store times of each queue's oldest, newest and last consumed messages."""
         topic = known_topic(self.broker.state, request.topic)
+        check_has_queue_offsets(self.broker.state, request.group, topic.name)
         spans = [
             await self._time_span(topic.name, queue_id, request.group)
             for queue_id in range(topic.write_queues)
@@ -152,6 +165,7 @@ class QueueStatisticsHandler:
         The result for a queue is `INT64_MAX` if `compare_group` lags behind all the other groups.
         """
         topic, offsets = request.topic, self.broker.state.offsets
+        check_has_queue_offsets(self.broker.state, request.compare_group, topic)
         compared_offsets = dict(offsets.of_topic(request.compare_group, topic))
         ignored_groups = set(request.filter_groups.split(","))
         lowest_offsets: dict[int, int] = {}
@@ -176,7 +190,7 @@ class QueueStatisticsHandler:
         lag = in_flight = 0
         for group in broker.state.groups.names():
             group_stats = []
-            for name in broker.state.offsets.topics_of(group):
+            for name in self._consumed_topics(group):
                 topic = broker.state.topics.get(name)
                 if topic is None or (request.is_order and not topic.order):
                     continue
@@ -265,7 +279,32 @@ class QueueStatisticsHandler:
         stored_ms = await self.broker.stored_times.of(topic, queue_id, offset)
         return -1 if stored_ms is None else stored_ms
 
+    def _lite_parent(self, group: str) -> str | None:
+        parent = self.broker.state.groups.options(group).lite_parent
+        return parent if parent in self.broker.state.topics else None
+
+    def _consumed_topics(self, group: str) -> list[str]:
+        topics, parent = list(self.broker.state.offsets.topics_of(group)), self._lite_parent(group)
+        return topics if parent is None or parent in topics else [*topics, parent]
+
+    async def _lite_stats(self, group: str, parent: str) -> ConsumeStats:
+        """Return a lite group's progress as a single queue, so that every tool shows its lag."""
+        broker = self.broker
+        _topics, in_flight = await count_in_flight(broker.state, [group])
+        offset, end = offset_sums(broker.state, group, parent)
+        progress = QueueProgress(
+            broker_offset=end, consumer_offset=offset, pull_offset=min(end, offset + in_flight)
+        )
+        return ConsumeStats(
+            offset_table={self._queue(parent, ALL_LITE_TOPICS): progress},
+            consume_tps=broker.rates.delivered_by_group.of((parent, group)).per_second(
+                TPS_WINDOW_S
+            ),
+        )
+
     async def _consume_stats(self, group: str, topic: TopicConfig) -> ConsumeStats:
+        if topic.name == self._lite_parent(group):
+            return await self._lite_stats(group, topic.name)
         table = {
             self._queue(topic.name, queue_id): await self._progress(group, topic.name, queue_id)
             for queue_id in self._queue_ids(topic.name, topic.write_queues, group)
@@ -284,6 +323,7 @@ class QueueStatisticsHandler:
             consumer_offset=offset,
             pull_offset=max(pull_offset, offset),
             last_timestamp=last_ms or 0,
+            priority=queue_id if topic_type(broker.state.topics.get(topic)) == PRIORITY else None,
         )
 
     def _queues_of(

@@ -18,10 +18,13 @@ from typing import Any, Final
 
 from attrs import define, field
 
+from dledger_py.broker.admin.lite_resets import LiteReset, check_lite_reset
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import GroupNotFound, NoLeader, NotOnline
-from dledger_py.broker.request_checks import known_queue, known_topic
+from dledger_py.broker.errors import GroupNotFound, NoLeader, NotOnline, UpgradeIncomplete
+from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state.commands import offsets as commands
+from dledger_py.broker.state.feature_level import LITE_TOPICS
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.broker.store.message_reader import RecordNotCached
@@ -60,6 +63,7 @@ class _Search:
     remaining: list[int]
     """The ids of the queues that have not been searched yet."""
     finish: FinishCallback
+    in_lite_index: bool = False
     offsets: dict[int, int] = field(factory=dict)
     store_times_ms: dict[int, int] = field(factory=dict)
     """The store times read so far in the current queue, keyed by log position."""
@@ -88,6 +92,9 @@ class ResetHandler:
         topic = known_topic(broker.state, request.topic)
         if request.group not in broker.state.groups:
             raise GroupNotFound(request.group)
+        is_lite_group = broker.state.groups.options(request.group).lite_parent == topic.name
+        if is_lite_group or request.lite_topic is not None:
+            return self._reset_lite_group(request, context)
         if not broker.config.server_side_reset:
             return self._reset_clients(request, topic, context)
         if request.queue_id >= 0:
@@ -117,6 +124,8 @@ class ResetHandler:
             return broker.leadership.relay(context)
         if request.dest_group not in broker.state.groups:
             raise GroupNotFound(request.dest_group)
+        for group in (request.src_group, request.dest_group):
+            check_has_queue_offsets(broker.state, group, request.topic)
         deferred = context.deferred()
 
         def on_committed(refusal: Exception | None) -> None:
@@ -139,6 +148,20 @@ class ResetHandler:
         return deferred
 
     # --- server-side resets ----------------------------------------------------------------------
+
+    def _reset_lite_group(
+        self, request: ResetOffsets, context: RequestContext
+    ) -> DeferredResponse[Any]:
+        check_lite_reset(self.broker, request)
+        if not self.broker.state.feature_level.has(LITE_TOPICS):
+            raise UpgradeIncomplete("resetting a lite group", LITE_TOPICS)
+
+        def reset(search: _Search) -> None:
+            LiteReset(self.broker, request, search.deferred, search.offsets[0]).start()
+
+        search = _Search(request, context.deferred(), [0], reset, in_lite_index=True)
+        self._continue_search(search)
+        return search.deferred
 
     def _checked_offset(self, request: ResetOffsets, offset: int) -> int:
         """Return `offset`. **Raises** Refused if it is outside the range of the queue."""
@@ -190,7 +213,8 @@ class ResetHandler:
         **Raises** RecordNotCached if a store time must first be read from disk, and Refused if the
         lookup fails.
         """
-        topic, timestamp = search.request.topic, search.request.timestamp
+        topic = LITE_INDEX if search.in_lite_index else search.request.topic
+        timestamp = search.request.timestamp
         if timestamp < 0:
             return self.broker.queues.next_offset(topic, queue_id)
         return self.broker.stored_times.search_nowait(

@@ -30,9 +30,6 @@ _ROCKSDB: Final = "this broker does not use RocksDB"
 _COLD_READ_ADVICE: Final = (
     "old messages are read in separate threads, so they do not delay other requests"
 )
-_LITE: Final = UnsupportedRequest(
-    "lite topics", "use ordinary topics, with message groups for ordering and tags for filtering"
-)
 
 UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
     60: UnsupportedRequest("the timer checkpoint (GET_TIMER_CHECK_POINT)", _DELAY_ADVICE),
@@ -85,7 +82,10 @@ UNSUPPORTED: Final[Mapping[int, UnsupportedRequest]] = {
         "moving popped messages between stores (POP_ROLLBACK)",
         "popped messages are tracked only in the replicated state",
     ),
-    **dict.fromkeys((200072, *range(200074, 200080)), _LITE),
+    200072: UnsupportedRequest(
+        "a separate acknowledgement for lite topics (ACK_LITE_MESSAGE)",
+        "send ACK_MESSAGE with the field liteTopic, as RocketMQ's clients do",
+    ),
 }
 
 

@@ -14,7 +14,7 @@ from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
-from dledger_py.broker.request_checks import known_queue
+from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.remoting.commands.offsets import (
     GetEarliestTime,
@@ -51,6 +51,7 @@ class OffsetHandler:
         if request.consumer_group not in broker.state.groups:
             raise GroupNotFound(request.consumer_group)
         known_queue(broker.state, request.topic, request.queue_id)
+        check_has_queue_offsets(broker.state, request.consumer_group, request.topic)
 
         key = (request.consumer_group, request.topic, request.queue_id, request.commit_offset)
         if context.frame.is_one_way:
@@ -78,6 +79,7 @@ class OffsetHandler:
         self.broker.lost_pulls.offset_queried(context, request.consumer_group, request.topic)
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
+        check_has_queue_offsets(self.broker.state, request.consumer_group, request.topic)
         return self._respond_after_barrier(context, lambda: self._committed_offset(request))
 
     def _committed_offset(self, request: QueryConsumerOffset) -> Response[OffsetReply]:

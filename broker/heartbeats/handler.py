@@ -50,7 +50,6 @@ from dledger_py.remoting.commands.clients import (
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
     HeartbeatData,
-    MessageModel,
     decode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
@@ -278,12 +277,9 @@ class HeartbeatHandler:
 
 def _unsupported_reason(consumer: ConsumerData) -> str | None:
     """Return an error message if the consumer needs an unsupported kind of filtering, or None."""
-    if consumer.message_model is MessageModel.LITE_SELECTIVE:
-        reason = "lite topics are not supported; use CLUSTERING or BROADCASTING"
-    elif any(subscription.class_filter_mode for subscription in consumer.subscription_data_set):
-        reason = "filter classes are not supported; filter by tags or SQL92"
-    else:
+    if not any(subscription.class_filter_mode for subscription in consumer.subscription_data_set):
         return None
+    reason = "filter classes are not supported; filter by tags or SQL92"
     return f"group {consumer.group_name[: names.GROUP_LENGTH_MAX]!r}: {reason}"
 
 

@@ -39,6 +39,11 @@ def pop_retry_topic_for(
     """
     state = broker.state
     topic = props.find(request.properties, props.RETRY_TOPIC) or ""
+    if parent := group.options.lite_parent:
+        raise InvalidParameter(
+            f"lite group {group.name!r} has no retry topic; send the dead letter to its parent "
+            f"topic {parent!r} instead, where every subscriber of its lite topic receives it"
+        )
     was_popped = props.find(request.properties, props.FIRST_POP_TIME) is not None
     if names.is_retry_topic(topic) or not _uses_pop(broker, group, topic, was_popped=was_popped):
         return None

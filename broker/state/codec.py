@@ -22,7 +22,11 @@ from dledger_py.broker.state.commands.delays import (
     RecallMessage,
     decode_move,
 )
-from dledger_py.broker.state.commands.lite import ChangeLiteSubscription, CleanUpLiteTopics
+from dledger_py.broker.state.commands.lite import (
+    ChangeLiteSubscription,
+    CleanUpLiteTopics,
+    ResetLiteOffsets,
+)
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
@@ -93,6 +97,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     31: PopKeyedMessages,
     32: ChangeLiteSubscription,
     33: CleanUpLiteTopics,
+    34: ResetLiteOffsets,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -548,6 +548,10 @@ class Pops:
         queue.next_offset = max(queue.next_offset, first)
         self.count += len(queue.checkpoints) + bool(queue.order.held)
 
+    def keys_of_group(self, group: str) -> list[PopKey]:
+        """Return the queues from which a consumer group has messages in flight."""
+        return self._queues.keys_with(0, group)
+
     def drop_topic(self, topic: str) -> None:
         """Remove the in-flight messages of a deleted topic from every group."""
         for key in self._queues.keys_with(1, topic):

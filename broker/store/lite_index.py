@@ -59,6 +59,39 @@ class LiteIndex:
             return b""
         return b"".join(units[::-1][:count])
 
+    def offset_at(self, row: LiteTopic, index_offset: int) -> int:
+        """Return the offset of a lite topic's first message at or after an untrimmed index
+        offset.
+        """
+        if row.queue_id >= index_offset:
+            return 0
+        if row.last_index_offset < index_offset:
+            return row.next_offset
+        blocks = range(0, row.next_offset, MARK_INTERVAL)
+        number = bisect_left(
+            blocks, index_offset, key=lambda start: self.lite_topics.mark(row, start)[1] or 0
+        )
+        offset, current = self.lite_topics.mark(row, blocks[number])
+        while (current := self._previous(current)) is not None and current >= index_offset:
+            offset -= 1
+        return offset
+
+    def index_offset(self, row: LiteTopic, offset: int) -> int | None:
+        """Return the index offset of a message. It may be None if the message has been trimmed."""
+        if not 0 < offset < row.next_offset:
+            return row.queue_id if offset == 0 else None
+        marked, current = self.lite_topics.mark(row, offset)
+        for _ in range(marked - offset):
+            current = self._previous(current)
+        return current
+
+    def _previous(self, index_offset: int | None) -> int | None:
+        """Follow the link of one unit."""
+        if index_offset is None or not (unit := self.queues.range(LITE_INDEX, 0, index_offset, 1)):
+            return None
+        (link,) = UNIT_TAGS_CODE.unpack(unit)
+        return index_offset - link if link else None
+
     def _backwards(self, index_offset: int | None) -> Iterator[bytes]:
         """Yield a lite topic's units from this one back to the first that is still stored."""
         while index_offset is not None:

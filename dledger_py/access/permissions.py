@@ -342,6 +342,14 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.INVOKE_BROKER_TO_RESET_OFFSET: (_topic(UPDATE), _group(UPDATE, "group")),
     Code.CLONE_GROUP_OFFSET: (_topic(UPDATE, optional=True), _group(UPDATE, "destGroup")),
     Code.CONSUME_MESSAGE_DIRECTLY: (_topic(SUB, optional=True), _group(SUB)),
+    Code.GET_BLOCKED_MESSAGE_GROUPS: (_topic(LOOK_UP), _group(GET)),
+    # Lite topics
+    Code.GET_BROKER_LITE_INFO: _READS_CLUSTER,
+    Code.GET_PARENT_TOPIC_INFO: (_topic(GET),),
+    Code.GET_LITE_TOPIC_INFO: (_topic(GET, "parentTopic"),),
+    Code.GET_LITE_CLIENT_INFO: (_topic(GET, "parentTopic"), _group(GET, "group")),
+    Code.GET_LITE_GROUP_INFO: (_group(GET, "group"),),
+    Code.TRIGGER_LITE_DISPATCH: (_group(UPDATE, "group"),),
     # The cluster
     Code.GET_BROKER_CLUSTER_INFO: (),
     Code.GET_FEATURE_LEVEL: (),
@@ -425,6 +433,7 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.QUERY_MESSAGE: (_LOOKS_UP, "The message is omitted."),
     Code.VIEW_MESSAGE_BY_ID: (_LOOKS_UP, "The request is rejected."),
     Code.QUERY_CONSUME_QUEUE: ("Get", "The message's tag hash is reported as 0."),
+    Code.GET_BLOCKED_MESSAGE_GROUPS: (_LOOKS_UP, "The names of the message groups are omitted."),
     Code.CONSUME_MESSAGE_DIRECTLY: (
         "The caller needs Sub or Get, and must not be denied Sub. The consumer needs Sub.",
         "The request is rejected.",

@@ -103,13 +103,19 @@ async def update(
     group: str,
     changes: Mapping[str, Any],
     *,
+    attributes: str = "",
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> tuple[str, ...]:
     """Call `create_or_update`, and return only the addresses of the brokers."""
     return tuple(
         await create_or_update(
-            admin, group, changes, cluster=cluster, broker_address=broker_address
+            admin,
+            group,
+            changes,
+            attributes=attributes,
+            cluster=cluster,
+            broker_address=broker_address,
         )
     )
 
@@ -119,6 +125,7 @@ async def create_or_update(
     group: str,
     changes: Mapping[str, Any],
     *,
+    attributes: str = "",
     cluster: str | None = None,
     broker_address: str | None = None,
 ) -> dict[str, bool]:
@@ -126,11 +133,16 @@ async def create_or_update(
 
     The change is sent to one broker, or to every broker group of a cluster. *changes* contains
     fields of `GroupConfig`. Other fields keep their values, or get RocketMQ's defaults if the
-    consumer group is new.
+    consumer group is new. *attributes* has the form `+key=value,-key`, and other attributes keep
+    their values.
 
     The result maps each broker address to True if the consumer group was created there, or to False
     if it was updated.
+
+    **Raises** ValueError if *attributes* is malformed.
     """
+    if attributes:
+        changes = {**changes, "attributes": attribute_changes(attributes)}
     addresses = await admin.masters(cluster, broker_address)
 
     async def update_at(address: str) -> bool:
@@ -140,6 +152,24 @@ async def create_or_update(
         return existing is None
 
     return dict(zip(addresses, await map_concurrently(addresses, update_at), strict=True))
+
+
+def attribute_changes(text: str) -> dict[str, str]:
+    """Convert `+key=value,-key` to the signed keys of a request. **Raises** ValueError if
+    invalid.
+    """
+    changes: dict[str, tuple[str, str]] = {}
+    for change in filter(None, map(str.strip, text.split(","))):
+        sign, (key, equals, value) = change[0], map(str.strip, change[1:].partition("="))
+        if not key or (sign, bool(equals), bool(value)) not in (
+            ("+", True, True),
+            ("-", False, False),
+        ):
+            raise ValueError(f"invalid attribute change {change!r}: expected +key=value or -key")
+        if key in changes:
+            raise ValueError(f"attribute {key!r} is specified more than once")
+        changes[key] = sign, value
+    return {sign + key: value for key, (sign, value) in changes.items()}
 
 
 async def delete(

@@ -123,12 +123,18 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
     type=bool,
     help="Whether to notify consumers when others join or leave the group.",
 )
+@click.option(
+    "--attributes",
+    default="",
+    help="Attributes to set or remove, as +key=value,-key. For example, +lite.bind.topic=Sessions.",
+)
 def update_group(
     name_servers: str,
     as_json: bool,
     broker: str | None,
     cluster: str | None,
     group: str,
+    attributes: str,
     **options: Any,
 ) -> None:
     """Create or update a consumer group.
@@ -140,10 +146,14 @@ def update_group(
 
     from dledger_py.admin import groups
 
+    try:
+        groups.attribute_changes(attributes)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--attributes") from error
     created_by_address = run_admin(
         name_servers,
         lambda admin: groups.create_or_update(
-            admin, group, changes, cluster=cluster, broker_address=broker
+            admin, group, changes, attributes=attributes, cluster=cluster, broker_address=broker
         ),
     )
     if as_json:

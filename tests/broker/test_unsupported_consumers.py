@@ -16,7 +16,7 @@ HEARTBEAT = (
 
 @pytest.mark.parametrize(
     ("model", "class_filter", "named"),
-    [(b"LITE_SELECTIVE", b"false", "lite topics"), (b"CLUSTERING", b"true", "filter classes")],
+    [(b"CLUSTERING", b"true", "filter classes")],
 )
 def test_an_unsupported_consumer_is_rejected_without_affecting_other_groups(
     tmp_path, model, class_filter, named

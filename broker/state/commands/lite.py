@@ -224,6 +224,26 @@ class CleanUpLiteTopics:
                 lite_topics.rows.delete(key)
 
 
+@frozen(kw_only=True)
+class ResetLiteOffsets:
+    """Move a consumer group's offsets in some lite topics. Those that do not exist are ignored."""
+
+    stamped_ms: int
+    group: str
+    parent: str
+    offsets: tuple[tuple[str, int], ...]
+    """The name and the new offset of each lite topic."""
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        if self.group not in tables.groups:
+            detail = f"consumer group {self.group!r} does not exist"
+            return Applied(Declined(reason=Reason.UNKNOWN_GROUP, detail=detail))
+        effects: list[Effect] = []
+        for name, offset in self.offsets:
+            effects += reset_lite_offset(tables, self.group, self.parent, name, offset)
+        return Applied(Done(changed=bool(effects)), effects)
+
+
 def reset_lite_offset(
     tables: Tables, group: str, parent: str, name: str, offset: int
 ) -> list[Effect]:

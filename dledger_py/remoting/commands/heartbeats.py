@@ -24,7 +24,7 @@ class ConsumeType(IntEnum):
 class MessageModel(IntEnum):
     BROADCASTING = 0
     CLUSTERING = 1
-    LITE_SELECTIVE = 2  # Brokers reject this model, which is for lite topics.
+    LITE_SELECTIVE = 2  # Each client subscribes to lite topics of its own.
 
 
 class ConsumeFromWhere(IntEnum):

@@ -31,6 +31,7 @@ class ResetOffsets(Request[None]):
     is_force: bool = False
     queue_id: Int32 = -1
     offset: int | None = None
+    lite_topic: str | None = None  # Extension: reset a lite group in only this lite topic.
 
 
 @frozen(kw_only=True)

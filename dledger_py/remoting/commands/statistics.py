@@ -58,6 +58,7 @@ class QueueProgress:
     consumer_offset: int
     pull_offset: int = 0
     last_timestamp: int = 0  # store time of the last consumed message in ms
+    priority: int | None = None  # Extension: the queue's priority, if the topic has priorities.
 
 
 @frozen(kw_only=True)

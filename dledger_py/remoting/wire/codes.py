@@ -126,6 +126,7 @@ class RequestCode(IntEnum):
     GET_SHARED_CLIENTS = 59006  # extension: between the members of a broker group
     CALL_SHARED_CLIENT = 59007  # extension: between the members of a broker group
     PREPARE_TO_LEAD = 59008  # extension: from a leader to its successor
+    GET_BLOCKED_MESSAGE_GROUPS = 59009  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
@@ -135,6 +136,12 @@ class RequestCode(IntEnum):
     POP_LITE_MESSAGE = 200070
     LITE_SUBSCRIPTION_CTL = 200071
     NOTIFY_UNSUBSCRIBE_LITE = 200073
+    GET_BROKER_LITE_INFO = 200074
+    GET_PARENT_TOPIC_INFO = 200075
+    GET_LITE_TOPIC_INFO = 200076
+    GET_LITE_CLIENT_INFO = 200077
+    GET_LITE_GROUP_INFO = 200078
+    TRIGGER_LITE_DISPATCH = 200079
     BATCH_ACK_MESSAGE = 200151
 
 

@@ -1,0 +1,38 @@
+"""Finds the message groups that are blocked in a queue that is ordered per message group.
+
+See also: `state.ordered_pops` defines keys and admitted messages.
+"""
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.pop.keyed_selection import admission_room
+from dledger_py.broker.state.ordered_pops import NEVER_POPPED
+from dledger_py.broker.state.pops import PopQueue
+
+
+class KeyBacklog(NamedTuple):
+    """The admitted messages of one message group."""
+
+    first_offset: int
+    failed_attempts: int
+    delivered: int
+    """The number of unacknowledged messages. The message group is blocked unless this is 0."""
+    waiting: int
+
+
+def key_backlogs(queue: PopQueue) -> Iterator[KeyBacklog]:
+    """Yield the backlog of each message group. Do not keep the iterator across an await."""
+    for sequence in queue.order.by_key.values():
+        offset, first = next(iter(sequence.held.items()))
+        delivered = int(first.pop_ms != NEVER_POPPED)
+        if delivered and len(sequence.held) > 1:
+            delivered = sum(1 for _message in sequence.popped())
+        yield KeyBacklog(offset, first.count, delivered, len(sequence.held) - delivered)
+
+
+def is_look_ahead_full(broker: BrokerContext, queue: PopQueue, end: int) -> bool:
+    """Check whether the queue has later messages that pops cannot reach."""
+    has_later_messages = bool(queue.order.by_key) and queue.next_offset < end
+    return has_later_messages and admission_room(broker, queue.order) <= 0
