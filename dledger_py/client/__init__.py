@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from dledger_py.client.client import Client
     from dledger_py.client.consumer import Consumer
     from dledger_py.client.factory import connect
+    from dledger_py.client.lite_consumer import LiteConsumer
     from dledger_py.client.pop_consumer import PopConsumer
     from dledger_py.client.pull import PullResult, PullStatus
     from dledger_py.client.subscriptions import Sql
@@ -51,6 +52,7 @@ else:  # Loaded on first use, because servers and `Admin` need only the connecti
         "Client": "client",
         "connect": "factory",
         "Consumer": "consumer",
+        "LiteConsumer": "lite_consumer",
         "PopConsumer": "pop_consumer",
         "PullResult": "pull",
         "PullStatus": "pull",
@@ -84,6 +86,7 @@ __all__ = [
     "Indefinite",
     "InvalidAddress",
     "InvalidSetting",
+    "LiteConsumer",
     "MalformedAnswer",
     "Message",
     "NoNameServer",

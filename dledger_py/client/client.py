@@ -17,6 +17,8 @@ import anyio
 import msgspec
 
 from dledger_py.client.consume.assignment import Services
+from dledger_py.client.consume.lite_subscriptions import checked_names
+from dledger_py.client.consume.pop_options import OrderBy, pop_options
 from dledger_py.client.consumer import Consumer, open_consumer
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
@@ -25,6 +27,7 @@ from dledger_py.client.errors import (
     NoRoute,
     SendUncertain,
 )
+from dledger_py.client.lite_consumer import LiteConsumer, open_lite_consumer
 from dledger_py.client.messages import (
     BODY_BYTES_MAX,
     Message,
@@ -38,6 +41,7 @@ from dledger_py.client.messages import (
     timeout_or_default,
 )
 from dledger_py.client.pop_consumer import PopConsumer, open_pop_consumer
+from dledger_py.client.produce.message_types import with_message_type
 from dledger_py.client.produce.producer import EncodedSend, Producer, Sender, parse_receipt
 from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
@@ -75,9 +79,6 @@ PRODUCER_GROUP = "python-producer"
 
 PULL_GROUP = "DEFAULT_CONSUMER"
 """The default consumer group for pulls. It is predefined on every broker."""
-
-INVISIBLE_S_MAX = 300.0
-"""The maximum invisible time, which matches the Java client's limit. Brokers allow 12 hours."""
 
 _render = msgspec.json.encode
 
@@ -152,6 +153,10 @@ class Client:
         match frame.code:
             case RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
                 self._membership.handle_group_change(frame.fields.get("consumerGroup", ""))
+            case RequestCode.NOTIFY_UNSUBSCRIBE_LITE:
+                self._membership.handle_eviction(
+                    frame.fields.get("consumerGroup", ""), frame.fields.get("liteTopic", "")
+                )
             case RequestCode.CHECK_TRANSACTION_STATE:
                 self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
@@ -174,6 +179,8 @@ class Client:
         properties: Mapping[str, str] | None = None,
         queue: int | None = None,
         delay: timedelta | datetime | None = None,
+        priority: int | None = None,
+        lite_topic: str | None = None,
         timeout_s: float | None = None,
     ) -> Receipt:
         """Send one message, and return a `Receipt` that says where it was stored.
@@ -188,7 +195,14 @@ class Client:
         - *queue*: the id of the queue to send to. By default the client chooses one.
         - *delay*: a `timedelta` or a timezone-aware `datetime`. Consumers see the message only
           after that delay or at that time. Until then, you can cancel the message with `recall`.
+        - *priority*: 0 or more. In a topic of type PRIORITY, pop consumers receive messages with
+          larger numbers first. The topic has one priority level per queue.
+        - *lite_topic*: the lite topic to send to. *topic* is its parent, which must have the type
+          LITE. The first message creates the lite topic.
         - *timeout_s*: the total timeout across all attempts. The default is the client's timeout.
+
+        *priority* and *lite_topic* cannot be combined with each other, or with *group*, *queue* or
+        *delay*.
 
         **Durability**: when this method returns, the broker has acknowledged the message. With the
         default settings, a majority of the broker group's members have written the message to disk.
@@ -198,6 +212,10 @@ class Client:
         is invalid. NoQueue, ValueError and TypeError are raised before anything is sent.
         """
         unique_id = self._ids.make()
+        if priority is not None or lite_topic is not None:
+            properties = with_message_type(
+                properties, priority, lite_topic, group=group, queue=queue, delay=delay
+            )
         if delay is not None:
             properties = {**(properties or {}), **delay_properties(delay)}
         encoded = EncodedSend(
@@ -206,7 +224,7 @@ class Client:
             unique_id,
             _render(render_properties(unique_id, tag, keys, group, with_context(properties))),
             checked_body(body),
-            group,
+            lite_topic or group,
             queue,
         )
         frame, stored_queue = await self._producer.send(
@@ -309,6 +327,8 @@ class Client:
         group: str | None = None,
         properties: Mapping[str, str] | None = None,
         queue: int | None = None,
+        priority: int | None = None,
+        lite_topic: str | None = None,
         timeout_s: float | None = None,
     ) -> str:
         """Send one message without waiting for an acknowledgement, and return its unique id.
@@ -318,7 +338,9 @@ class Client:
 
         **Raises** ClientError if no broker could be reached.
         """
-        encoded = self._encode(topic, body, tag, keys, group, properties, queue)
+        encoded = self._encode(
+            topic, body, tag, keys, group, properties, queue, priority, lite_topic
+        )
         await self._producer.send_oneway(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return encoded.unique_id
 
@@ -332,6 +354,8 @@ class Client:
         group: str | None = None,
         properties: Mapping[str, str] | None = None,
         queue: int | None = None,
+        priority: int | None = None,
+        lite_topic: str | None = None,
         timeout_s: float | None = None,
     ) -> Message:
         """Send a request message, and return a consumer's reply.
@@ -347,7 +371,9 @@ class Client:
         deadline = anyio.current_time() + remaining_s
         request_properties = self._requests.properties(remaining_s)
         all_properties = {**(properties or {}), **request_properties}
-        encoded = self._encode(topic, body, tag, keys, group, all_properties, queue)
+        encoded = self._encode(
+            topic, body, tag, keys, group, all_properties, queue, priority, lite_topic
+        )
         with anyio.move_on_after(remaining_s):
             with suppress(NoRoute, *AUTH_ERRORS):  # the send raises a better error
                 await self._requests.register_for_replies(topic)
@@ -405,19 +431,25 @@ class Client:
         group: str | None,
         properties: Mapping[str, str] | None,
         queue: int | None,
+        priority: int | None = None,
+        lite_topic: str | None = None,
     ) -> EncodedSend:
         """Encode one message for sending.
 
         `send` inlines this code to avoid the overhead of the call.
         """
         unique_id = self._ids.make()
+        if priority is not None or lite_topic is not None:
+            properties = with_message_type(
+                properties, priority, lite_topic, group=group, queue=queue
+            )
         return EncodedSend(
             RequestCode.SEND_MESSAGE_V2,
             checked_topic(topic),
             unique_id,
             _render(render_properties(unique_id, tag, keys, group, with_context(properties))),
             checked_body(body),
-            group,
+            lite_topic or group,
             queue,
         )
 
@@ -495,6 +527,7 @@ class Client:
         from_: Literal["last", "first"] = "first",
         invisible_s: float = 60.0,
         ordered: bool = False,
+        order_by: OrderBy = "queue",
     ) -> AbstractAsyncContextManager[PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`.
 
@@ -509,32 +542,63 @@ class Client:
           possibly to another consumer.
         - *ordered*: if true, the broker withholds the rest of a queue until the messages already
           popped from it have been acknowledged.
+        - *order_by*: with `"message_group"`, an ordered consumer keeps only the messages of each
+          message group in order. The groups of a queue are handled concurrently, and a failing
+          message blocks only its own group.
 
         **Raises** the same errors as `consumer`.
         """
-        if checked_number("concurrency", concurrency) < 1:
-            raise ValueError(f"concurrency must be at least 1, got {concurrency}")
-        if not 1 <= checked_number("invisible_s", invisible_s) <= INVISIBLE_S_MAX:
-            raise ValueError(
-                f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, got {invisible_s}"
-            )
-        if checked_position(from_) not in ("first", "last"):
-            raise ValueError(
-                f"a pop consumer cannot start from a timestamp ({from_}); use from_='first' or "
-                "'last', or call reset_offset()"
-            )
+        options = pop_options(
+            concurrency=concurrency,
+            invisible_s=invisible_s,
+            from_=from_,
+            ordered=ordered,
+            order_by=order_by,
+        )
         context = open_pop_consumer(
             self._services,
             checked_group(group),
             parse_subscriptions(subscriptions, checked_topic),
-            invisible_s=invisible_s,
-            concurrency=concurrency,
-            from_first=from_ == "first",
-            ordered=ordered,
+            options,
             now_s=self._now_s,
             metrics=self._metrics,
         )
         return async_context(context, "mq.pop_consumer(...) as messages")
+
+    def lite_consumer(
+        self,
+        group: str,
+        parent: str,
+        names: Iterable[str] = (),
+        *,
+        concurrency: int = 16,
+        invisible_s: float = 60.0,
+    ) -> AbstractAsyncContextManager[LiteConsumer]:
+        """Return a context manager that subscribes to lite topics and yields a `LiteConsumer`.
+
+        The consumer delivers the messages of each lite topic in order, and different lite topics
+        concurrently. It unsubscribes from all of them when the block exits.
+
+        - *group*: the consumer group. Its attribute `lite.bind.topic` must name *parent*.
+        - *parent*: the parent topic, which has the type LITE.
+        - *names*: the lite topics to subscribe to on entry. A single string counts as one name.
+        - *concurrency*, *invisible_s*: the same as for `pop_consumer`.
+
+        **Raises** the same errors as `consumer`, and on entry those of `LiteConsumer.subscribe`.
+        """
+        options = pop_options(
+            concurrency=concurrency, invisible_s=invisible_s, ordered=True, order_by="message_group"
+        )
+        context = open_lite_consumer(
+            self._services,
+            checked_group(group),
+            checked_topic(parent),
+            checked_names(names),
+            options,
+            now_s=self._now_s,
+            metrics=self._metrics,
+        )
+        return async_context(context, "mq.lite_consumer(...) as messages")
 
     # --- pulling ---------------------------------------------------------------------------------
 

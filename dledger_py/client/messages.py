@@ -66,6 +66,8 @@ _RESENT_EXTRA_BYTES = 256
 If the properties would exceed the size limit, the broker omits some that it normally adds.
 """
 
+_PRIORITY_TEXT = re.compile(r"[0-9]{1,10}")
+
 _COMPRESSIONS = {0x000: "zlib", 0x100: "lz4", 0x200: "zstd", 0x300: "zlib"}
 
 
@@ -281,6 +283,22 @@ class Received:
         if not self.sys_flag & COMPRESSED:
             return self.stored_body
         return _inflate(self.stored_body, self.sys_flag & COMPRESSION_TYPE_MASK)
+
+    @property
+    def group(self) -> str | None:
+        """The message group that the producer set, or None."""
+        return self.properties.get(property_text.SHARDING_KEY)
+
+    @property
+    def priority(self) -> int | None:
+        """The priority that the producer set, or None. Larger numbers are more urgent."""
+        text = self.properties.get(property_text.PRIORITY, "")
+        return int(text) if _PRIORITY_TEXT.fullmatch(text) else None
+
+    @property
+    def lite_topic(self) -> str | None:
+        """The lite topic that the message was sent to, or None. `topic` is its parent."""
+        return self.properties.get(property_text.LITE_TOPIC)
 
     def ack(self) -> None:
         """Acknowledge the message.

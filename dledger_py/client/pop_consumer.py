@@ -18,6 +18,7 @@ Invariants:
   rest of the queue meanwhile. A failed message is returned to the broker, together with the
   messages after it. If a pop's response is lost, the consumer recovers the messages by repeating
   the pop with the same attempt id.
+* In *keyed* mode, the same applies to each message group or lite topic instead of each queue.
 
 See docs/features/pop.md for the broker's guarantees.
 """
@@ -31,12 +32,14 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
+from attrs import frozen
 
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
-from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue, parse_messages
+from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
+from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.errors import (
@@ -55,6 +58,7 @@ from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
+from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
@@ -63,15 +67,23 @@ from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     FROM_LAST,
     PopMessage,
+    PopReply,
 )
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import parse_offset_message_id
+from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
 
 POP_BATCH_SIZE = 32
 """The maximum number of messages that brokers return for one pop."""
+
+KEYED_POPS_MAX = 4
+"""How many pops a keyed consumer can have in flight for one topic and broker group.
+
+A second pop starts only if the handlers need another full batch while the first one is in flight.
+"""
 
 POLL_TIMEOUT_S = 15.0
 """How long the broker may suspend a pop that finds no messages. The Java client does the same."""
@@ -99,6 +111,15 @@ POP_CODES = (
 )
 
 
+@frozen(eq=False)
+class _PendingPop:
+    """A pop in flight."""
+
+    queue: Queue
+    messages_max: int
+    started_at: float
+
+
 class PopConsumer:
     """An async iterator over popped messages, created by `Client.pop_consumer`.
 
@@ -112,11 +133,8 @@ class PopConsumer:
         tasks: Starter,
         group: str,
         subscriptions: Mapping[str, Subscription],
+        options: PopOptions,
         *,
-        invisible_s: float,
-        concurrency: int,
-        from_first: bool,
-        ordered: bool,
         now_s: Callable[[], float],
         metrics: ClientMetrics | None = None,
     ) -> None:
@@ -125,30 +143,31 @@ class PopConsumer:
         self._services = services
         self._tasks = tasks
         self._subscriptions = subscriptions
-        self._invisible_ms = int(invisible_s * 1000)
-        self._concurrency = concurrency
-        self._init_mode = FROM_FIRST if from_first else FROM_LAST
+        self._options = options
+        self._invisible_ms = options.invisible_ms
+        self._concurrency = options.concurrency
         self._now_s = now_s
         self._metrics = metrics
         self._acknowledger = Acknowledger(services.requester, group)
-        self._ordered = ordered
+        self._ordered = options.ordered
         self._prefetch = Prefetch(
             requester=services.requester,
             tasks=tasks,
             group=group,
             invisible_s=self._invisible_ms / 1000,
-            waiting_max=concurrency,
-            order=PopOrder() if ordered else None,
+            waiting_max=options.concurrency,
+            order=PopOrder() if options.ordered else None,
+            keyed=options.keyed,
             on_renewed=self._notify,
         )
-        self._stall = StallDetector(group, concurrency)
+        self._stall = StallDetector(group, options.concurrency)
         self._warned_late = False
         self._missing_topics: set[str] = set()
         self._receivers = 0  # The number of tasks waiting for a message.
         self._in_progress: dict[int, PoppedMessage] = {}
         self._pending_reports = 0
         self._polled_queues: set[Queue] = set()
-        self._requested_at: dict[Queue, float] = {}  # The start times of the pops in flight.
+        self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
@@ -189,10 +208,7 @@ class PopConsumer:
             raise self._failure
         if self._stopping:
             raise StopAsyncIteration
-        if (
-            len(self._in_progress) + self._pending_reports >= self._concurrency
-            or not self._prefetch
-        ):
+        if not self._prefetch or self._free_slots() <= 0:
             return None
         prefetched_count = len(self._prefetch)
         popped = self._prefetch.take(self._probe.watch.advanced_to_ms if self._probe else 0)
@@ -204,6 +220,17 @@ class PopConsumer:
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)
         return popped.message
+
+    def _free_slots(self) -> int:
+        """Return how many more messages the application may receive.
+
+        A message normally occupies its slot until the broker has confirmed its outcome. A keyed
+        consumer allows one unconfirmed outcome per slot, so that handlers do not wait for it.
+        """
+        reports = self._pending_reports
+        if self._options.keyed:
+            reports = max(0, reports - self._concurrency)
+        return self._concurrency - len(self._in_progress) - reports
 
     def stop(self) -> None:
         """Stop delivering messages. Each loop over this consumer ends after its current message.
@@ -339,7 +366,9 @@ class PopConsumer:
             self._notify()
 
     async def _ack(self, popped: PoppedMessage) -> None:
-        await self._acknowledger.acknowledge(popped.message.queue, popped.handle)
+        await self._acknowledger.acknowledge(
+            popped.message.queue, popped.handle, popped.order_key.lite_topic
+        )
 
     async def _change_invisible_time(self, popped: PoppedMessage, after_s: float) -> None:
         await popped.change_time(self._services.requester, self.group, after_s)
@@ -376,10 +405,15 @@ class PopConsumer:
                 for subscription in self._subscriptions.values():
                     for queue in await self._brokers(subscription.topic):
                         if queue not in self._polled_queues:
-                            self._polled_queues.add(queue)
-                            self._services.tasks.start_soon(self._pop_loop, queue, subscription)
+                            self._start_polling(queue, subscription)
                 with anyio.move_on_after(ROUTE_CHECK_INTERVAL_S if self._polled_queues else 1.0):
                     await anyio.sleep_forever()
+
+    def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
+        self._polled_queues.add(queue)
+        loops = 1 + int(min(KEYED_POPS_MAX - 1, self._concurrency / POP_BATCH_SIZE))
+        for _ in range(loops if self._options.keyed else 1):
+            self._services.tasks.start_soon(self._pop_loop, queue, subscription)
 
     async def _maintain_prefetched(self) -> None:
         while True:
@@ -427,14 +461,14 @@ class PopConsumer:
         failures = 0
         attempt_id = None
         while True:
-            while not self._stopping and not self._capacity():
+            while not self._stopping and not (count := self._pop_size(queue)):
                 await self._wait()
             if self._stopping:
                 return
             if self._ordered and not failures:
                 attempt_id = uuid.uuid4().hex
             try:
-                await self._pop(queue, subscription, attempt_id)
+                await self._pop(queue, subscription, count, attempt_id)
                 failures = 0
             except ClientClosed:
                 return
@@ -442,10 +476,8 @@ class PopConsumer:
                 self._fail(consumer_not_admitted(self.group, error))
                 return
             except ClientError as error:
-                if isinstance(error, ResponseError) and (
-                    error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
-                ):
-                    self._fail(subscription_refused(subscription.expression, error))
+                if (failure := self._fatal_error(subscription, error)) is not None:
+                    self._fail(failure)
                     return
                 failures += 1
                 level = logging.WARNING if failures == 3 else logging.DEBUG
@@ -458,70 +490,116 @@ class PopConsumer:
                 )
                 await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
 
-    def _capacity(self) -> int:
-        """Return how many more messages may be popped."""
-        unfinished = len(self._in_progress) + len(self._prefetch) + self._pending_reports
-        return max(0, min(self._concurrency - unfinished, self._prefetch.demand(self._receivers)))
+    def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
+        """Return the consumer's failure if repeating the pop cannot help."""
+        if (
+            isinstance(error, ResponseError)
+            and error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
+        ):
+            return subscription_refused(subscription.expression, error)
+        return None
 
-    async def _pop(self, queue: Queue, subscription: Subscription, attempt_id: str | None) -> None:
-        requested_at = anyio.current_time()
-        request = PopMessage(
-            consumer_group=self.group,
-            topic=queue.topic,
-            queue_id=ANY_QUEUE,
-            max_msg_nums=min(POP_BATCH_SIZE, self._capacity()),
-            invisible_time=self._invisible_ms,
-            poll_time=int(POLL_TIMEOUT_S * 1000),
-            # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers
-            # interpret 0 as 1970 and respond immediately. In that case, the next pop carries this
-            # machine's time.
-            born_time=int(self._now_s() * 1000) if queue in self._needs_client_time else 0,
-            init_mode=self._init_mode,
-            exp_type=subscription.expression_type,
-            exp=subscription.expression,
-            order=self._ordered,
-            attempt_id=attempt_id,
-        )
-        self._requested_at[queue] = requested_at
+    def _pop_size(self, queue: Queue) -> int:
+        """Return how many messages to request in the next pop, or 0 if none should start yet."""
+        free_slots = self._free_slots()
+        if not self._options.keyed:
+            demand = self._prefetch.demand(queue.topic, self._receivers)
+            return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))
+        demand = self._prefetch.demand(queue.topic, max(0, min(self._receivers, free_slots)))
+        requested = sum(pop.messages_max for pop in self._pending_pops if pop.queue == queue)
+        if requested and demand - requested < POP_BATCH_SIZE:
+            return 0
+        return min(POP_BATCH_SIZE, demand)
+
+    async def _pop(
+        self, queue: Queue, subscription: Subscription, count: int, attempt_id: str | None
+    ) -> None:
+        # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers interpret 0
+        # as 1970 and respond immediately. In that case, the next pop carries this machine's time.
+        born_ms = int(self._now_s() * 1000) if queue in self._needs_client_time else 0
+        request = self._request(subscription, count, attempt_id, born_ms)
+        pop = _PendingPop(queue, count, anyio.current_time())
+        self._pending_pops.append(pop)
         try:
             reply = await self._services.requester.request_once(
                 queue, request, POLL_TIMEOUT_S + LONG_POLL_MARGIN_S, POP_CODES
             )
         finally:
-            del self._requested_at[queue]
+            self._pending_pops.remove(pop)
             if self._stopping:
                 self._notify()
         if reply.code == ResponseCode.SUCCESS:
-            popped_messages = parse_messages(queue, reply, self, ordered=self._ordered)
+            popped_messages = self._parse(queue, reply)
             if self._is_leaving:
                 await self._return_now(popped_messages)
             else:
                 self._accept(subscription, popped_messages)
-        elif anyio.current_time() - requested_at < EMPTY_RESPONSE_PAUSE_S:
+        elif anyio.current_time() - pop.started_at < EMPTY_RESPONSE_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
                 self._needs_client_time ^= {queue}
             await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
 
+    def _request(
+        self, subscription: Subscription, count: int, attempt_id: str | None, born_ms: int
+    ) -> Request[PopReply]:
+        return PopMessage(
+            consumer_group=self.group,
+            topic=subscription.topic,
+            queue_id=ANY_QUEUE,
+            max_msg_nums=count,
+            invisible_time=self._invisible_ms,
+            poll_time=int(POLL_TIMEOUT_S * 1000),
+            born_time=born_ms,
+            init_mode=FROM_FIRST if self._options.from_first else FROM_LAST,
+            exp_type=subscription.expression_type,
+            exp=subscription.expression,
+            order=self._ordered,
+            attempt_id=attempt_id,
+            by_message_group=self._options.keyed if self._ordered else None,
+        )
+
+    def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
+        return parse_messages(queue, reply, self, self._options)
+
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
-        by_queue: dict[StoredQueue, list[PoppedMessage]] = {}
+        by_key: dict[OrderKey, list[PoppedMessage]] = {}
         for popped in popped_messages:
             if subscription.matches_tag(popped.message.tag):
-                by_queue.setdefault(popped.stored_queue, []).append(popped)
+                by_key.setdefault(popped.order_key, []).append(popped)
             else:  # The tag matched only because of a hash collision.
                 self._complete(popped, self._ack)
-        for queue, queue_messages in by_queue.items():
+        for key, messages in by_key.items():
             if self._metrics is not None:
-                self._metrics.record_received(
-                    (popped.message for popped in queue_messages), self.group
-                )
-            self._prefetch.add(queue, queue_messages)
+                self._metrics.record_received((popped.message for popped in messages), self.group)
+            self._prefetch.add(key, messages)
         self._notify()
 
     def _fail(self, error: ConsumerFailed) -> None:
         self._failure = self._failure or error
         self._notify()
 
-    # --- leaving ---------------------------------------------------------------------------------
+    # --- joining and leaving ---------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _in_group(
+        self, on_eviction: Callable[[str], None] | None = None
+    ) -> AsyncIterator[None]:
+        """Join the consumer group, and close the consumer when the block exits."""
+        version, subscriptions = int(self._now_s() * 1000), self._subscriptions
+        data = ConsumerData(
+            group_name=self.group,
+            consume_type=ConsumeType.CONSUME_POP,
+            subscription_data_set=tuple(
+                subscription.data(version) for subscription in subscriptions.values()
+            ),
+        )
+        self._services.membership.join(data, lambda: None, on_eviction=on_eviction)
+        try:
+            with watched(self._services.pool.watch, self, self.group, subscriptions) as self._probe:
+                yield
+                await self.drain()
+        finally:
+            await self.close()
 
     async def close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
@@ -534,12 +612,11 @@ class PopConsumer:
         self._loops.cancel()
         withheld_messages: Sequence[PoppedMessage] = ()
         with anyio.move_on_after(CLOSE_TIMEOUT_S / 2, shield=True):
-            await self._wait_for_pops(
-                max(self._requested_at.values(), default=0.0) + RESPONSE_WAIT_S
-            )
+            last_pop_at = max((pop.started_at for pop in self._pending_pops), default=0.0)
+            await self._wait_for_pops(last_pop_at + RESPONSE_WAIT_S)
             self._is_leaving = True
             ready, later = self._prefetch.remove_all()
-            withheld_messages = ready if self._requested_at else ()
+            withheld_messages = ready if self._may_pop_again() else ()
             for popped in later:
                 self._complete(popped, self._suspend, 0.0)
             for popped in ready:
@@ -551,12 +628,16 @@ class PopConsumer:
             await self._services.membership.leave(self.group)
             if withheld_messages:
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
-                if not self._requested_at:
+                if not self._pending_pops:
                     await self._return_now(withheld_messages)
+
+    def _may_pop_again(self) -> bool:
+        """Check whether a pop in flight could receive a message that this consumer returns."""
+        return bool(self._pending_pops)
 
     async def _wait_for_pops(self, deadline: float) -> None:
         with anyio.CancelScope(deadline=deadline):
-            while self._requested_at:
+            while self._pending_pops:
                 await self._wait()
 
     async def _return_now(self, undelivered: Sequence[PoppedMessage]) -> None:
@@ -572,41 +653,16 @@ async def open_pop_consumer(
     services: Services,
     group: str,
     subscriptions: Mapping[str, Subscription],
+    options: PopOptions,
     *,
-    invisible_s: float,
-    concurrency: int,
-    from_first: bool,
-    ordered: bool,
     now_s: Callable[[], float],
     metrics: ClientMetrics | None = None,
 ) -> AsyncIterator[PopConsumer]:
     """Run a pop consumer in *group* for the duration of the block."""
-    version = int(now_s() * 1000)
     async with open_tasks() as tasks:
         consumer = PopConsumer(
-            services,
-            tasks,
-            group,
-            subscriptions,
-            invisible_s=invisible_s,
-            concurrency=concurrency,
-            from_first=from_first,
-            ordered=ordered,
-            now_s=now_s,
-            metrics=metrics,
+            services, tasks, group, subscriptions, options, now_s=now_s, metrics=metrics
         )
-        data = ConsumerData(
-            group_name=group,
-            consume_type=ConsumeType.CONSUME_POP,
-            subscription_data_set=tuple(
-                subscription.data(version) for subscription in subscriptions.values()
-            ),
-        )
-        services.membership.join(data, lambda: None)
-        tasks.start_soon(consumer.run, name=f"{group} pops")
-        try:
-            with watched(services.pool.watch, consumer, group, subscriptions) as consumer._probe:
-                yield consumer
-                await consumer.drain()
-        finally:
-            await consumer.close()
+        async with consumer._in_group():
+            tasks.start_soon(consumer.run, name=f"{group} pops")
+            yield consumer

@@ -41,10 +41,12 @@ from attrs import field, fields, frozen
 
 from dledger_py.client import consumer as async_consumer
 from dledger_py.client import factory
+from dledger_py.client import lite_consumer as async_lite_consumer
 from dledger_py.client import messages as async_messages
 from dledger_py.client import pop_consumer as async_pop_consumer
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
+from dledger_py.client.consume.lite_subscriptions import LiteFrom
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.messages import (
     MessageSource,
@@ -262,6 +264,27 @@ class PopConsumer(_Messages):
     """An iterator over popped messages, created by `Client.pop_consumer`."""
 
 
+class LiteConsumer(PopConsumer):
+    """An iterator over the messages of lite topics, created by `Client.lite_consumer`."""
+
+    def __init__(self, thread: LoopThread, consumer: async_lite_consumer.LiteConsumer) -> None:
+        super().__init__(thread, consumer)
+        self._consumer = consumer
+
+    @property
+    def subscriptions(self) -> frozenset[str]:
+        """The names of the lite topics that this consumer currently subscribes to."""
+        return self._consumer.subscriptions
+
+    def subscribe(self, name: str, *more_names: str, from_: LiteFrom = None) -> None:
+        """Subscribe to one or more lite topics, like the async `LiteConsumer.subscribe`."""
+        self._thread.call(self._consumer.subscribe, name, *more_names, from_=from_)
+
+    def unsubscribe(self, name: str, *more_names: str) -> None:
+        """Stop receiving from these lite topics, like the async `LiteConsumer.unsubscribe`."""
+        self._thread.call(self._consumer.unsubscribe, name, *more_names)
+
+
 class Client:
     """A connected synchronous client, created by `connect`. Any number of threads may share it."""
 
@@ -323,6 +346,15 @@ class Client:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`."""
         context = self._open_consumer(self._client.pop_consumer(*arguments, **options), PopConsumer)
         return sync_context(context, "mq.pop_consumer(...) as messages")
+
+    @_same_signature_as(AsyncClient.lite_consumer)
+    def lite_consumer(
+        self, *arguments: Any, **options: Any
+    ) -> AbstractContextManager[LiteConsumer]:
+        """Return a context manager that subscribes to lite topics and yields a `LiteConsumer`."""
+        manager = self._client.lite_consumer(*arguments, **options)
+        context = self._open_consumer(manager, LiteConsumer)
+        return sync_context(context, "mq.lite_consumer(...) as messages")
 
     @contextmanager
     def _open_consumer(

@@ -10,6 +10,7 @@ from attrs import define, field, frozen
 from dledger_py.broker.state import names
 from dledger_py.client import Message
 from dledger_py.client.messages import checked_body, checked_topic
+from dledger_py.client.produce.message_types import checked_lite_topic
 from dledger_py.embedded.clock import span_ms
 from dledger_py.embedded.journal import destination, failures, is_readable_by
 from dledger_py.testing.backends import Backend, ClusterSnapshot
@@ -25,12 +26,15 @@ class _MessageFilter:
     body: bytes | None = None
     key: str | None = None
     tag: str | None = None
+    lite_topic: str | None = None
 
     def __attrs_post_init__(self) -> None:
         if self.body is not None:
             checked_body(self.body)
         if self.topic is not None and not names.is_legal_pop_retry_topic(str(self.topic)):
             checked_topic(self.topic)
+        if self.lite_topic is not None:
+            checked_lite_topic(self.lite_topic)
         for name, value in (("group", self.group), ("key", self.key), ("tag", self.tag)):
             if not isinstance(value, str | None):
                 raise TypeError(f"{name} must be a single str, not {value!r:.80}")
@@ -41,10 +45,16 @@ class _MessageFilter:
             and (self.body is None or self.body == copy.body)
             and self.key in (None, *copy.keys)
             and self.tag in (None, copy.tag)
+            and self.lite_topic in (None, copy.lite_topic)
         )
 
     def __str__(self) -> str:
-        criteria = {"body": self.body, "key": self.key, "tag": self.tag}
+        criteria = {
+            "body": self.body,
+            "key": self.key,
+            "tag": self.tag,
+            "lite topic": self.lite_topic,
+        }
         parts = [f"{name} {value!r:.80}" for name, value in criteria.items() if value is not None]
         return f"message with {' and '.join(parts)}" if parts else "message"
 
@@ -57,9 +67,12 @@ class Assertions:
     _timeout_s: float
     _has_failed: bool = field(default=False, init=False)
 
-    async def messages(self, topic: str) -> list[Message]:
-        """Return the messages that consumers can currently read from *topic*, oldest first."""
-        message_filter = _MessageFilter(topic, None)
+    async def messages(self, topic: str, *, lite_topic: str | None = None) -> list[Message]:
+        """Return the messages that consumers can currently read from *topic*, oldest first.
+
+        *lite_topic* selects the messages of one lite topic.
+        """
+        message_filter = _MessageFilter(topic, None, lite_topic=lite_topic)
         snapshot = await self.backend.read(topic, None)
         return _without_deleted(_delivered(message_filter, snapshot), snapshot)
 
@@ -75,13 +88,14 @@ class Assertions:
         *,
         key: str | None = None,
         tag: str | None = None,
+        lite_topic: str | None = None,
         to: str | None = None,
         within: timedelta = timedelta(0),
         timeout_s: float | None = None,
     ) -> Message:
         """Wait until a matching message is available in *topic*, and return it.
 
-        - *body*, *key*, *tag*: the values to match. None matches anything.
+        - *body*, *key*, *tag*, *lite_topic*: the values to match. None matches anything.
         - *to*: a consumer group that must also have acknowledged the message.
         - *within*: how far the cluster's clock may be advanced. It is advanced only as far as
           needed.
@@ -91,7 +105,7 @@ class Assertions:
         **Raises** AssertionError if no message matches in time. The error includes the history of
         the stored messages.
         """
-        message_filter = _MessageFilter(topic, to, body, key, tag)
+        message_filter = _MessageFilter(topic, to, body, key, tag, lite_topic)
         failure_text = f"no {message_filter} {_delivery(topic, to)}"
         return await self._wait(
             message_filter, partial(_delivered, message_filter), failure_text, within, timeout_s
@@ -104,6 +118,7 @@ class Assertions:
         *,
         key: str | None = None,
         tag: str | None = None,
+        lite_topic: str | None = None,
         to: str | None = None,
     ) -> None:
         """Assert that no matching message has been delivered so far.
@@ -112,7 +127,7 @@ class Assertions:
 
         **Raises** AssertionError if a message matches.
         """
-        message_filter = _MessageFilter(topic, to, body, key, tag)
+        message_filter = _MessageFilter(topic, to, body, key, tag, lite_topic)
         snapshot = await self.backend.read(topic, to)
         if _delivered(message_filter, snapshot):
             raise self._failure(
@@ -126,6 +141,7 @@ class Assertions:
         *,
         key: str | None = None,
         tag: str | None = None,
+        lite_topic: str | None = None,
         within: timedelta = timedelta(0),
         timeout_s: float | None = None,
     ) -> Message:
@@ -133,7 +149,7 @@ class Assertions:
 
         The other arguments and the errors are the same as for `assert_delivered`.
         """
-        message_filter = _MessageFilter(None, group, body, key, tag)
+        message_filter = _MessageFilter(None, group, body, key, tag, lite_topic)
         failure_text = f"no {message_filter} is a dead letter of {group}"
         return await self._wait(
             message_filter, partial(_dead_letters, message_filter), failure_text, within, timeout_s

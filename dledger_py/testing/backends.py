@@ -9,18 +9,19 @@ from datetime import UTC, datetime
 import trio
 from attrs import field, frozen
 
-from dledger_py.admin import Admin
+from dledger_py.admin import Admin, groups
 from dledger_py.admin.topic_reader import read_range
 from dledger_py.broker.state import names
 from dledger_py.client import Client, Message, Queue, Receipt, connect
 from dledger_py.client.errors import NoRoute
-from dledger_py.client.messages import as_datetime
+from dledger_py.client.messages import as_datetime, checked_topic
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.embedded import Cluster, Options, open_cluster
 from dledger_py.embedded.group import TIMEOUT_S
 from dledger_py.embedded.journal import is_readable_by, is_stored, retry_topics
 from dledger_py.embedded.logs import diverted_logs
 from dledger_py.embedded.progress import ConsumerProgress
+from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
@@ -58,17 +59,48 @@ class Backend(ABC):
         If *topic* is None, the snapshot covers at least the dead letters.
         """
 
-    async def create_topic(self, topic: str, *, queues: int = 4, type: str | None = None) -> None:
+    async def create_topic(
+        self,
+        topic: str,
+        *,
+        queues: int = 4,
+        type: str | None = None,
+        attributes: Mapping[str, object] | None = None,
+    ) -> None:
         """Create or update *topic*, with *queues* read and write queues.
 
-        *type* sets the topic's `message.type` attribute, such as FIFO, DELAY or TRANSACTION.
+        *type* sets the topic's `message.type` attribute, such as FIFO, PRIORITY or LITE. A PRIORITY
+        topic has one priority level per queue. *attributes* sets other attributes, as in
+        `{"lite.topic.expiration": 15}`.
         """
         if self.cluster is not None:
             await self.cluster.wait_leader()
-        attributes = f"+message.type={type}" if type else ""
+        changes = _attribute_changes({MESSAGE_TYPE: type, **(attributes or {})})
         await Admin(self.address, TIMEOUT_S).update_topic(
-            topic, read_queues=queues, write_queues=queues, attributes=attributes
+            topic,
+            read_queues=queues,
+            write_queues=queues,
+            attributes=",".join(map("=".join, changes.items())),
         )
+
+    async def create_group(
+        self,
+        group: str,
+        *,
+        lite_parent: str | None = None,
+        attributes: Mapping[str, object] | None = None,
+    ) -> None:
+        """Create or update the consumer group *group*.
+
+        *lite_parent* binds the group to a LITE topic, which `Client.lite_consumer` requires.
+        *attributes* sets other attributes, as in `{"lite.sub.model": "Exclusive"}`.
+        """
+        if self.cluster is not None:
+            await self.cluster.wait_leader()
+        parent = None if lite_parent is None else checked_topic(lite_parent)
+        changes = _attribute_changes({LITE_PARENT: parent, **(attributes or {})})
+        admin = Admin(self.address, TIMEOUT_S)
+        await groups.update(admin, checked_group(group), {"attributes": changes})
 
     async def abandon_transaction(
         self,
@@ -92,6 +124,15 @@ class Backend(ABC):
             return await mq.send(topic, body, tag=tag, keys=keys, properties=half_properties)
 
 
+def _attribute_changes(attributes: Mapping[str, object]) -> dict[str, str]:
+    """Convert attributes to the form that brokers expect, omitting those that are None."""
+    return {
+        f"+{name}": str(value).lower() if isinstance(value, bool) else str(value)
+        for name, value in attributes.items()
+        if value is not None
+    }
+
+
 class EmbeddedBackend(Backend):
     """Reads the state of an embedded cluster's leader directly."""
 
@@ -109,9 +150,9 @@ class EmbeddedBackend(Backend):
             deleted={copy.offset_message_id for copy in copies if not is_stored(broker, copy)},
             missed=sorted(reaction.text for reaction in clock.missed),
         )
-        groups = {*broker.state.offsets.groups(), *clock.watch.subscriptions}
-        groups |= {connected.name for connected in broker.client_table.consumer_groups()}
-        for name in [group] if group else sorted(groups):
+        known_groups = {*broker.state.offsets.groups(), *clock.watch.subscriptions}
+        known_groups |= {connected.name for connected in broker.client_table.consumer_groups()}
+        for name in [group] if group else sorted(known_groups):
             _add_progress(snapshot, ConsumerProgress(name, broker, clock.watch))
         for copy in copies:
             if copy.queue.topic == names.HALF_TOPIC:

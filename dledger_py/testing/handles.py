@@ -33,6 +33,7 @@ class RocketMQ(_Fixture, BlockingCluster):
     assert_not_delivered = blocking(Assertions.assert_not_delivered)
     assert_dead_letter = blocking(Assertions.assert_dead_letter)
     create_topic = blocking(Backend.create_topic)
+    create_group = blocking(Backend.create_group)
     abandon_transaction = blocking(Backend.abandon_transaction)
 
     @property
@@ -65,6 +66,7 @@ class AsyncRocketMQ(_Fixture, AsyncCluster):
     assert_not_delivered = awaitable(Assertions.assert_not_delivered)
     assert_dead_letter = awaitable(Assertions.assert_dead_letter)
     create_topic = awaitable(Backend.create_topic)
+    create_group = awaitable(Backend.create_group)
     abandon_transaction = awaitable(Backend.abandon_transaction)
 
     @property

@@ -61,6 +61,9 @@ def _heading(message: Message) -> str:
     parts = [repr(body[:BODY_BYTES_MAX]) + ("..." if len(body) > BODY_BYTES_MAX else "")]
     parts += [f"tag {message.tag!r}"] if message.tag else []
     parts += [f"key {key!r}" for key in message.keys]
+    parts += [f"group {message.group!r}"] if message.group else []
+    parts += [f"priority {message.priority}"] if message.priority is not None else []
+    parts += [f"lite topic {message.lite_topic!r}"] if message.lite_topic else []
     return f"{', '.join(parts)}, id {message.message_id}"
 
 

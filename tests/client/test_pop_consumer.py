@@ -112,8 +112,8 @@ async def test_a_message_is_acknowledged_by_its_handle() -> None:
 
         assert ids == [f"u{number}" for number in range(6)]
         assert [int(ack["offset"]) for ack in broker.of(ACK)] == [*range(6)]
-        handle = decode_handle(broker.of(ACK)[4]["extraInfo"])
-        assert (handle.first_offset, handle.offset, handle.queue_id) == (3, 4, 0)
+        handle = decode_handle(broker.of(ACK)[5]["extraInfo"])
+        assert (handle.first_offset, handle.offset, handle.queue_id) == (4, 5, 0)
         assert (handle.pop_ms, handle.revive_qid) == (1_700_000_000_000, 3)
         assert {ack["topic"] for ack in broker.of(ACK)} == {"t"}
         pop_fields = broker.cluster.broker.requests_of(POP)[0].fields
@@ -143,8 +143,8 @@ async def test_messages_completed_together_are_acknowledged_in_one_batch() -> No
 
         (rows,) = broker.batches
         first, second = sorted(rows, key=lambda row: row.first_offset)
-        assert (first.first_offset, second.first_offset) == (0, 3)
-        assert (first.offsets(), second.offsets()) == ([1, 2], [3, 4, 5])
+        assert (first.first_offset, second.first_offset) == (1, 4)
+        assert (first.offsets(), second.offsets()) == ([1, 2, 3], [4, 5])
         assert (first.group, first.topic, first.origin, first.queue_id) == ("g", "t", "0", 0)
         assert (first.pop_ms, first.revive_qid) == (1_700_000_000_000, 3)
         assert [ack["offset"] for ack in broker.of(ACK)] == ["0"]

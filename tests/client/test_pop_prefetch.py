@@ -9,6 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
+from dledger_py.client.consume.pop_options import pop_options
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.pop_consumer import open_pop_consumer
@@ -129,10 +130,7 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
             services,
             "workers",
             parse_subscriptions(list(topics), checked_topic),
-            invisible_s=INVISIBLE_S,
-            concurrency=16,
-            from_first=True,
-            ordered=ordered,
+            pop_options(invisible_s=INVISIBLE_S, concurrency=16, ordered=ordered),
             now_s=lambda: EPOCH_MS / 1000 + clock_error_s,
         )
 

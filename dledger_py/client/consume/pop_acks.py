@@ -8,7 +8,7 @@ Invariants:
 * Each caller receives the result of the request that carried its acknowledgement. The broker skips
   expired handles in a batch without reporting them, because the client could not act on the error.
 * If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
-  per message.
+  per message. Batches cannot name a lite topic, so its messages also need one request each.
 """
 
 from collections import deque
@@ -24,6 +24,7 @@ from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import (
     BATCH_BYTES_MAX,
+    IN_ORDER,
     AckMessage,
     AckMessages,
     BatchAck,
@@ -48,6 +49,13 @@ SPAN_MAX = 8 * BATCH_BYTES_MAX
 A pop with a filter can return messages that span a larger range.
 """
 
+ORDERED_SPAN_MAX = 256
+"""The maximum range of offsets in one row of ordered messages.
+
+The messages of one pop can be millions of offsets apart. Brokers identify an ordered message by its
+own offset, so a row can start anywhere. A bitmap of this size is shorter than an additional row.
+"""
+
 
 @define(eq=False)
 class _PendingAck:
@@ -55,8 +63,21 @@ class _PendingAck:
 
     queue: Queue
     handle: Handle
+    lite_topic: str | None
     is_complete: bool = False
     error: ClientError | None = None
+
+    @property
+    def row_offset(self) -> int:
+        """The offset at which this message's row of a batch starts."""
+        handle = self.handle
+        if handle.revive_qid != IN_ORDER:
+            return handle.first_offset
+        return handle.offset - (handle.offset - handle.first_offset) % ORDERED_SPAN_MAX
+
+    @property
+    def is_batchable(self) -> bool:
+        return self.lite_topic is None and self.handle.offset - self.row_offset < SPAN_MAX
 
 
 @define(eq=False)
@@ -76,12 +97,14 @@ class Acknowledger:
     group: str
     _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
 
-    async def acknowledge(self, queue: Queue, handle: Handle) -> None:
+    async def acknowledge(
+        self, queue: Queue, handle: Handle, lite_topic: str | None = None
+    ) -> None:
         """Acknowledge the message identified by *queue* and *handle*, and wait for confirmation.
 
         **Raises** ClientError if the broker does not confirm within `REPORT_TIMEOUT_S`.
         """
-        ack = _PendingAck(queue, handle)
+        ack = _PendingAck(queue, handle, lite_topic)
         broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
         broker.pending_acks.append(ack)
         async with broker.request_lock:
@@ -91,8 +114,8 @@ class Acknowledger:
             raise ack.error
 
     async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
-        batchable_acks = [pending for pending in batch if _span(pending.handle) < SPAN_MAX]
-        individual_acks = [pending for pending in batch if _span(pending.handle) >= SPAN_MAX]
+        batchable_acks = [pending for pending in batch if pending.is_batchable]
+        individual_acks = [pending for pending in batch if not pending.is_batchable]
         use_batch = len(batchable_acks) > 1 and broker.supports_batches
         if not use_batch or not await self._send_batch(broker, batchable_acks):
             individual_acks += batchable_acks
@@ -129,6 +152,7 @@ class Acknowledger:
             queue_id=handle.queue_id,
             extra_info=handle.encode(),
             offset=handle.offset,
+            lite_topic=ack.lite_topic,
         )
         try:
             await self.requester.request(ack.queue, request, REPORT_TIMEOUT_S)
@@ -136,16 +160,12 @@ class Acknowledger:
             ack.error = error
 
 
-def _span(handle: Handle) -> int:
-    return handle.offset - handle.first_offset
-
-
 def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
     """Group the messages by pop and queue, and yield one row per group."""
     pops: dict[tuple[object, ...], list[_PendingAck]] = {}
     for ack in batch:
         handle = ack.handle
-        key = (ack.queue.topic, handle.origin, handle.queue_id, handle.first_offset, handle.pop_ms)
+        key = (ack.queue.topic, handle.origin, handle.queue_id, ack.row_offset, handle.pop_ms)
         pops.setdefault(key, []).append(ack)
     for pop_acks in pops.values():
         first = pop_acks[0]
@@ -154,10 +174,10 @@ def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
             group=group,
             topic=first.queue.topic,
             origin=handle.origin.value,
-            first_offset=handle.first_offset,
+            first_offset=first.row_offset,
             queue_id=handle.queue_id,
             revive_qid=handle.revive_qid,
             pop_ms=handle.pop_ms,
             invisible_ms=handle.invisible_ms,
-            bits=ack_bits(handle.first_offset, {pending.handle.offset for pending in pop_acks}),
+            bits=ack_bits(first.row_offset, {pending.handle.offset for pending in pop_acks}),
         )

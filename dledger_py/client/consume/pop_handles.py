@@ -1,18 +1,22 @@
 """Popped messages, with their handles and invisible times."""
 
 import math
+from typing import NamedTuple
 
 import anyio
 from attrs import define, evolve
 
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
+from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.errors import MalformedAnswer, ResponseError
 from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.remoting.commands.lite import lite_queue_name, parse_lite_order_counts
 from dledger_py.remoting.commands.pop import (
+    NUMBER_MAX,
     ChangeInvisibleTime,
     Handle,
     Origin,
@@ -22,10 +26,18 @@ from dledger_py.remoting.commands.pop import (
 )
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.message import Record
 from dledger_py.remoting.wire.schema import Malformed
 
-StoredQueue = tuple[Queue, Origin]
-"""Identifies the queue that stores a popped message, including whether it is a retry queue."""
+
+class OrderKey(NamedTuple):
+    """Identifies the messages that an ordered consumer delivers one at a time."""
+
+    queue: Queue
+    origin: Origin
+    message_group: str | None = None
+    lite_topic: str | None = None
+    """The lite topic that the message was popped from. It is None for a pop of the parent topic."""
 
 
 @define(eq=False, kw_only=True)
@@ -34,6 +46,7 @@ class PoppedMessage:
 
     message: Message
     handle: Handle
+    order_key: OrderKey
     since: float
     """The start of the current invisible time."""
     since_ms: int
@@ -44,11 +57,6 @@ class PoppedMessage:
     is_renewing: bool = False
     """Whether a request that replaces the handle is in flight."""
     is_renewable: bool = True
-
-    @property
-    def stored_queue(self) -> StoredQueue:
-        """The queue that determines this message's delivery order."""
-        return self.message.queue, self.handle.origin
 
     async def change_time(
         self, requester: QueueRequester, group: str, invisible_s: float, *, suspend: bool = False
@@ -68,6 +76,7 @@ class PoppedMessage:
             offset=handle.offset,
             invisible_time=max(1, int(invisible_s * 1000)),
             suspend=suspend,
+            lite_topic=self.order_key.lite_topic,
         )
         requested_at = anyio.current_time()
         try:
@@ -91,32 +100,82 @@ class PoppedMessage:
 
 
 def parse_messages(
-    queue: Queue, reply: Reply[PopReply], consumer: MessageSource, *, ordered: bool
+    queue: Queue, reply: Reply[PopReply], consumer: MessageSource, options: PopOptions
 ) -> list[PoppedMessage]:
     """Return the messages in a pop response. Each reports its outcome to *consumer*.
 
     **Raises** MalformedAnswer if the response is invalid.
     """
-    now = anyio.current_time()
-    until = now + reply.header.invisible_time / 1000
     try:
         handles = parse_handles(queue, reply)
     except Malformed as error:
         raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
     popped_messages = []
     for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
-        if ordered:
+        if options.ordered:
             record = evolve(record, reconsume_times=count)
         # A retried message may still carry the retry topic's name.
         if record.topic != queue.topic:
             record = evolve(record, topic=queue.topic)
         message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), consumer)
-        popped_messages.append(
-            PoppedMessage(
-                message=message, handle=handle, since=now, since_ms=handle.pop_ms, until=until
-            )
-        )
+        key = OrderKey(message.queue, handle.origin, message.group if options.keyed else None)
+        popped_messages.append(_popped(message, handle, key, reply.header))
     return popped_messages
+
+
+def parse_lite_messages(
+    queue: Queue, reply: Reply[PopReply], consumer: MessageSource
+) -> list[PoppedMessage]:
+    """Return the messages in the response to a lite pop, like `parse_messages`."""
+    header, lite_records = reply.header, list(records(queue, reply.body))
+    try:
+        counts = parse_lite_order_counts(header.order_count_info, len(lite_records))
+        positions = [_lite_position(queue.topic, record) for record in lite_records]
+    except Malformed as error:
+        raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+    popped_messages = []
+    for record, count, (name, offset) in zip(lite_records, counts, positions, strict=True):
+        handle = Handle(
+            first_offset=0,
+            pop_ms=header.pop_time,
+            invisible_ms=header.invisible_time,
+            revive_qid=header.revive_qid,
+            origin=Origin.TOPIC,
+            broker_name=queue.broker,
+            queue_id=0,
+            offset=offset,
+        )
+        stored_queue = Queue(queue.topic, queue.broker, record.queue_id)
+        message = as_message(evolve(record, reconsume_times=count), stored_queue, consumer)
+        key = OrderKey(queue, Origin.TOPIC, lite_topic=name)
+        popped_messages.append(_popped(message, handle, key, header))
+    return popped_messages
+
+
+def _lite_position(parent: str, record: Record) -> tuple[str, int]:
+    """Return the name of the record's lite topic, and the record's offset in it."""
+    name = record.property(property_text.LITE_TOPIC) or ""
+    queues = (record.property(property_text.MULTI_DISPATCH) or "").split(",")
+    offsets = (record.property(property_text.MULTI_QUEUE_OFFSET) or "").split(",")
+    try:
+        offset = int(offsets[queues.index(lite_queue_name(parent, name))])
+    except (ValueError, IndexError):
+        offset = -1
+    if not 0 <= offset <= NUMBER_MAX:
+        raise Malformed(f"a message from lite topic {name!r} has no valid offset")
+    return name, offset
+
+
+def _popped(message: Message, handle: Handle, key: OrderKey, header: PopReply) -> PoppedMessage:
+    now = anyio.current_time()
+    return PoppedMessage(
+        message=message,
+        handle=handle,
+        order_key=key,
+        since=now,
+        since_ms=handle.pop_ms,
+        until=now + header.invisible_time / 1000,
+    )
 
 
 def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:

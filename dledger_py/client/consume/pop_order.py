@@ -1,5 +1,8 @@
 """Delivers each queue's popped messages one at a time. This module does no I/O.
 
+A *queue* here is whatever the broker keeps in order: a queue of a topic, a message group or a lite
+topic.
+
 Invariants:
 
 * The broker withholds the rest of a queue until every popped message has been acknowledged or has
@@ -30,6 +33,9 @@ class PopOrder(Generic[ItemT]):
     def waiting_count(self) -> int:
         """The number of messages that are waiting for an earlier one."""
         return sum(map(len, self._by_queue.values())) - len(self._by_queue)
+
+    def __contains__(self, queue: Hashable) -> bool:
+        return queue in self._by_queue
 
     def put(self, queue: Hashable, items: Iterable[ItemT]) -> ItemT | None:
         """Store the *items* of one pop, and return the first one for delivery."""

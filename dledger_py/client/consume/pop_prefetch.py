@@ -9,6 +9,7 @@ Invariants:
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
   window, which can shrink to zero. The window grows by one for each message that is delivered
   promptly.
+* The window is only an upper limit. See `Prefetch.demand` for the cases that prefetch less.
 * If the application does not ask for a message within the invisible time, the waiting
   messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
   the invisible time, the later messages of its queue are released too.
@@ -17,12 +18,12 @@ Invariants:
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.pop_handles import PoppedMessage, StoredQueue
+from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.queue_requests import QueueRequester
@@ -45,6 +46,13 @@ The remaining time is enough for a leader election.
 CHECK_FRACTION = 0.1
 """How often waiting messages are checked, as a fraction of the invisible time."""
 
+KEYED_HORIZON_S = 0.05
+"""How much work a consumer prefetches if it keeps order per message group or lite topic.
+
+This time covers the round trip of a pop, so the handlers stay busy. Prefetching more would block
+message groups that idle consumers could handle.
+"""
+
 
 @define(eq=False, kw_only=True)
 class Prefetch:
@@ -56,6 +64,7 @@ class Prefetch:
     invisible_s: float
     waiting_max: int
     order: PopOrder[PoppedMessage] | None
+    keyed: bool
     on_renewed: Callable[[], None]
     renewing: int = field(default=0, init=False)
     """The number of renewals in flight."""
@@ -64,12 +73,16 @@ class Prefetch:
     _ready: deque[PoppedMessage] = field(factory=deque, init=False)
     _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
     """All undelivered messages, including those that ordered mode is holding back."""
-    _delivered_by_queue: dict[StoredQueue, PoppedMessage] = field(factory=dict, init=False)
+    _delivered_by_key: dict[OrderKey, PoppedMessage] = field(factory=dict, init=False)
     _renewed_for_delivery: PoppedMessage | None = field(default=None, init=False)
     """The most recent message that had to be renewed just before delivery."""
     _progress_at: float = field(default=0.0, init=False)
     """The last time that a message was either delivered or added to an empty buffer."""
     _delivered_at: float = field(default=0.0, init=False)
+    _recent_deliveries: deque[float] = field(factory=deque, init=False)
+    """The times of a keyed consumer's deliveries within `KEYED_HORIZON_S`."""
+    _received_topics: set[str] = field(factory=set, init=False)
+    _has_priorities: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
         self._window = self.waiting_max
@@ -84,24 +97,43 @@ class Prefetch:
 
     @property
     def is_limited(self) -> bool:
-        """Whether the prefetch window has shrunk, in which case messages are popped on demand."""
-        return self._window < self.waiting_max
+        """Whether messages are popped on demand, so that a new receiver may require a pop."""
+        return self._window < self.waiting_max or self.keyed or self._has_priorities
 
-    def demand(self, receivers: int) -> int:
-        """Return how many more messages to pop, given the number of waiting *receivers*."""
-        return max(0, receivers - len(self._ready)) + max(0, self._window - len(self._waiting))
+    def demand(self, topic: str, receivers: int) -> int:
+        """Return how many messages to pop from *topic*, given the number of waiting *receivers*."""
+        unserved = max(0, receivers - len(self._ready))
+        if self._has_priorities:  # A prefetched message would delay a more urgent one.
+            return unserved
+        if topic not in self._received_topics and (self.order is None or self.keyed):
+            # The first message shows whether the topic has priorities. This pop does not wait for a
+            # receiver, because it also sets the position at which a new consumer group starts.
+            return max(1, unserved)
+        if self.keyed:  # Messages that wait for their predecessor cannot keep a handler busy.
+            window = min(self._window, max(0, self._count_recent_deliveries() - 1))
+            return max(0, receivers + window - len(self._ready))
+        return unserved + max(0, self._window - len(self._waiting))
 
-    def add(self, queue: StoredQueue, popped: Sequence[PoppedMessage]) -> None:
-        """Add the messages that one pop returned from one queue."""
+    def _count_recent_deliveries(self) -> int:
+        oldest = anyio.current_time() - KEYED_HORIZON_S
+        while self._recent_deliveries and self._recent_deliveries[0] < oldest:
+            self._recent_deliveries.popleft()
+        return len(self._recent_deliveries)
+
+    def add(self, key: OrderKey, popped: Sequence[PoppedMessage]) -> None:
+        """Add the messages with the same *key* that one pop returned."""
+        self._received_topics.add(key.queue.topic)
         if not self._waiting:
             self._progress_at = anyio.current_time()
         if self.order is None:
+            self._has_priorities |= popped[0].message.priority is not None
             self._ready.extend(popped)
-        else:  # The queue's earlier messages have become visible, so this pop replaces them.
-            self._waiting = {old: None for old in self._waiting if old.stored_queue != queue}
-            self._ready = deque(old for old in self._ready if old.stored_queue != queue)
-            self._delivered_by_queue.pop(queue, None)
-            self.order.put(queue, popped)
+        else:
+            if key in self.order:  # The earlier messages became visible, so this pop replaces them.
+                self._waiting = {old: None for old in self._waiting if old.order_key != key}
+                self._ready = deque(old for old in self._ready if old.order_key != key)
+                self._delivered_by_key.pop(key, None)
+            self.order.put(key, popped)
             self._ready.append(popped[0])
         self._waiting.update(dict.fromkeys(popped))
 
@@ -134,14 +166,17 @@ class Prefetch:
         elif now - self._delivered_at < self.invisible_s * FRESH_FRACTION:
             self._window = min(self.waiting_max, self._window + 1)
         self._delivered_at = self._progress_at = now
+        if self.keyed:
+            self._recent_deliveries.append(now)
+            self._count_recent_deliveries()
         if self.order is not None:
-            self._delivered_by_queue[popped.stored_queue] = popped
+            self._delivered_by_key[popped.order_key] = popped
 
     def done(self, popped: PoppedMessage) -> None:
         """Complete *popped*. In ordered mode, this makes the queue's next message ready."""
         if self.order is not None:
             self._forget_delivered(popped)
-            next_message = self.order.done(popped.stored_queue, popped)
+            next_message = self.order.done(popped.order_key, popped)
             if next_message is not None:
                 self._ready.append(next_message)
 
@@ -150,23 +185,33 @@ class Prefetch:
         if self.order is None:
             return []
         self._forget_delivered(popped)
-        successors = self.order.release(popped.stored_queue, popped)
+        successors = self.order.release(popped.order_key, popped)
         for waiting in successors:
             del self._waiting[waiting]
         return successors
 
     def _forget_delivered(self, popped: PoppedMessage) -> None:
-        if self._delivered_by_queue.get(popped.stored_queue) is popped:
-            del self._delivered_by_queue[popped.stored_queue]
+        if self._delivered_by_key.get(popped.order_key) is popped:
+            del self._delivered_by_key[popped.order_key]
 
     def remove_all(self) -> tuple[list[PoppedMessage], list[PoppedMessage]]:
         """Remove all messages, and return the ready ones and the queued ones separately."""
         ready = list(self._ready)
         self._ready.clear()
-        queue_heads = (*ready, *self._delivered_by_queue.values())
+        queue_heads = (*ready, *self._delivered_by_key.values())
         successors = [waiting for first in queue_heads for waiting in self.release(first)]
         self._waiting.clear()
         return ready, successors
+
+    def remove_lite_topics(self, names: Container[str]) -> list[PoppedMessage]:
+        """Remove and return the undelivered messages of these lite topics."""
+        removed = [popped for popped in self._waiting if popped.order_key.lite_topic in names]
+        for first in (*self._ready, *self._delivered_by_key.values()):
+            if first.order_key.lite_topic in names:
+                self.release(first)
+                self._waiting.pop(first, None)
+        self._ready = deque(popped for popped in self._ready if popped in self._waiting)
+        return removed
 
     def overdue(self) -> list[PoppedMessage]:
         """Remove and return the messages that have waited too long for the application."""
@@ -176,7 +221,7 @@ class Prefetch:
             ready, successors = self.remove_all()
             return ready + successors
         late_messages = [
-            delivered for delivered in self._delivered_by_queue.values() if delivered.until <= now
+            delivered for delivered in self._delivered_by_key.values() if delivered.until <= now
         ]
         return [waiting for delivered in late_messages for waiting in self.release(delivered)]
 

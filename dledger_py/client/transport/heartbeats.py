@@ -58,6 +58,7 @@ class _Membership:
     data: ConsumerData
     on_change: Callable[[], None]
     on_id_conflict: Callable[[ClientIdTaken], None] | None
+    on_eviction: Callable[[str], None] | None
     joined_at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
@@ -117,11 +118,13 @@ class Heartbeats:
         data: ConsumerData,
         on_change: Callable[[], None],
         on_id_conflict: Callable[[ClientIdTaken], None] | None = None,
+        on_eviction: Callable[[str], None] | None = None,
     ) -> None:
         """Join a consumer group.
 
         *on_change* is called when a consumer joins or leaves the group. *on_id_conflict* is called
-        when another client uses the same client id.
+        when another client uses the same client id. *on_eviction* is called with the name of a lite
+        topic that another client has taken over.
         """
         if data.group_name in self._memberships:
             raise ValueError(
@@ -129,13 +132,19 @@ class Heartbeats:
                 "consumer between tasks, or call connect() again for a second one"
             )
         self._memberships[data.group_name] = _Membership(
-            data, on_change, on_id_conflict, anyio.current_time()
+            data, on_change, on_id_conflict, on_eviction, anyio.current_time()
         )
 
     def handle_group_change(self, group: str) -> None:
         """Handle a broker's notification that the consumers of *group* have changed."""
         if (membership := self._memberships.get(group)) is not None:
             membership.on_change()
+
+    def handle_eviction(self, group: str, lite_topic: str) -> None:
+        """Handle a broker's notification that another client has taken over a lite topic."""
+        membership = self._memberships.get(group)
+        if membership is not None and membership.on_eviction is not None:
+            membership.on_eviction(lite_topic)
 
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying."""

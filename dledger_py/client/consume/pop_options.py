@@ -1,0 +1,59 @@
+"""The options of a pop consumer, and their validation."""
+
+from typing import Final, Literal, get_args
+
+from attrs import frozen
+
+from dledger_py.client.messages import checked_number
+from dledger_py.client.subscriptions import From, checked_position
+
+INVISIBLE_S_MAX: Final = 300.0
+"""The maximum invisible time, which matches the Java client's limit. Brokers allow 12 hours."""
+
+OrderBy = Literal["queue", "message_group"]
+"""What an ordered pop consumer keeps in order."""
+
+
+@frozen(kw_only=True)
+class PopOptions:
+    """The options of `Client.pop_consumer` and `Client.lite_consumer`."""
+
+    concurrency: int
+    invisible_ms: int
+    from_first: bool
+    ordered: bool
+    keyed: bool
+    """Whether order is kept per message group or lite topic, rather than per queue."""
+
+
+def pop_options(
+    *,
+    concurrency: int,
+    invisible_s: float,
+    from_: From = "first",
+    ordered: bool = False,
+    order_by: OrderBy = "queue",
+) -> PopOptions:
+    """Return the options, or raise ValueError or TypeError if an argument is invalid."""
+    if checked_number("concurrency", concurrency) < 1:
+        raise ValueError(f"concurrency must be at least 1, got {concurrency}")
+    if not 1 <= checked_number("invisible_s", invisible_s) <= INVISIBLE_S_MAX:
+        raise ValueError(
+            f"invisible_s must be between 1 and {INVISIBLE_S_MAX:g} seconds, got {invisible_s}"
+        )
+    if checked_position(from_) not in ("first", "last"):
+        raise ValueError(
+            f"a pop consumer cannot start from a timestamp ({from_}); use from_='first' or "
+            "'last', or call reset_offset()"
+        )
+    if order_by not in get_args(OrderBy):
+        raise ValueError(f"order_by must be 'queue' or 'message_group', not {order_by!r}")
+    if order_by != "queue" and not ordered:
+        raise ValueError(f"order_by={order_by!r} requires ordered=True")
+    return PopOptions(
+        concurrency=concurrency,
+        invisible_ms=int(invisible_s * 1000),
+        from_first=from_ == "first",
+        ordered=ordered,
+        keyed=order_by == "message_group",
+    )
