@@ -102,8 +102,7 @@ class LiteConsumer(PopConsumer):
         self.stop()
         with anyio.CancelScope(shield=True):
             with anyio.move_on_after(CLOSE_TIMEOUT_S / 2):
-                while self._pending_reports:
-                    await self._wait()
+                await self._outcomes.wait_reported()
             was_subscribed = bool(self._lite_topics.names)  # A wildcard group cannot unsubscribe.
             self._is_unsubscribed = await self._lite_topics.close() and was_subscribed
         await super().close()
@@ -112,8 +111,7 @@ class LiteConsumer(PopConsumer):
         return not self._is_unsubscribed and super()._may_pop_again()
 
     def _release_lite_topics(self, names: Container[str]) -> None:
-        for popped in self._prefetch.remove_lite_topics(names):
-            self._complete(popped, self._suspend, 0.0)
+        self._outcomes.release(self._prefetch.remove_lite_topics(names))
 
     def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
         self._lite_topics.request_refresh()  # The broker group may be new.
@@ -140,7 +138,7 @@ class LiteConsumer(PopConsumer):
         wanted_messages = []
         for popped in popped_messages:
             if self._lite_topics.was_dropped(popped.order_key.lite_topic):
-                self._complete(popped, self._suspend, 0.0)
+                self._outcomes.release([popped])
             else:
                 wanted_messages.append(popped)
         super()._accept(subscription, wanted_messages)

@@ -26,7 +26,7 @@ See docs/features/pop.md for the broker's guarantees.
 import logging
 import random
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -37,10 +37,10 @@ from attrs import frozen
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
-from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.consume.pop_order import PopOrder
+from dledger_py.client.consume.pop_outcomes import OutcomeReporter
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -69,9 +69,7 @@ from dledger_py.remoting.commands.pop import (
     PopMessage,
     PopReply,
 )
-from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.message import parse_offset_message_id
 from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
@@ -141,14 +139,19 @@ class PopConsumer:
         self.group = group
         self._probe: Probe | None = None
         self._services = services
-        self._tasks = tasks
         self._subscriptions = subscriptions
         self._options = options
         self._invisible_ms = options.invisible_ms
         self._concurrency = options.concurrency
         self._now_s = now_s
         self._metrics = metrics
-        self._acknowledger = Acknowledger(services.requester, group)
+        self._outcomes = OutcomeReporter(
+            requester=services.requester,
+            tasks=tasks,
+            group=group,
+            wait_changed=self._wait,
+            on_reported=self._notify,
+        )
         self._ordered = options.ordered
         self._prefetch = Prefetch(
             requester=services.requester,
@@ -165,7 +168,6 @@ class PopConsumer:
         self._missing_topics: set[str] = set()
         self._receivers = 0  # The number of tasks waiting for a message.
         self._in_progress: dict[int, PoppedMessage] = {}
-        self._pending_reports = 0
         self._polled_queues: set[Queue] = set()
         self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
@@ -227,7 +229,7 @@ class PopConsumer:
         A message normally occupies its slot until the broker has confirmed its outcome. A keyed
         consumer allows one unconfirmed outcome per slot, so that handlers do not wait for it.
         """
-        reports = self._pending_reports
+        reports = self._outcomes.pending
         if self._options.keyed:
             reports = max(0, reports - self._concurrency)
         return self._concurrency - len(self._in_progress) - reports
@@ -252,7 +254,7 @@ class PopConsumer:
         if self._metrics is not None:
             self._metrics.completed(message, self.group, success=True)
         if (popped := self._end_delivery(message)) is not None:
-            self._complete(popped, self._ack)
+            self._outcomes.acknowledge(popped)
             self._release_next(popped)
 
     def give_back(self, message: Received, after_s: float | None) -> None:
@@ -261,18 +263,18 @@ class PopConsumer:
             if after_s is None:
                 after_s = self._pause_s(message.reconsume_times)
             self._return_successors(popped)
-            self._complete(popped, self._change_invisible_time, after_s)
+            self._outcomes.retry(popped, after_s)
 
     def put_back(self, message: Received) -> None:
         """Redeliver an unhandled message soon, without counting a failure."""
         if (popped := self._end_delivery(message)) is not None:
             self._return_successors(popped)
-            self._complete(popped, self._suspend, PUT_BACK_DELAY_S)
+            self._outcomes.release([popped], PUT_BACK_DELAY_S)
 
     def give_up(self, message: Received) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
         if (popped := self._end_delivery(message)) is not None:
-            self._complete(popped, self._dead_letter)
+            self._outcomes.dead_letter(popped)
             self._release_next(popped)
 
     async def reply(
@@ -289,7 +291,7 @@ class PopConsumer:
     def _activity(self) -> Activity:
         return Activity(
             handling=self._prefetch.has_ready or bool(self._in_progress),
-            reporting=self._pending_reports + self._prefetch.renewing > 0,
+            reporting=self._outcomes.pending + self._prefetch.renewing > 0,
         )
 
     def _notify(self) -> None:
@@ -334,62 +336,7 @@ class PopConsumer:
 
     def _return_successors(self, popped: PoppedMessage) -> None:
         """In ordered mode, send back the successors of *popped* so that they cannot overtake it."""
-        for later in self._prefetch.release(popped):
-            self._complete(later, self._suspend, 0.0)
-
-    def _complete(
-        self, popped: PoppedMessage, report: Callable[..., Awaitable[None]], *arguments: object
-    ) -> None:
-        self._pending_reports += 1
-        self._tasks.start_soon(self._complete_now, popped, report, arguments)
-
-    async def _complete_now(
-        self,
-        popped: PoppedMessage,
-        report: Callable[..., Awaitable[None]],
-        arguments: tuple[object, ...],
-    ) -> None:
-        try:
-            while popped.is_renewing:
-                await self._wait()
-            await report(popped, *arguments)
-        except ClientError as error:
-            logger.warning(
-                "consumer group %s could not report the outcome of message %s to the broker, so "
-                "it will be redelivered: %s",
-                self.group,
-                popped.message.message_id,
-                error,
-            )
-        finally:
-            self._pending_reports -= 1
-            self._notify()
-
-    async def _ack(self, popped: PoppedMessage) -> None:
-        await self._acknowledger.acknowledge(
-            popped.message.queue, popped.handle, popped.order_key.lite_topic
-        )
-
-    async def _change_invisible_time(self, popped: PoppedMessage, after_s: float) -> None:
-        await popped.change_time(self._services.requester, self.group, after_s)
-
-    async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
-        """Return a message to the broker without counting a delivery attempt."""
-        if popped.until > anyio.current_time():
-            await popped.change_time(self._services.requester, self.group, after_s, suspend=True)
-
-    async def _dead_letter(self, popped: PoppedMessage) -> None:
-        message = popped.message
-        request = SendBack(
-            offset=parse_offset_message_id(message.offset_message_id)[2],
-            group=self.group,
-            delay_level=-1,
-            origin_msg_id=message.message_id,
-            origin_topic=message.topic,
-            broker_name=message.queue.broker,
-        )
-        await self._services.requester.request(message.queue, request, REPORT_TIMEOUT_S)
-        await self._ack(popped)
+        self._outcomes.release(self._prefetch.release(popped))
 
     # --- popping ---------------------------------------------------------------------------------
 
@@ -418,8 +365,7 @@ class PopConsumer:
     async def _maintain_prefetched(self) -> None:
         while True:
             await anyio.sleep(self._invisible_ms / 1000 * CHECK_FRACTION)
-            for popped in self._prefetch.overdue():
-                self._complete(popped, self._suspend, 0.0)
+            self._outcomes.release(self._prefetch.overdue())
             self._prefetch.keep_invisible()
 
     async def _brokers(self, topic: str) -> list[Queue]:
@@ -531,7 +477,7 @@ class PopConsumer:
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             if self._is_leaving:
-                await self._return_now(popped_messages)
+                await self._outcomes.release_now(popped_messages)
             else:
                 self._accept(subscription, popped_messages)
         elif anyio.current_time() - pop.started_at < EMPTY_RESPONSE_PAUSE_S:
@@ -567,7 +513,7 @@ class PopConsumer:
             if subscription.matches_tag(popped.message.tag):
                 by_key.setdefault(popped.order_key, []).append(popped)
             else:  # The tag matched only because of a hash collision.
-                self._complete(popped, self._ack)
+                self._outcomes.acknowledge(popped)
         for key, messages in by_key.items():
             if self._metrics is not None:
                 self._metrics.record_received((popped.message for popped in messages), self.group)
@@ -617,19 +563,16 @@ class PopConsumer:
             self._is_leaving = True
             ready, later = self._prefetch.remove_all()
             withheld_messages = ready if self._may_pop_again() else ()
-            for popped in later:
-                self._complete(popped, self._suspend, 0.0)
-            for popped in ready:
-                self._complete(popped, self._suspend, POLL_TIMEOUT_S if withheld_messages else 0.0)
-            while self._pending_reports:
-                await self._wait()
+            self._outcomes.release(later)
+            self._outcomes.release(ready, POLL_TIMEOUT_S if withheld_messages else 0.0)
+            await self._outcomes.wait_reported()
         self._ended = True
         with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):
             await self._services.membership.leave(self.group)
             if withheld_messages:
                 await self._wait_for_pops(anyio.current_time() + RESPONSE_WAIT_S)
                 if not self._pending_pops:
-                    await self._return_now(withheld_messages)
+                    await self._outcomes.release_now(withheld_messages)
 
     def _may_pop_again(self) -> bool:
         """Check whether a pop in flight could receive a message that this consumer returns."""
@@ -639,13 +582,6 @@ class PopConsumer:
         with anyio.CancelScope(deadline=deadline):
             while self._pending_pops:
                 await self._wait()
-
-    async def _return_now(self, undelivered: Sequence[PoppedMessage]) -> None:
-        """Make undelivered messages visible immediately, and wait for the broker to confirm."""
-        self._pending_reports += len(undelivered)
-        async with anyio.create_task_group() as calls:
-            for popped in undelivered:
-                calls.start_soon(self._complete_now, popped, self._suspend, (0.0,))
 
 
 @asynccontextmanager
