@@ -72,6 +72,7 @@ async def test_a_subscription_can_start_at_either_end(rocketmq):
         await messages.subscribe("a", from_="last")
         await mq.send("t", b"a2", lite_topic="a")
         assert ["a2"] == await take(messages, 1)
+        await messages.unsubscribe("a")
         await messages.subscribe("a", from_="first")
         assert ["a1", "a2"] == await take(messages, 2)
 

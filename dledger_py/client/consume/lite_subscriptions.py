@@ -92,8 +92,6 @@ class LiteSubscriptions:
         async with self._lock:
             self._check_open()
             new_names = set(names) - self.names
-            if from_ is not None:
-                self.release(set(names))
             self._accept(names)  # A pop may return their messages before this request completes.
             try:
                 await self._send(SubscriptionAction.PARTIAL_ADD, names, _POSITIONS[from_])
