@@ -8,16 +8,26 @@ Invariant: A pop never claims a message after its consumer has left the consumer
 unsubscribed from the topic, even if the connection stays open.
 """
 
+from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
 
+import trio
 from attrs import define, field
 
 from dledger_py.broker.consume.long_polls import ANY_QUEUE, HOLD_MS_MAX, HeldPull, LongPolls
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.pop.lite_requests import lite_client_id
 from dledger_py.broker.state import names
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
+
+EMPTY_SEARCHES_MAX: Final = 10_000
+"""The maximum number of remembered empty searches.
+
+The cache is cleared when it is full. Each suspended pop then repeats its search.
+"""
 
 _CLOSE_CALLBACK_KEY: Final = "held pops watch"
 _DEPARTURES_KEY: Final = "departures from groups"
@@ -40,6 +50,10 @@ class HeldPops:
     """The number of times that messages have arrived while pops were suspended."""
     departures: int = field(default=0, init=False)
     """The number of times that a consumer has left a group or changed its subscriptions."""
+    _empty_searches: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
+    """The value of `arrivals` when a search last found nothing, by group, topic and queue id."""
+    _paused: deque[Callable[[], None]] = field(factory=deque, init=False)
+    _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
 
     @property
     def busy(self) -> bool:
@@ -93,6 +107,8 @@ class HeldPops:
             connection.on_close(lambda: self.polls.drop(connection.id))
         group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
         keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
+        if (client_id := lite_client_id(request)) is not None:
+            keys = [_lite_wait_key(group, client_id), _lite_wait_key(group, None)]
         held_pulls = [
             HeldPull(
                 topic=wait_topic,
@@ -117,6 +133,43 @@ class HeldPops:
             self.polls.release(pull)
         held_pulls.clear()
 
+    def record_empty_search(self, request: PopMessage) -> None:
+        """Remember that an unfiltered search found no messages."""
+        if len(self._empty_searches) >= EMPTY_SEARCHES_MAX:
+            self._empty_searches.clear()
+        key = (request.consumer_group, request.topic, request.queue_id)
+        self._empty_searches[key] = self.arrivals
+
+    def is_known_empty(self, request: PopMessage) -> bool:
+        """Check whether an equivalent search has found nothing since messages last arrived.
+
+        When many pops are waiting and one message arrives, only two have to search: the first
+        claims the message, and the second finds nothing.
+        """
+        key = (request.consumer_group, request.topic, request.queue_id)
+        return self._empty_searches.get(key) == self.arrivals
+
+    def call_soon(self, resume: Callable[[], None]) -> None:
+        """Resume a paused search after the event loop has served other requests."""
+        self._paused.append(resume)
+        self._wakeups.unpark()
+
+    def resume_one(self) -> bool:
+        """Resume the search that has been paused the longest. Return False if there is none."""
+        if not self._paused:
+            return False
+        self._paused.popleft()()
+        return True
+
+    async def run_paused(self, flush: Callable[[], None]) -> None:
+        """Resume one paused search per event-loop iteration, until cancelled."""
+        while True:
+            await trio.lowlevel.checkpoint()
+            if self.resume_one():
+                flush()
+            else:
+                await self._wakeups.park()
+
     def end_all(self) -> None:
         """Respond to all suspended requests because the member is shutting down."""
         self.ending = True
@@ -138,6 +191,19 @@ class HeldPops:
         """Wake waiting pops because an ordered queue may be unblocked earlier than expected."""
         if self.polls.busy:
             self.polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
+
+    def wake_lite(self, group: str, client_id: str | None = None) -> None:
+        """Wake the pops that wait for the lite topics of one client, or of a whole group."""
+        self.polls.wake(*_lite_wait_key(group, client_id), ())
+
+
+def _lite_wait_key(group: str, client_id: str | None) -> tuple[str, int]:
+    """Return the key for a client's lite topics, or the key that all clients of a group share.
+
+    Clients share a limited number of keys, because `LongPolls` remembers every key. A collision
+    only causes an unnecessary search.
+    """
+    return QUEUE_NAME_PREFIX + group, ANY_QUEUE if client_id is None else hash(client_id) % 16_384
 
 
 def _retry_wait_key(group: str, topic: str) -> str:
