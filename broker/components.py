@@ -28,4 +28,4 @@ class Components:
     redelivery: type[Redelivery] = Redelivery
     check_back: type[CheckBack] = CheckBack
     retention: type[Retention] = Retention
-    lite_cleanup: type[LiteCleanup] = LiteCleanup
+    lite_cleanup: Callable[[BrokerContext], LiteCleanup] = LiteCleanup

@@ -12,7 +12,7 @@ See also: docs/decisions/virtual-time.md.
 
 import time
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -28,6 +28,8 @@ from dledger_py.embedded.journal import Journal
 from dledger_py.embedded.logs import LogSource, logged_as, logger
 from dledger_py.embedded.reactions import Reaction, Reactions
 from dledger_py.embedded.virtual_time import ClockOffset, time_controls
+from dledger_py.ledger.errors import LedgerError
+from dledger_py.remoting.commands.lite import split_lite_queue_name
 from dledger_py.storage.formats import End
 
 CALLER: Final[ContextVar[Caller]] = ContextVar("caller")
@@ -150,14 +152,24 @@ class Clock:
         # Withhold messages from idle consumers. Otherwise, their prefetched messages would expire
         # at every step.
         time_controls(broker).selection.pause(self._reactions(broker).idle_groups())
-        self._offset.ms += step_ms
+        self._offset.advance(step_ms)
         self.watch.advanced_to_ms = context.now_ms()
+        await self._expire_lite_topics(broker)
         ordered_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
         for group, topic, _queue_id in ordered_queues:
-            context.held_pops.wake_unblocked(group, topic)
+            if lite_name := split_lite_queue_name(topic):
+                broker.lite_clients.wake(*lite_name, group)
+            else:
+                context.held_pops.wake_unblocked(group, topic)
         return (await self._run_due()).context.ledger.applied_index > end.index or bool(
             ordered_queues
         )
+
+    async def _expire_lite_topics(self, broker: Broker) -> None:
+        if broker.context.state.lite_topics.count:
+            self.journal.catch_up(broker.context)  # Their offsets are about to be deleted.
+            with suppress(LedgerError):  # After a leader change, the next step deletes them.
+                await broker.lite_cleanup.expire_topics()
 
     async def _run_due(self) -> Broker:
         """Make the leader run all due work immediately, and return the leader."""
@@ -243,7 +255,9 @@ def _next_due_in_ms(broker: Broker, limit_ms: int) -> int:
     if (check_ms := time_controls(broker).check_back.next_check_ms()) is not None:
         times_ms.append(check_ms)
     unblock_times_ms = (
-        queue.order.blocked_until_ms() for _key, queue in broker.context.state.pops.queues()
+        until_ms
+        for _key, queue in broker.context.state.pops.queues()
+        for until_ms in queue.order.unblock_times_ms()
     )
     times_ms += [until_ms for until_ms in unblock_times_ms if until_ms > now_ms]
     return max(1, min([limit_ms, *(due_ms - now_ms for due_ms in times_ms)]))

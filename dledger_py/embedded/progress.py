@@ -1,11 +1,12 @@
 """Determines how far a consumer group has processed the stored messages."""
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.ordered_pops import OrderedMessage
+from dledger_py.broker.pop.keyed_selection import key_of
+from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedState
 from dledger_py.broker.state.pops import Checkpoint, PopQueue
 from dledger_py.client.messages import Message
 from dledger_py.client.telemetry.probes import Watch
-from dledger_py.embedded.journal import is_readable_by
+from dledger_py.embedded.journal import Journal, LitePosition, is_readable_by
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 
 
@@ -16,7 +17,7 @@ class ConsumerProgress:
     at the next offset commit.
     """
 
-    def __init__(self, group: str, broker: BrokerContext, watch: Watch) -> None:
+    def __init__(self, group: str, broker: BrokerContext, watch: Watch, journal: Journal) -> None:
         self.group = group
         self.probes = [probe for probe in tuple(watch.probes) if probe.group == group]
         self.activities = [probe.activity() for probe in self.probes]
@@ -28,6 +29,8 @@ class ConsumerProgress:
         if self.connected is not None:
             self.subscriptions |= self.connected.subscriptions
         self._state = broker.state
+        self._journal = journal
+        self._options = broker.state.groups.options(group)
 
     def subscription_for(self, copy: Message) -> SubscriptionData | None:
         """Return the subscription that selects *copy*, if any. SQL92 filters are not evaluated."""
@@ -39,29 +42,56 @@ class ConsumerProgress:
             else None
         )
 
+    def lacks_subscriber(self, copy: Message) -> bool:
+        """Check whether *copy* is in a lite topic that no client of this lite group subscribes
+        to.
+        """
+        position = self._lite_position(copy)
+        if position is None or self._options.is_wildcard:
+            return False
+        subscribers = self._state.lite_subscriptions.subscribers(position.parent, position.name)
+        return all(group != self.group for group, _client_id in subscribers)
+
     def has_passed(self, copy: Message) -> bool:
         """Check whether the group has acknowledged, sent back or skipped *copy*."""
-        if (pop_queue := self._pop_queue(copy)) is not None:
-            return copy.queue_offset < pop_queue.next_offset and self.in_flight(copy) is None
+        pop_queue, offset = self._locate(copy)
+        if pop_queue is not None:
+            is_unfinished = offset in pop_queue.order.held or self.in_flight(copy) is not None
+            return offset < pop_queue.next_offset and not is_unfinished
+        if (position := self._lite_position(copy)) is not None:
+            return offset < self._journal.lite_offsets.get((self.group, *position.queue), 0)
         offsets = [activity.positions.get(copy.queue) for activity in self.activities]
         offsets.append(self._state.offsets.get(self.group, copy.queue.topic, copy.queue.queue_id))
-        return any(copy.queue_offset < (offset or 0) for offset in offsets)
+        return any(offset < (passed or 0) for passed in offsets)
 
     def in_flight(self, copy: Message) -> Checkpoint | OrderedMessage | None:
         """Return the pop record that keeps *copy* invisible, if any."""
-        if (pop_queue := self._pop_queue(copy)) is None:
+        pop_queue, offset = self._locate(copy)
+        if pop_queue is None:
             return None
-        checkpoints = (
-            checkpoint
-            for checkpoint in pop_queue.checkpoints.values()
-            if checkpoint.bit(copy.queue_offset)
-        )
-        return pop_queue.order.held.get(copy.queue_offset) or next(checkpoints, None)
+        if (held := pop_queue.order.held.get(offset)) is not None:
+            return None if held.pop_ms == NEVER_POPPED else held
+        checkpoints = pop_queue.checkpoints.values()
+        return next((checkpoint for checkpoint in checkpoints if checkpoint.bit(offset)), None)
 
     def is_blocked(self, copy: Message, now_ms: int) -> bool:
-        """Check whether the queue of *copy* is blocked by an unfinished ordered pop."""
-        pop_queue = self._pop_queue(copy)
-        return pop_queue is not None and pop_queue.order.blocked_until_ms() > now_ms
+        """Check whether an unfinished ordered pop blocks the queue or message group of *copy*."""
+        pop_queue, _offset = self._locate(copy)
+        if pop_queue is None:
+            return False
+        sequence: OrderedState | None = pop_queue.order
+        if pop_queue.order.by_key:
+            sequence = pop_queue.order.by_key.get(key_of(copy.properties))
+        return sequence is not None and sequence.blocked_until_ms() > now_ms
 
-    def _pop_queue(self, copy: Message) -> PopQueue | None:
-        return self._state.pops.get((self.group, copy.queue.topic, copy.queue.queue_id))
+    def _lite_position(self, copy: Message) -> LitePosition | None:
+        """Return the position of *copy* if this group consumes it through its lite topic."""
+        is_lite_group = self._options.lite_parent == copy.queue.topic
+        return self._journal.lite_positions.get(copy.offset_message_id) if is_lite_group else None
+
+    def _locate(self, copy: Message) -> tuple[PopQueue | None, int]:
+        """Return the pop state of the queue or lite topic of *copy*, and its offset there."""
+        if (position := self._lite_position(copy)) is not None:
+            return self._state.pops.get((self.group, *position.queue)), position.offset
+        key = (self.group, copy.queue.topic, copy.queue.queue_id)
+        return self._state.pops.get(key), copy.queue_offset

@@ -13,7 +13,7 @@ from attrs import field, frozen
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.produce.half_records import read_half
 from dledger_py.client.telemetry.probes import Caller, Watch
-from dledger_py.embedded.journal import Journal, failures, is_stored
+from dledger_py.embedded.journal import Journal, failures
 from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION, MessageModel
 from dledger_py.remoting.wire import properties as props
@@ -67,7 +67,7 @@ class Reactions:
         # A proxy registers its consumers shortly after their first pop.
         pop_groups = {group for (group, _topic, _id), _queue in self.broker.state.pops.queues()}
         names |= {name for name in pop_groups if name not in self.watch.subscriptions}
-        return [ConsumerProgress(name, self.broker, self.watch) for name in names]
+        return [ConsumerProgress(name, self.broker, self.watch, self.journal) for name in names]
 
     def _is_idle(self, group: ConsumerProgress) -> bool:
         return _is_local(group) and not any(
@@ -93,7 +93,8 @@ class Reactions:
                     and not group.has_passed(copy)
                     and (copy.message_id, copy.reconsume_times) not in failed_deliveries
                     and not group.is_blocked(copy, now_ms)
-                    and is_stored(self.broker, copy)
+                    and not group.lacks_subscriber(copy)
+                    and self.journal.is_stored(self.broker, copy)
                 )
             if is_open:
                 by_tag = subscription is not None and subscription.expression_type == TAG_EXPRESSION

@@ -5,6 +5,8 @@ Each embedded broker gets these subclasses from `components`, and `Clock` contro
 See also: docs/decisions/virtual-time.md.
 """
 
+import math
+import time
 from functools import partial
 from typing import cast
 
@@ -15,6 +17,7 @@ from dledger_py.broker.components import Components
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.delay.requested_delays import INTEGER_PATTERN
 from dledger_py.broker.leadership.scheduler import KeyT, Scheduler
+from dledger_py.broker.pop.lite_cleanup import SUBSCRIPTION_TIMEOUT_MS, LiteCleanup
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.selected import QueueBlocked, QueueQuery, SelectedMessages
 from dledger_py.broker.pop.selection import PopSelection
@@ -30,6 +33,13 @@ class ClockOffset:
     """How far the brokers' wall clock is ahead of the machine's clock."""
 
     ms: int = 0
+    advanced_at_s: float = -math.inf
+    """When the offset last grew, on the machine's monotonic clock."""
+
+    def advance(self, step_ms: int) -> None:
+        """Move the brokers' wall clock forward."""
+        self.ms += step_ms
+        self.advanced_at_s = time.monotonic()
 
 
 @define(eq=False)
@@ -131,6 +141,27 @@ class MarkedRetention(Retention):
         )
 
 
+@define(eq=False)
+class RealTimeLiteCleanup(LiteCleanup):
+    """Keeps the state of lite consumers after the clock has moved, because they use real time.
+
+    Their subscriptions and popped messages would otherwise look abandoned.
+    """
+
+    offset: ClockOffset = field(kw_only=True)
+
+    async def expire_subscriptions(self) -> None:
+        if self._clients_have_caught_up():
+            await super().expire_subscriptions()
+
+    async def _drop_abandoned_pops(self) -> None:
+        if self._clients_have_caught_up():
+            await super()._drop_abandoned_pops()
+
+    def _clients_have_caught_up(self) -> bool:
+        return time.monotonic() - self.offset.advanced_at_s > SUBSCRIPTION_TIMEOUT_MS / 1000
+
+
 def components(offset: ClockOffset) -> Components:
     """Return the components of a broker whose wall clock is ahead by `offset`."""
     return Components(
@@ -140,6 +171,7 @@ def components(offset: ClockOffset) -> Components:
         redelivery=SteppedRedelivery,
         check_back=SteppedCheckBack,
         retention=MarkedRetention,
+        lite_cleanup=partial(RealTimeLiteCleanup, offset=offset),
     )
 
 

@@ -18,7 +18,7 @@ from dledger_py.client.messages import as_datetime, checked_topic
 from dledger_py.client.subscriptions import checked_group
 from dledger_py.embedded import Cluster, Options, open_cluster
 from dledger_py.embedded.group import TIMEOUT_S
-from dledger_py.embedded.journal import is_readable_by, is_stored, retry_topics
+from dledger_py.embedded.journal import is_readable_by, retry_topics
 from dledger_py.embedded.logs import diverted_logs
 from dledger_py.embedded.progress import ConsumerProgress
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
@@ -147,13 +147,17 @@ class EmbeddedBackend(Backend):
             copies=copies,
             started_at=self.started_at,
             now=clock.now(),
-            deleted={copy.offset_message_id for copy in copies if not is_stored(broker, copy)},
+            deleted={
+                copy.offset_message_id
+                for copy in copies
+                if not clock.journal.is_stored(broker, copy)
+            },
             missed=sorted(reaction.text for reaction in clock.missed),
         )
         known_groups = {*broker.state.offsets.groups(), *clock.watch.subscriptions}
         known_groups |= {connected.name for connected in broker.client_table.consumer_groups()}
         for name in [group] if group else sorted(known_groups):
-            _add_progress(snapshot, ConsumerProgress(name, broker, clock.watch))
+            _add_progress(snapshot, ConsumerProgress(name, broker, clock.watch, clock.journal))
         for copy in copies:
             if copy.queue.topic == names.HALF_TOPIC:
                 offset_id = copy.offset_message_id
@@ -178,6 +182,8 @@ def _add_progress(snapshot: ClusterSnapshot, progress: ConsumerProgress) -> None
             continue
         elif progress.in_flight(copy) is not None:
             remark = f"popped by {group} and still invisible"
+        elif progress.lacks_subscriber(copy):
+            remark = f"no client of {group} subscribes to its lite topic"
         elif is_subscribed:
             remark = f"not acknowledged by {group}"
         else:

@@ -89,7 +89,7 @@ def test_the_synchronous_client_keeps_order_per_message_group(rocketmq):
     rocketmq.create_topic("t", queues=1)
     with sync.connect(rocketmq.address) as mq:
         for group in "aab":
-            mq.send("t", b"", group=group)
+            mq.send("t", b"job", group=group)
         with mq.pop_consumer("g", "t", **KEYED) as messages:
             assert ["a", "b"] == [messages.receive(30).group for _ in range(2)]
 
