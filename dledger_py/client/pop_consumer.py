@@ -28,6 +28,7 @@ import random
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import anyio
@@ -166,7 +167,8 @@ class PopConsumer:
         self._stall = StallDetector(group, options.concurrency)
         self._warned_late = False
         self._missing_topics: set[str] = set()
-        self._receivers = 0  # The number of tasks waiting for a message.
+        self._receivers: dict[object, anyio.Event] = {}
+        """The events that wake the tasks waiting for a message, longest wait first."""
         self._in_progress: dict[int, PoppedMessage] = {}
         self._polled_queues: set[Queue] = set()
         self._pending_pops: list[_PendingPop] = []
@@ -192,18 +194,18 @@ class PopConsumer:
         await anyio.lowlevel.checkpoint()
         if (message := self._next_message()) is not None:
             return message
-        self._receivers += 1
+        receiver = object()
+        if self._prefetch.is_limited:
+            self._changed.set()  # Wake the pop loops, which are popping on demand.
         try:
-            if self._prefetch.is_limited:
-                self._notify()  # Wake the pop loops, which are popping on demand.
             while True:
-                if self._changed.is_set():
-                    self._changed = anyio.Event()
-                await self._stall.wait(self._changed, len(self._in_progress))
+                wakeup = self._receivers[receiver] = anyio.Event()
+                await self._stall.wait(wakeup, len(self._in_progress))
                 if (message := self._next_message()) is not None:
                     return message
         finally:
-            self._receivers -= 1
+            del self._receivers[receiver]
+            self._wake_receivers()  # This task may have been cancelled after it was woken.
 
     def _next_message(self) -> Message | None:
         if self._failure is not None:
@@ -290,12 +292,22 @@ class PopConsumer:
 
     def _activity(self) -> Activity:
         return Activity(
-            handling=self._prefetch.has_ready or bool(self._in_progress),
+            handling=self._prefetch.ready_count > 0 or bool(self._in_progress),
             reporting=self._outcomes.pending + self._prefetch.renewing > 0,
         )
 
     def _notify(self) -> None:
         self._changed.set()
+        self._wake_receivers()
+
+    def _wake_receivers(self) -> None:
+        """Wake one waiting task per deliverable message, because waking all of them is slow.
+
+        The first task is always woken. It detects a stall, and passes on the end of the iteration.
+        """
+        count = max(1, int(min(self._prefetch.ready_count, self._free_slots())))
+        for wakeup in islice(self._receivers.values(), count):
+            wakeup.set()
 
     async def _wait(self) -> None:
         if self._changed.is_set():
@@ -447,11 +459,11 @@ class PopConsumer:
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
-        free_slots = self._free_slots()
+        free_slots, receivers = self._free_slots(), len(self._receivers)
         if not self._options.keyed:
-            demand = self._prefetch.demand(queue.topic, self._receivers)
+            demand = self._prefetch.demand(queue.topic, receivers)
             return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))
-        demand = self._prefetch.demand(queue.topic, max(0, min(self._receivers, free_slots)))
+        demand = self._prefetch.demand(queue.topic, max(0, min(receivers, free_slots)))
         requested = sum(pop.messages_max for pop in self._pending_pops if pop.queue == queue)
         if requested and demand - requested < POP_BATCH_SIZE:
             return 0

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 
 import anyio
+import anyio.lowlevel
 from attrs import define, field
 
 from dledger_py.client.errors import ClientError, ResponseError
@@ -84,7 +85,8 @@ class _PendingAck:
 class _BrokerAcks:
     """The pending acknowledgements for one broker group."""
 
-    request_lock: anyio.Lock = field(factory=anyio.Lock)
+    request_done: anyio.Event | None = None
+    """Set when the request in flight completes. A lock would release its waiters one at a time."""
     pending_acks: deque[_PendingAck] = field(factory=deque)
     supports_batches: bool = True
 
@@ -107,9 +109,17 @@ class Acknowledger:
         ack = _PendingAck(queue, handle, lite_topic)
         broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
         broker.pending_acks.append(ack)
-        async with broker.request_lock:
-            if not ack.is_complete:
+        while not ack.is_complete:
+            if broker.request_done is not None:
+                await broker.request_done.wait()
+                continue
+            done = broker.request_done = anyio.Event()
+            try:
+                await anyio.lowlevel.checkpoint()  # Other runnable tasks can join the batch.
                 await self._send(broker, list(islice(broker.pending_acks, BATCH_MAX)))
+            finally:
+                broker.request_done = None
+                done.set()
         if ack.error is not None:
             raise ack.error
 

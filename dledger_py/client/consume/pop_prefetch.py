@@ -91,9 +91,9 @@ class Prefetch:
         return len(self._waiting)
 
     @property
-    def has_ready(self) -> bool:
-        """Whether a message is ready for delivery."""
-        return bool(self._ready)
+    def ready_count(self) -> int:
+        """The number of messages that are ready for delivery."""
+        return len(self._ready)
 
     @property
     def is_limited(self) -> bool:
