@@ -46,11 +46,12 @@ The remaining time is enough for a leader election.
 CHECK_FRACTION = 0.1
 """How often waiting messages are checked, as a fraction of the invisible time."""
 
-KEYED_HORIZON_S = 0.05
+KEYED_HORIZON_S = 0.25
 """How much work a consumer prefetches if it keeps order per message group or lite topic.
 
-This time covers the round trip of a pop, so the handlers stay busy. Prefetching more would block
-message groups that idle consumers could handle.
+The buffer is refilled when it is half empty, which leaves enough time for a pop and lets each pop
+return several messages. Prefetching more would block message groups that idle consumers could
+handle.
 """
 
 
@@ -111,7 +112,8 @@ class Prefetch:
             return max(1, unserved)
         if self.keyed:  # Messages that wait for their predecessor cannot keep a handler busy.
             window = min(self._window, max(0, self._count_recent_deliveries() - 1))
-            return max(0, receivers + window - len(self._ready))
+            spare = len(self._ready) - receivers
+            return window - spare if 2 * spare <= window else 0
         return unserved + max(0, self._window - len(self._waiting))
 
     def _count_recent_deliveries(self) -> int:
