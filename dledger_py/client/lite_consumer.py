@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Callable, Container, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
+from attrs import asdict
 
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.lite_subscriptions import (
@@ -59,7 +60,7 @@ class LiteConsumer(PopConsumer):
     ) -> None:
         subscriptions = {parent: Subscription(topic=parent, expression="*", tags=frozenset())}
         super().__init__(
-            services, tasks, group, subscriptions, options, now_s=now_s, metrics=metrics
+            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
         )
         self._lite_topics = LiteSubscriptions(
             services=services, group=group, parent=parent, release=self._release_lite_topics

@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
-from attrs import frozen
+from attrs import asdict, frozen
 
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
@@ -132,18 +132,22 @@ class PopConsumer:
         tasks: Starter,
         group: str,
         subscriptions: Mapping[str, Subscription],
-        options: PopOptions,
         *,
+        invisible_s: float,
+        concurrency: int,
+        from_first: bool,
+        ordered: bool,
         now_s: Callable[[], float],
         metrics: ClientMetrics | None = None,
+        keyed: bool = False,
     ) -> None:
         self.group = group
         self._probe: Probe | None = None
         self._services = services
         self._subscriptions = subscriptions
-        self._options = options
-        self._invisible_ms = options.invisible_ms
-        self._concurrency = options.concurrency
+        self._invisible_ms = int(invisible_s * 1000)
+        self._concurrency = concurrency
+        self._init_mode = FROM_FIRST if from_first else FROM_LAST
         self._now_s = now_s
         self._metrics = metrics
         self._outcomes = OutcomeReporter(
@@ -153,18 +157,19 @@ class PopConsumer:
             wait_changed=self._wait,
             on_reported=self._notify,
         )
-        self._ordered = options.ordered
+        self._ordered = ordered
+        self._keyed = keyed
         self._prefetch = Prefetch(
             requester=services.requester,
             tasks=tasks,
             group=group,
             invisible_s=self._invisible_ms / 1000,
-            waiting_max=options.concurrency,
-            order=PopOrder() if options.ordered else None,
-            keyed=options.keyed,
+            waiting_max=concurrency,
+            order=PopOrder() if ordered else None,
+            keyed=keyed,
             on_renewed=self._notify,
         )
-        self._stall = StallDetector(group, options.concurrency)
+        self._stall = StallDetector(group, concurrency)
         self._warned_late = False
         self._missing_topics: set[str] = set()
         self._receivers: dict[object, anyio.Event] = {}
@@ -232,7 +237,7 @@ class PopConsumer:
         consumer allows one unconfirmed outcome per slot, so that handlers do not wait for it.
         """
         reports = self._outcomes.pending
-        if self._options.keyed:
+        if self._keyed:
             reports = max(0, reports - self._concurrency)
         return self._concurrency - len(self._in_progress) - reports
 
@@ -371,7 +376,7 @@ class PopConsumer:
     def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
         self._polled_queues.add(queue)
         loops = 1 + int(min(KEYED_POPS_MAX - 1, self._concurrency / POP_BATCH_SIZE))
-        for _ in range(loops if self._options.keyed else 1):
+        for _ in range(loops if self._keyed else 1):
             self._services.tasks.start_soon(self._pop_loop, queue, subscription)
 
     async def _maintain_prefetched(self) -> None:
@@ -460,7 +465,7 @@ class PopConsumer:
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
         free_slots, receivers = self._free_slots(), len(self._receivers)
-        if not self._options.keyed:
+        if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
             return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))
         demand = self._prefetch.demand(queue.topic, max(0, min(receivers, free_slots)))
@@ -508,16 +513,16 @@ class PopConsumer:
             invisible_time=self._invisible_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
             born_time=born_ms,
-            init_mode=FROM_FIRST if self._options.from_first else FROM_LAST,
+            init_mode=self._init_mode,
             exp_type=subscription.expression_type,
             exp=subscription.expression,
             order=self._ordered,
             attempt_id=attempt_id,
-            by_message_group=self._options.keyed if self._ordered else None,
+            by_message_group=self._keyed if self._ordered else None,
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
-        return parse_messages(queue, reply, self, self._options)
+        return parse_messages(queue, reply, self, ordered=self._ordered, keyed=self._keyed)
 
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_key: dict[OrderKey, list[PoppedMessage]] = {}
@@ -609,7 +614,7 @@ async def open_pop_consumer(
     """Run a pop consumer in *group* for the duration of the block."""
     async with open_tasks() as tasks:
         consumer = PopConsumer(
-            services, tasks, group, subscriptions, options, now_s=now_s, metrics=metrics
+            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
         )
         async with consumer._in_group():
             tasks.start_soon(consumer.run, name=f"{group} pops")

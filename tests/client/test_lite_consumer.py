@@ -159,7 +159,7 @@ def test_a_synchronous_consumer_continues_after_a_leader_change(rocketmq_cluster
     rocketmq_cluster.create_topic("t", type="LITE")
     rocketmq_cluster.create_group("g", lite_parent="t")
     with (
-        sync.connect(rocketmq_cluster.address, timeout_s=30) as mq,
+        sync.connect(rocketmq_cluster.address, timeout_s=30, backend="asyncio") as mq,
         mq.lite_consumer("g", "t", "b") as messages,
     ):
         messages.subscribe("a", from_="first")

@@ -25,16 +25,16 @@ def test_fails_by_itself(rocketmq):
 
 
 def test_the_example_tests_pass_in_each_style_and_mistakes_are_explained(tmp_path):
-    plain, with_async = example_tests_from_docs()
+    plain, with_async, work_queues = example_tests_from_docs()
     (tmp_path / "pytest.ini").write_text("[pytest]\nrocketmq_timeout = 30\n")
     (tmp_path / "test_0.py").write_text(MISTAKES)
-    (tmp_path / "test_plain.py").write_text(plain)
+    (tmp_path / "test_plain.py").write_text(f"{plain}\n{work_queues}")
     for style in ("trio", "asyncio"):
         marked = f"{with_async}\nimport pytest\npytestmark = pytest.mark.{style}\n"
         (tmp_path / f"test_{style}.py").write_text(marked)
     command = [sys.executable, "-m", "pytest", "-p", "no:hypothesispytest"]
     out = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=300).stdout
-    assert "1 failed, 17 passed" in out, out
+    assert "1 failed, 19 passed" in out, out
     assert ", 1 error in" in out
     assert "assert_delivered() was not awaited" in out
     assert "half message for Orders of group shop" in out

@@ -95,3 +95,18 @@ async def test_advancing_expires_idle_lite_topics_but_not_live_subscriptions(roc
         assert b"a2" == (await anext(messages)).body
         await rocketmq.assert_not_delivered("t", b"a2", to="g")
         assert [b"a2"] == [message.body for message in await rocketmq.messages("t", lite_topic="a")]
+
+
+async def test_the_periodic_cleanup_keeps_a_consumers_state_after_the_clock_has_moved(rocketmq):
+    async def clean_up():
+        broker = (await rocketmq._target.backend.cluster.group.wait_leader()).broker
+        await broker.lite_cleanup.expire_subscriptions()
+        await broker.lite_cleanup.expire_topics()
+        return broker.context.state.lite_subscriptions.count
+
+    async with consumer(rocketmq, "lite_topic") as (send, messages):
+        await send("a1")
+        (await anext(messages)).nack(retry_after=60)
+        await rocketmq.clock.advance(hours=1)
+        assert 2 == rocketmq._thread.call(clean_up)
+        assert 2 == (await anext(messages)).delivery_attempt

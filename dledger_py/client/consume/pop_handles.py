@@ -7,7 +7,6 @@ import anyio
 from attrs import define, evolve
 
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
-from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.errors import MalformedAnswer, ResponseError
 from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import records
@@ -100,7 +99,7 @@ class PoppedMessage:
 
 
 def parse_messages(
-    queue: Queue, reply: Reply[PopReply], consumer: MessageSource, options: PopOptions
+    queue: Queue, reply: Reply[PopReply], consumer: MessageSource, *, ordered: bool, keyed: bool
 ) -> list[PoppedMessage]:
     """Return the messages in a pop response. Each reports its outcome to *consumer*.
 
@@ -112,13 +111,13 @@ def parse_messages(
         raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
     popped_messages = []
     for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
-        if options.ordered:
+        if ordered:
             record = evolve(record, reconsume_times=count)
         # A retried message may still carry the retry topic's name.
         if record.topic != queue.topic:
             record = evolve(record, topic=queue.topic)
         message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), consumer)
-        key = OrderKey(message.queue, handle.origin, message.group if options.keyed else None)
+        key = OrderKey(message.queue, handle.origin, message.group if keyed else None)
         popped_messages.append(_popped(message, handle, key, reply.header))
     return popped_messages
 

@@ -19,7 +19,7 @@ class PopOptions:
     """The options of `Client.pop_consumer` and `Client.lite_consumer`."""
 
     concurrency: int
-    invisible_ms: int
+    invisible_s: float
     from_first: bool
     ordered: bool
     keyed: bool
@@ -52,7 +52,7 @@ def pop_options(
         raise ValueError(f"order_by={order_by!r} requires ordered=True")
     return PopOptions(
         concurrency=concurrency,
-        invisible_ms=int(invisible_s * 1000),
+        invisible_s=invisible_s,
         from_first=from_ == "first",
         ordered=ordered,
         keyed=order_by == "message_group",
