@@ -15,11 +15,11 @@ def test_an_urgent_message_is_delivered_by_the_next_receive(rocketmq):
             mq.send("t", b"routine", priority=0)
         with mq.pop_consumer("g", "t") as messages:
             for priority, queue_id in [(1, 1), (2, 2), (99, 2)]:
-                with messages.receive(30).ack_on_success() as message:
-                    assert 0 == message.priority
+                (message := messages.receive(30)).ack()
+                assert 0 == message.priority
                 assert queue_id == mq.send("t", b"urgent", priority=priority).queue_id
-                with messages.receive(30).ack_on_success() as message:
-                    assert (b"urgent", priority) == (message.body, message.priority)
+                (message := messages.receive(30)).ack()
+                assert (b"urgent", priority) == (message.body, message.priority)
     rocketmq.assert_delivered("t", b"urgent", to="g")
 
 
