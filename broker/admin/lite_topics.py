@@ -15,6 +15,7 @@ from itertools import islice
 import trio
 from attrs import define, field
 
+from dledger_py.access.permissions import GET, on_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter, MessagesTrimmed
 from dledger_py.broker.monitoring.lite_progress import (
@@ -157,6 +158,7 @@ class LiteAdminHandler:
     ) -> Response[None]:
         """Return a lite group's lag in one lite topic, or its total lag and two rankings."""
         group, parent = request.group, self._parent_of(request.group)
+        self.broker.guard.require(context, on_topic(parent, GET))
         if request.lite_topic:
             body = await self._progress(group, parent, checked_lite_name(request.lite_topic))
             return Response(body=encode_body(body))

@@ -29,6 +29,7 @@ LEVELS: Final = {
     "tls.certificate_expiring": logging.WARNING,
     "consumer.stuck": logging.WARNING,
     "consumer.resumed": logging.INFO,
+    "consumer.look_ahead_filled": logging.WARNING,
 }
 
 EVENTS_PER_KEY_MAX: Final = 100

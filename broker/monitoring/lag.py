@@ -17,10 +17,15 @@ from attrs import define, field
 
 from dledger_py.broker.clients.client_table import has_unsubscribed
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.monitoring import lite_progress
+from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state import names
+from dledger_py.broker.state.pops import PopQueue
 from dledger_py.monitoring.samples import Pacer
 from dledger_py.remoting.commands.heartbeats import MessageModel
+from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 
 OTHER: Final = "(other)"
 """The label for all names beyond `metrics.names_max`. It is not a valid topic or group name."""
@@ -32,8 +37,15 @@ This is about twenty times the time needed to measure a queue, so surveys use on
 the event loop's time.
 """
 
+KEYS_PER_QUEUE: Final = 5
+"""How many message groups or lite topics take as long to measure as one queue."""
+
 EVENTS_MAX: Final = 20
 """The maximum number of events of each kind in one survey. Later surveys report the rest."""
+
+
+PRIORITIES_MAX: Final = 16
+"""The number of priorities with a series of their own. Higher priorities share the last one."""
 
 
 class QueueBacklog(NamedTuple):
@@ -57,6 +69,15 @@ class Lag:
     in_flight: int = 0
     stuck: bool = False
     queues: tuple[QueueBacklog, ...] = ()
+    is_lite: bool = False
+    by_priority: dict[int, int] = field(factory=dict)
+    """The number of unconsumed messages of each priority, if the topic has priorities."""
+    blocked_groups: int = 0
+    failing_groups: int = 0
+    waiting: int = 0
+    """The number of admitted messages that wait behind blocked message groups."""
+    full_queues: int = 0
+    """The number of queues whose look-ahead is full."""
 
 
 class _RankedLag(NamedTuple):
@@ -81,6 +102,7 @@ class LagSurvey:
     lags: list[Lag] = field(factory=list, init=False)
     _backlogs: dict[tuple[str, str], tuple[QueueBacklog, ...]] = field(factory=dict, init=False)
     _reported_groups: dict[str, None] = field(factory=dict, init=False)
+    _reported_full: set[tuple[str, str]] = field(factory=set, init=False)
     _cached_until_ms: int = field(default=0, init=False)
     _queues_seen: int = field(default=0, init=False)
     _survey_lock: trio.Lock = field(factory=trio.Lock, init=False)
@@ -91,6 +113,7 @@ class LagSurvey:
         async with self._survey_lock:
             if not broker.leadership.leads:
                 self.lags, self._backlogs, self._reported_groups = [], {}, {}
+                self._reported_full = set()
             elif broker.monotonic_ms() >= self._cached_until_ms:
                 self._queues_seen = 0
                 await self._survey()
@@ -102,10 +125,16 @@ class LagSurvey:
         top_lags: list[_RankedLag] = []
         others: Lag | None = None
         backlogs, stuck_groups = {}, {}
+        full: set[tuple[str, str]] = set()
         for group in consumer_groups(broker):
             await pacer.step()
             for topic in consumed_topics(broker, group):
-                lag = await self._measure(group, topic, pacer)
+                if topic == broker.state.groups.options(group).lite_parent:
+                    lag = await self._measure_lite(group, topic)
+                else:
+                    lag = await self._measure(group, topic, pacer)
+                if lag.full_queues:
+                    full.add((group, topic))
                 if lag.queues:
                     backlogs[group, topic] = lag.queues
                 if lag.stuck:
@@ -119,9 +148,14 @@ class LagSurvey:
                 others.ready += dropped_lag.ready
                 others.in_flight += dropped_lag.in_flight
                 others.stuck |= dropped_lag.stuck
+                others.blocked_groups += dropped_lag.blocked_groups
+                others.failing_groups += dropped_lag.failing_groups
+                others.waiting += dropped_lag.waiting
+                others.full_queues += dropped_lag.full_queues
         self.lags = [entry.lag for entry in top_lags] + ([others] if others else [])
         self._backlogs = backlogs
         self._report(stuck_groups)
+        self._report_full(full)
 
     async def _measure(self, group: str, topic: str, pacer: Pacer) -> Lag:
         broker, state = self.broker, self.broker.state
@@ -129,7 +163,12 @@ class LagSurvey:
         old_backlogs = {queue.queue_id: queue for queue in self._backlogs.get((group, topic), ())}
         offsets, ends = state.offsets.of_topic(group, topic), state.queues.ends(topic)
         lag, queues = Lag(group, topic), []
+        config = state.topics.get(topic)
+        if config is not None and topic_type(config) == PRIORITY:
+            lag.by_priority = dict.fromkeys(range(min(config.queues, PRIORITIES_MAX)), 0)
+        keyed_queues = []
         for queue_id, end in ends.items():
+            unconsumed_before = lag.ready + lag.in_flight
             committed_offset = offsets.get(queue_id, 0)
             offset = max(committed_offset, state.queues.min_offset(topic, queue_id))
             if offset >= end:
@@ -137,11 +176,16 @@ class LagSurvey:
             if (pop_queue := state.pops.get((group, topic, queue_id))) is not None:
                 next_offset = pop_queue.next_offset
                 lag.in_flight += pop_queue.in_flight
+                if pop_queue.order.by_key:
+                    keyed_queues.append((pop_queue, end))
             else:
                 pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
                 next_offset = min(max(pull_offset, offset), end)
                 lag.in_flight += next_offset - offset
             lag.ready += end - next_offset
+            if lag.by_priority:
+                priority = min(queue_id, len(lag.by_priority) - 1)
+                lag.by_priority[priority] += lag.ready + lag.in_flight - unconsumed_before
             old_backlog = old_backlogs.get(queue_id)
             since_ms = (
                 old_backlog.since_ms
@@ -156,7 +200,54 @@ class LagSurvey:
             )
         self._queues_seen += max(1, len(ends))
         await pacer.step(2 + len(ends))
+        for pop_queue, end in keyed_queues:
+            self._count_blocked(lag, pop_queue, end)
+            await pacer.step(len(pop_queue.order.by_key))
         return lag
+
+    def _count_blocked(self, lag: Lag, queue: PopQueue, end: int) -> None:
+        """Count a queue's blocked message groups. Undelivered messages are not in flight."""
+        for backlog in key_backlogs(queue):
+            undelivered = min(backlog.waiting, lag.in_flight)
+            lag.in_flight -= undelivered
+            lag.ready += undelivered
+            if backlog.delivered:
+                lag.blocked_groups += 1
+                lag.failing_groups += backlog.failed_attempts > 0
+                lag.waiting += backlog.waiting
+        lag.full_queues += is_look_ahead_full(self.broker, queue, end)
+        self._queues_seen += len(queue.order.by_key) // KEYS_PER_QUEUE
+
+    async def _measure_lite(self, group: str, parent: str) -> Lag:
+        """Measure all lite topics as one queue. Those without a subscriber cannot be stuck."""
+        broker = self.broker
+        topics, in_flight = await lite_progress.count_in_flight(broker.state, [group])
+        self._queues_seen += 1 + topics // KEYS_PER_QUEUE
+        offset, end = lite_progress.offset_sums(broker.state, group, parent)
+        in_flight = min(in_flight, end - offset)
+        lag = Lag(group, parent, end - offset - in_flight, in_flight, is_lite=True)
+        if offset == end:
+            return lag
+        now_ms, old_backlogs = broker.monotonic_ms(), self._backlogs.get((group, parent), ())
+        since_ms = next(
+            (old.since_ms for old in old_backlogs if old.committed_offset == offset), now_ms
+        )
+        if now_ms - since_ms >= broker.config.metrics.consumer_stuck_s * 1000:
+            lag.stuck = await lite_progress.has_subscribed_lag(broker, group, parent)
+            self._queues_seen += broker.state.lite_subscriptions.count
+            since_ms = since_ms if lag.stuck else now_ms
+        lag.queues = (QueueBacklog(since_ms, offset, offset + in_flight, ALL_LITE_TOPICS),)
+        return lag
+
+    def _report_full(self, full: set[tuple[str, str]]) -> None:
+        self._reported_full &= full
+        for group, topic in sorted(full - self._reported_full)[:EVENTS_MAX]:
+            self._reported_full.add((group, topic))
+            text = (
+                f"the look-ahead of consumer group {group} is full in a queue of topic {topic}, "
+                "so new message groups wait behind the blocked ones"
+            )
+            self.events.report("consumer.look_ahead_filled", group, text)
 
     def _report(self, stuck_groups: dict[str, str]) -> None:
         reported_groups, stuck_s = (
@@ -180,9 +271,10 @@ class LagSurvey:
 
 
 def consumer_groups(broker: BrokerContext) -> list[str]:
-    """Return the consumer groups that have a committed offset or a connected consumer."""
+    """Return the consumer groups that have an offset, a connected consumer or a parent topic."""
     online_group = (group.name for group in broker.client_table.consumer_groups())
-    return list(dict.fromkeys((*broker.state.offsets.groups(), *online_group)))
+    bound = (name for groups in lite_progress.lite_groups(broker.state).values() for name in groups)
+    return list(dict.fromkeys((*broker.state.offsets.groups(), *online_group, *bound)))
 
 
 def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
@@ -190,6 +282,8 @@ def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
     state, online_group = broker.state, broker.client_table.consumer_group(group)
     if online_group is not None and online_group.message_model is MessageModel.BROADCASTING:
         return []  # Broadcasting consumers store their offsets locally.
+    if (parent := state.groups.options(group).lite_parent) in state.topics:
+        return [parent]
     topics = [
         *state.offsets.topics_of(group),
         *(online_group.subscriptions if online_group else ()),

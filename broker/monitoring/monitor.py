@@ -126,6 +126,7 @@ class BrokerMonitor(SupervisedTask):
         await metrics.add_topics()
         await metrics.add_groups()
         if self._broker.leadership.leads:
+            metrics.add_lite_totals()
             await metrics.add_clients()
             with trio.move_on_after(SCRAPE_STEP_TIMEOUT_S):
                 await self._survey.refresh()

@@ -118,7 +118,54 @@ class NameMetrics:
                 "1 if the group's offset in a queue has stopped advancing.",
                 lag.stuck,
             )
-            await self._pacer.step(4 * SERIES_STEPS)
+            self._add_work_queue_lags(lag)
+            await self._pacer.step((8 + len(lag.by_priority)) * SERIES_STEPS)
+
+    def add_lite_totals(self) -> None:
+        state, gauge = self.broker.state, self.out.gauge
+        gauge("dledger_lite_topics", "The number of lite topics.", state.lite_topics.count)
+        gauge(
+            "dledger_lite_topics_max",
+            "The limit on the number of lite topics.",
+            self.broker.config.lite_topics_max,
+        )
+        gauge(
+            "dledger_lite_subscriptions",
+            "The number of pairs of a client and a lite topic that it subscribes to.",
+            state.lite_subscriptions.count,
+        )
+
+    def _add_work_queue_lags(self, lag: Lag) -> None:
+        gauge = self._group_samples(lag.topic, lag.group).gauge
+        for priority, count in lag.by_priority.items():
+            gauge(
+                "dledger_consumer_priority_lag_messages",
+                "Messages of one priority that have not been consumed.",
+                count,
+                priority=str(priority),
+            )
+        if not (lag.blocked_groups or lag.full_queues):
+            return
+        gauge(
+            "dledger_consumer_blocked_message_groups",
+            "Message groups that wait for an acknowledgement.",
+            lag.blocked_groups,
+        )
+        gauge(
+            "dledger_consumer_failing_message_groups",
+            "Blocked message groups whose first message has failed at least once.",
+            lag.failing_groups,
+        )
+        gauge(
+            "dledger_consumer_waiting_messages",
+            "Messages in the look-ahead that wait behind blocked message groups.",
+            lag.waiting,
+        )
+        gauge(
+            "dledger_consumer_look_ahead_full_queues",
+            "Queues whose look-ahead is full.",
+            lag.full_queues,
+        )
 
     async def add_ages(self, lags: Sequence[Lag]) -> None:
         """Add the age of the oldest unconsumed messages. This may read from disk."""
@@ -126,7 +173,7 @@ class NameMetrics:
             1, QUEUES_PER_SCRAPE_MAX // max(1, sum(bool(lag.queues) for lag in lags))
         )
         for lag in lags:
-            if lag.group == OTHER:
+            if lag.group == OTHER or lag.is_lite:  # Only a scan finds the oldest lite message.
                 continue
             lag_ms = queueing_ms = 0
             for queue in lag.queues[:queues_per_group]:

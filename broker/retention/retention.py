@@ -38,6 +38,7 @@ from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.state.commands.log import QueueStart, TrimLog
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.store.entry_times import EntrySource, timestamp_after
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.storage.formats import End
@@ -233,10 +234,13 @@ class Retention(SupervisedTask):
     async def _trim(self, trim_point: End) -> None:
         """Commit the new first offsets of the queues. The last command also drops the entries."""
         readers, losses = await self.losses.find_readers(), Losses()
+        lite_losses = await self.losses.count_lite(trim_point.position)
         starts: list[QueueStart] = []
 
         async def commit(index: int) -> None:
             batch_losses = self.losses.count(readers, starts)
+            if any(start[0] == LITE_INDEX for start in starts):
+                batch_losses.update(lite_losses)
             await self._commit(index, trim_point, starts)
             losses.update(batch_losses)
             starts.clear()

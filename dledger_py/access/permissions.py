@@ -215,6 +215,12 @@ def _lite_subscriptions(frame: Frame) -> Iterator[Permission]:
 
 
 @_Computed
+def _lite_group(frame: Frame) -> Iterator[Permission]:
+    """Get on the group; Get on its parent topic."""
+    yield on_group(frame.fields.get("group", ""), GET)  # Only the handler knows the parent.
+
+
+@_Computed
 def _assignment(frame: Frame) -> Iterable[Permission]:
     """Sub on the topic; Sub on the group."""
     request = decode_body(AssignmentQuery, frame.body)
@@ -348,7 +354,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.GET_PARENT_TOPIC_INFO: (_topic(GET),),
     Code.GET_LITE_TOPIC_INFO: (_topic(GET, "parentTopic"),),
     Code.GET_LITE_CLIENT_INFO: (_topic(GET, "parentTopic"), _group(GET, "group")),
-    Code.GET_LITE_GROUP_INFO: (_group(GET, "group"),),
+    Code.GET_LITE_GROUP_INFO: (_lite_group,),
     Code.TRIGGER_LITE_DISPATCH: (_group(UPDATE, "group"),),
     # The cluster
     Code.GET_BROKER_CLUSTER_INFO: (),

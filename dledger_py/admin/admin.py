@@ -18,8 +18,8 @@ Invariants:
 The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
 See also: several modules contain functions that take an `Admin`. They handle individual messages
-(`messages`), consumer group settings and offsets (`groups`), broker settings (`settings`), and
-queues that no consumer reads (`topics`).
+(`messages`), consumer group settings and offsets (`groups`), broker settings (`settings`),
+queues that no consumer reads (`topics`), and lite topics and message groups (`work_queues`).
 """
 
 from typing import TypeVar
@@ -332,6 +332,7 @@ class Admin(MemberAdmin):
                     consumer_offset=progress.consumer_offset,
                     pull_offset=progress.pull_offset,
                     last_ms=progress.last_timestamp,
+                    priority=progress.priority,
                 )
                 for queue, progress in sorted(queues, key=lambda item: item[0])
             ),

@@ -34,6 +34,10 @@ _EXCLUDED_PROPERTIES: Final = frozenset(
         props.TRACE_ON,
         props.CLUSTER,
         props.POP_CK,
+        props.PRIORITY,
+        props.LITE_TOPIC,
+        props.MULTI_DISPATCH,
+        props.MULTI_QUEUE_OFFSET,
         # The transaction has already been committed. If the copy kept these properties, it would be
         # stored as a half message and never delivered.
         props.TRANSACTION_PREPARED,
@@ -70,6 +74,9 @@ async def resend_dead_letter(
 ) -> Receipt:
     """Send a copy of a dead letter to the topic `to`, or to the group's retry topic.
 
+    A copy in the original topic keeps its priority or lite topic. A lite group has no retry topic,
+    so for its dead letters, `to` must name a topic.
+
     The durability guarantee and the errors are the same as for `Client.send`.
     """
     properties = {
@@ -84,6 +91,7 @@ async def resend_dead_letter(
         # having large properties. Set the property here, because the broker may have dropped it
         # from the dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
+    is_original_topic = to == dead_letter.properties.get(props.RETRY_TOPIC, dead_letter.topic)
     return await client.send(
         to or RETRY_PREFIX + group,
         dead_letter.body,
@@ -91,4 +99,6 @@ async def resend_dead_letter(
         keys=dead_letter.keys,
         properties=properties,
         queue=0 if to is None else None,
+        priority=dead_letter.priority if is_original_topic else None,
+        lite_topic=dead_letter.lite_topic if is_original_topic else None,
     )

@@ -29,6 +29,7 @@ from dledger_py.remoting.commands.groups import (
     GroupTable,
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, encode_body, parse
+from dledger_py.remoting.commands.lite_admin import GetLiteGroupInfo, LiteGroupInfo
 from dledger_py.remoting.commands.operations import (
     GetAllProducers,
     GetConsumerConnections,
@@ -152,6 +153,23 @@ async def create_or_update(
         return existing is None
 
     return dict(zip(addresses, await map_concurrently(addresses, update_at), strict=True))
+
+
+async def replace_attributes(admin: Admin, group: str, values: Mapping[str, str]) -> None:
+    """Set attributes in every broker group that has the consumer group. An empty value removes one.
+
+    **Raises** UnknownName if the consumer group does not exist.
+    """
+    brokers = (await admin.cluster_routes()).broker_addr_table
+    for entry in await settings(admin, group):
+        changes = {
+            f"+{key}" if value else f"-{key}": value
+            for key, value in values.items()
+            if value != entry.config.attributes.get(key, "")
+        }
+        if changes and entry.broker_name in brokers:
+            body = encode_body(evolve(entry.config, attributes=changes))
+            await admin.ask(leader_of(brokers[entry.broker_name]), CreateGroup(), body)
 
 
 def attribute_changes(text: str) -> dict[str, str]:
@@ -321,11 +339,15 @@ async def reset(
     queue_id: int = -1,
     offset: int = NO_OFFSET,
     broker_name: str | None = None,
+    lite_topic: str | None = None,
 ) -> tuple[NewOffset, ...]:
     """Reset a consumer group's offsets, and return the new offsets.
 
     The offsets can be reset to a timestamp, to the end of each queue, or to a given offset in one
     queue. Connected consumers move to the new offsets with their next pull.
+
+    A lite group is reset in all lite topics of *topic*, or only in *lite_topic*. The result has the
+    queue id -1, and the sum of the new offsets.
 
     **Raises** NoRoute if *broker_name* does not host the topic, or ResponseError if a broker
     rejects the reset.
@@ -337,6 +359,7 @@ async def reset(
         is_force=True,
         queue_id=queue_id,
         offset=None if offset == NO_OFFSET else offset,
+        lite_topic=lite_topic,
     )
     brokers = [
         candidate
@@ -345,6 +368,8 @@ async def reset(
     ]
     if not brokers:
         raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
+    if lite_topic is not None:
+        brokers = await _hosts_of_lite_topic(admin, brokers, group, lite_topic)
 
     async def reset_at(broker: BrokerData) -> OffsetsByQueue:
         address = leader_of(broker)
@@ -356,6 +381,24 @@ async def reset(
         for offsets in responses
         for queue, new_offset in sorted(offsets.offset_table.items(), key=lambda item: item[0])
     )
+
+
+async def _hosts_of_lite_topic(
+    admin: Admin, brokers: Sequence[BrokerData], group: str, name: str
+) -> list[BrokerData]:
+    """Return the broker groups that store a lite topic. **Raises** UnknownName if none does.
+
+    The query also fails on older brokers, which would ignore the name and reset the whole topic.
+    """
+    hosts, request = [], GetLiteGroupInfo(group=group, lite_topic=name)
+    for broker in brokers:
+        address = leader_of(broker)
+        info = decode_response(LiteGroupInfo, (await admin.ask(address, request)).body, address)
+        if info.total_lag_count >= 0:
+            hosts.append(broker)
+    if not hosts:
+        raise UnknownName(f"lite topic {name!r} does not exist")
+    return hosts
 
 
 async def clone(admin: Admin, source: str, destination: str, topic: str, *, offline: bool) -> None:

@@ -26,6 +26,7 @@ from dledger_py.client.errors import (
 from dledger_py.client.messages import Message, as_message
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.heartbeats import ConsumeType, MessageModel, SubscriptionData
+from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.operations import (
     GetConsumerConnections,
     GetConsumeStats,
@@ -297,7 +298,11 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
     # Setting `topic_list` makes the broker report the topic even if the group has unsubscribed.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     reply = await admin.ask(address, request)
-    progress = decode_response(ConsumeStats, reply.body, address).offset_table.get(queue)
+    table = decode_response(ConsumeStats, reply.body, address).offset_table
+    if any(key.queue_id == ALL_LITE_TOPICS for key in table):
+        detail = "a lite group; getLiteGroupInfo shows its offset in the message's lite topic"
+        return Track(group=group, status=ConsumeStatus.UNKNOWN, detail=detail)
+    progress = table.get(queue)
     online = await _connected_consumers(admin, broker.broker_addrs.values(), group)
     subscription = online.subscription_table.get(queue.topic) if online else None
     if progress is not None and progress.consumer_offset > message.queue_offset:

@@ -6,6 +6,7 @@ from typing import Final
 from attrs import Factory, frozen
 
 from dledger_py.client.errors import ClientError, Refused, Unreachable
+from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.routes import ClusterInfo
 
 NOT_REGISTERED_ID: Final = -1
@@ -238,6 +239,13 @@ class QueueLag:
     """The offset up to which the consumer group has pulled messages."""
     last_ms: int
     """The store time of the last consumed message in milliseconds, or 0 if there is none."""
+    priority: int | None = None
+    """The priority of the queue's messages, or None if the topic has no priorities."""
+
+    @property
+    def is_lite(self) -> bool:
+        """Whether this row has the sums over all lite topics of a parent, with queue id -1."""
+        return self.queue_id == ALL_LITE_TOPICS
 
     @property
     def lag(self) -> int:
@@ -274,6 +282,16 @@ class GroupProgress:
     def inflight(self) -> int:
         r"""The number of messages in all queues that have been pulled but not yet consumed."""
         return sum(queue.inflight for queue in self.queues)
+
+    @property
+    def lag_by_priority(self) -> dict[tuple[str, int], int]:
+        """The lag of each (topic, priority) in all broker groups, highest priority first."""
+        lags: dict[tuple[str, int], int] = {}
+        for queue in sorted(self.queues, key=lambda queue: (queue.topic, -queue.queue_id)):
+            if queue.priority is not None:
+                key = (queue.topic, queue.priority)
+                lags[key] = lags.get(key, 0) + queue.lag
+        return lags
 
 
 def _first_number(text: str) -> float:

@@ -33,6 +33,8 @@ class OffsetMove:
 async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[OffsetMove, ...]:
     """Preview a reset to *at_ms*, which is either a timestamp or `END_OF_QUEUE_MS`.
 
+    The result is empty for a lite group, which has no offsets in queues.
+
     **Raises** NoRoute if the topic does not exist.
     """
     route = await admin.topic_route(topic)
@@ -60,6 +62,6 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
     readable_queues = [
         candidate
         for candidate in progress
-        if candidate.queue_id < read_queue_counts.get(candidate.broker_name, 0)
+        if 0 <= candidate.queue_id < read_queue_counts.get(candidate.broker_name, 0)
     ]
     return await map_concurrently(sorted(readable_queues), move)

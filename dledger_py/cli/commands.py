@@ -9,6 +9,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     policy_commands,
     topic_commands,
     user_commands,
+    work_queue_commands,
 )
 from dledger_py.cli.access_group import access
 from dledger_py.cli.admin_group import admin

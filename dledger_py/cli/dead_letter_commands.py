@@ -72,7 +72,8 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
 @click.option("--all", "resend_all", is_flag=True, help="Resend all current dead letters.")
 @click.option(
     "--to",
-    help="Topic to send to. By default, the messages are redelivered only to this consumer group.",
+    help="Topic to send to. By default, the messages are redelivered only to this consumer group. "
+    "For a lite group, specify its parent topic.",
 )
 def resend_dead_letters(
     name_servers: str,

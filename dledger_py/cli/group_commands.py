@@ -292,6 +292,12 @@ def consumer_progress(
     else:
         (progress,) = groups
         print_records(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
+        if lags := progress.lag_by_priority:
+            say()
+            rows = [(*key, lag) for key, lag in lags.items()]
+            print_table(columns("Topic", ">Priority", ">Diff"), rows)
+        if any(queue.is_lite for queue in progress.queues):
+            hint("queue -1 is the sum of all lite topics; getLiteGroupInfo shows individual ones")
         say(f"\nConsume TPS: {progress.consume_tps:.2f}")
         say(f"Consume Diff Total: {progress.lag}")
         say(f"Consume Inflight Total: {progress.inflight}")
@@ -449,9 +455,10 @@ NEW_OFFSET_FIELDS = (
 )
 @click.option("-q", "--queue", "queue_id", type=click.IntRange(0), help="Reset only this queue.")
 @click.option(
-    "-o", "--offset", type=click.IntRange(0), help="Reset to this queue offset. Requires -q."
+    "-o", "--offset", type=click.IntRange(0), help="Reset to this offset. Requires -q or -l."
 )
 @click.option("-b", "--brokerName", "broker", help="Reset only the queues of this broker group.")
+@click.option("-l", "--liteTopic", "lite_topic", help="Reset a lite group in only this lite topic.")
 def reset_offset(
     name_servers: str,
     as_json: bool,
@@ -461,6 +468,7 @@ def reset_offset(
     queue_id: int | None,
     offset: int | None,
     broker: str | None,
+    lite_topic: str | None,
 ) -> None:
     """Reset the offsets of a consumer group.
 
@@ -468,9 +476,9 @@ def reset_offset(
     """
     if (at_ms is None) == (offset is None):
         raise click.UsageError("specify either a time with -s or an offset with -o")
-    if offset is not None and queue_id is None:
+    if offset is not None and queue_id is None and lite_topic is None:
         raise click.UsageError("-o requires a queue; specify it with -q")
-    _reset(name_servers, as_json, group, topic, at_ms, queue_id, offset, broker)
+    _reset(name_servers, as_json, group, topic, at_ms, queue_id, offset, broker, lite_topic)
 
 
 @admin.command("skipAccumulatedMessage")
@@ -491,6 +499,7 @@ def _reset(
     queue_id: int | None,
     offset: int | None,
     broker: str | None,
+    lite_topic: str | None = None,
 ) -> None:
     from dledger_py.admin import groups
 
@@ -504,6 +513,7 @@ def _reset(
             queue_id=-1 if queue_id is None else queue_id,
             offset=groups.NO_OFFSET if offset is None else offset,
             broker_name=broker,
+            lite_topic=lite_topic,
         ),
     )
     print_records(new_offsets, NEW_OFFSET_FIELDS, as_json=as_json)
@@ -549,6 +559,10 @@ def clone_offsets(
 
 
 def _progress(progress: "GroupProgress") -> dict[str, Any]:
+    priorities = [
+        {"topic": topic, "priority": priority, "diff": lag}
+        for (topic, priority), lag in progress.lag_by_priority.items()
+    ]
     return {
         "group": progress.group,
         "online": progress.online,
@@ -557,7 +571,7 @@ def _progress(progress: "GroupProgress") -> dict[str, Any]:
         "diffTotal": progress.lag,
         "inflightTotal": progress.inflight,
         "queues": [as_document(queue, QUEUE_LAG_FIELDS) for queue in progress.queues],
-    }
+    } | ({"priorities": priorities} if priorities else {})
 
 
 def _warn_about_differences(group: str, connections: "ConsumerConnections") -> None:

@@ -19,6 +19,10 @@ GROUPS: Final = (
     *("resetOffsetByTime", "skipAccumulatedMessage", "cloneGroupOffset"),
     *("deadLetters", "resendDeadLetters"),
 )
+WORK_QUEUES: Final = (
+    *("blockedMessageGroups", "getBrokerLiteInfo", "getParentTopicInfo"),
+    *("getLiteTopicInfo", "getLiteClientInfo", "getLiteGroupInfo"),
+)
 PRODUCERS: Final = ("producerConnection", "producer", "resumeTransaction")
 MESSAGES: Final = (
     *("sendMessage", "printMsg", "queryMsgByKey", "queryMsgById", "queryMsgByUniqueKey"),
@@ -30,6 +34,7 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Broker group members": MEMBERS,
     "Topics": TOPICS,
     "Consumer groups": GROUPS,
+    "Message groups and lite topics": WORK_QUEUES,
     "Producers": PRODUCERS,
     "Messages": MESSAGES,
 }

@@ -49,6 +49,12 @@ READ_BYTES: Final = 64 << 10
     help="Delay delivery by this duration, such as 30s, 5m or 1h30m. A plain number means seconds.",
 )
 @click.option(
+    "--priority",
+    type=click.IntRange(0),
+    help="Priority in a topic of type PRIORITY. Larger numbers are consumed first.",
+)
+@click.option("--lite-topic", help="Lite topic to send to. TOPIC is its parent, of type LITE.")
+@click.option(
     "--property",
     "properties",
     multiple=True,
@@ -67,6 +73,8 @@ def send(
     keys: tuple[str, ...],
     group: str | None,
     delay: float | None,
+    priority: int | None,
+    lite_topic: str | None,
     properties: tuple[str, ...],
     lines: bool,
     as_json: bool,
@@ -101,9 +109,11 @@ def send(
             group=group,
             properties=property_values,
             delay=delivery_delay,
+            priority=priority,
+            lite_topic=lite_topic,
         )
         if lines:
-            return await _send_lines(send_body, 1 if group else IN_FLIGHT_MAX)
+            return await _send_lines(send_body, 1 if group or lite_topic else IN_FLIGHT_MAX)
         if body is None or body == "-":
             return await send_body(sys.stdin.buffer.read())
         # Send exactly the bytes of the argument.

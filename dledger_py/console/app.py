@@ -29,6 +29,7 @@ from dledger_py.console.pages import (
     send,
     sign_in,
     topics,
+    work_queues,
 )
 from dledger_py.console.sessions import LoginSessions, new_cookie
 
@@ -46,8 +47,12 @@ PAGES: Final[Mapping[str, Page]] = {
     "/topic": topics.topic,
     "/topic/queue": topics.queue,
     "/topic/send": send.form,
+    "/topic/lite": work_queues.lite_topic,
     "/groups": groups.listing,
     "/group": groups.group,
+    "/group/attributes": work_queues.attribute_form,
+    "/group/lite-client": work_queues.lite_client,
+    "/group/lite-lag": work_queues.lite_lag,
     "/group/reset": resets.preview,
     "/group/resend": send.preview_resending,
     "/messages": messages.search,
@@ -62,6 +67,7 @@ FORMS: Final[Mapping[str, Page]] = {
     "/consensus/add": members.add,
     "/consensus/remove": members.remove,
     "/topic/send": send.send,
+    "/group/attributes": work_queues.change_attributes,
     "/group/reset": resets.reset,
     "/group/resend": send.resend,
     "/sign-in": sign_in.sign_in,

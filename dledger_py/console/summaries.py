@@ -1,18 +1,23 @@
 """Lists topics and consumer groups, and collects the statistics for their table rows."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 from attrs import frozen
 
-from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName
+from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, groups, work_queues
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
-from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
+from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.console.formats import reason
+from dledger_py.remoting.commands.attribute_names import LITE_PARENT
 from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable
+from dledger_py.remoting.commands.lite_admin import ParentTopicInfo
+from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.statistics import GroupList
+from dledger_py.remoting.wire.codes import ResponseCode
 
 # These names are hard-coded, because no request lists all the names that RocketMQ reserves.
 SYSTEM_TOPIC_PREFIXES: Final = ("rmq_sys_", "RMQ_SYS_")
@@ -39,6 +44,9 @@ SYSTEM_GROUPS: Final = frozenset(
         "TOOLS_CONSUMER",
     }
 )
+
+BLOCKED_TOPICS_MAX: Final = 5
+"""The number of lagging topics in which a group's page looks for blocked message groups."""
 
 
 @frozen
@@ -147,6 +155,38 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
     except AccessDenied:
         dead_letters = None
     return GroupSummary(group, progress, dead_letters)
+
+
+async def lite_parent(admin: Admin, group: str) -> str | None:
+    """Return a lite group's parent. Return None for other groups, or if the user may not see it."""
+    with suppress(UnknownName, AccessDenied):
+        for entry in await groups.settings(admin, group):
+            if parent := entry.config.attributes.get(LITE_PARENT):
+                return parent
+    return None
+
+
+async def parent_summary(admin: Admin, topic: str) -> Sequence[ParentTopicInfo]:
+    """Return a parent's totals in each broker group, or nothing for any other topic."""
+    try:
+        return list((await work_queues.parent_info(admin, topic)).values())
+    except ResponseError as error:
+        if error.code in (ResponseCode.INVALID_PARAMETER, ResponseCode.REQUEST_CODE_NOT_SUPPORTED):
+            return []
+        raise
+
+
+async def blocked_by_topic(admin: Admin, progress: GroupProgress) -> dict[str, BlockedGroups]:
+    """Return the blocked message groups of the topics with the largest lag, where permitted."""
+    queues = sorted(progress.queues, key=lambda queue: -queue.lag)
+    topics = dict.fromkeys(queue.topic for queue in queues if queue.lag > 0 and not queue.is_lite)
+    results = {}
+    for topic in list(topics)[:BLOCKED_TOPICS_MAX]:
+        with suppress(AccessDenied, NoRoute, ResponseError, UnknownName):
+            blocked = await work_queues.blocked_groups(admin, progress.group, topic)
+            if blocked.count:
+                results[topic] = blocked
+    return results
 
 
 async def topic_rows(admin: Admin, names: Sequence[str]) -> Sequence[TopicSummary | UnavailableRow]:

@@ -7,9 +7,11 @@ from starlette.responses import Response
 from dledger_py.admin import groups
 from dledger_py.admin.reset_preview import OffsetMove, preview_reset
 from dledger_py.client.errors import AccessDenied, ClientError
+from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest
+from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 
 
 async def preview(ctx: PageRequest) -> Response:
@@ -19,7 +21,10 @@ async def preview(ctx: PageRequest) -> Response:
     problem = ""
     if "to" in ctx.fields:
         try:
-            moves = await preview_reset(reader, group, topic, _target_ms(ctx))
+            at_ms = _target_ms(ctx)
+            if topic == await summaries.lite_parent(reader, group):
+                return _confirm_lite_reset(ctx, group, topic)
+            moves = await preview_reset(reader, group, topic, at_ms)
         except Rejected as error:
             problem = str(error)
     return ctx.show(
@@ -46,8 +51,30 @@ async def reset(ctx: PageRequest) -> Response:
                     "their offsets."
                 )
             raise
-    notice = f"The offsets were reset in {counted(len(new_offsets), 'queue')} of {topic}."
+    is_lite = any(offset.queue_id == ALL_LITE_TOPICS for offset in new_offsets)
+    scope = "all lite topics" if is_lite else counted(len(new_offsets), "queue")
+    notice = f"The offsets were reset in {scope} of {topic}."
     return ctx.redirect(link("/group", name=group), notice)
+
+
+def _confirm_lite_reset(ctx: PageRequest, group: str, topic: str) -> Response:
+    to, time = ctx.text("to", "time"), ctx.text("time", "")
+    target = {"oldest": "the oldest message", "end": "the end"}.get(to, time.replace("T", " "))
+    return ctx.show(
+        "confirm",
+        title=f"Reset offsets in {topic}",
+        effects=[
+            f"{group} continues from {target} in every lite topic of {topic}.",
+            "The group receives later messages again, and skips earlier ones that it has not "
+            "consumed.",
+        ],
+        obstacle="",
+        warning="",
+        is_dangerous=True,
+        button="Reset offsets",
+        fields=[("group", group), ("topic", topic), ("to", to), ("time", time)],
+        back=ctx.current_url(to=None),
+    )
 
 
 def _target_ms(ctx: PageRequest) -> int:

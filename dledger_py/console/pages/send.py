@@ -9,6 +9,7 @@ from dledger_py.admin import queue_browser
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, resend_dead_letter
 from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError, Refused
+from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link, queue_link
 from dledger_py.console.page_request import PageRequest
@@ -29,10 +30,18 @@ async def send(ctx: PageRequest) -> Response:
     try:
         topic, tag, keys = ctx.text("topic"), ctx.text("tag", ""), ctx.text("keys", "")
         body, properties = _body(ctx), _properties(ctx)
+        priority = ctx.number("priority") if ctx.text("priority", "") else None
+        lite_topic = ctx.text("lite_topic", "") or None
         with ctx.audit_change("send_message", topic=topic, size_bytes=len(body)) as log_fields:
             async with ctx.viewer.open_client() as client:
                 receipt = await client.send(
-                    topic, body, tag=tag or None, keys=keys.split(), properties=properties
+                    topic,
+                    body,
+                    tag=tag or None,
+                    keys=keys.split(),
+                    properties=properties,
+                    priority=priority,
+                    lite_topic=lite_topic,
                 )
             log_fields["message_id"] = receipt.message_id
     except (Rejected, ClientError, ValueError) as error:
@@ -55,12 +64,16 @@ async def send(ctx: PageRequest) -> Response:
 async def preview_resending(ctx: PageRequest) -> Response:
     queue, group, offsets = _selected_dead_letters(ctx)
     names = ("topic", "broker", "queue", "offset", "first", "count")
+    parent = await summaries.lite_parent(ctx.viewer.reader, group)
     return ctx.show(
         "confirm",
         title=f"Resend {counted(len(offsets), 'dead letter')} to {group}",
         effects=[
             f"A copy of each message is sent to the retry topic of {group}. No other consumer "
-            "group receives it.",
+            "group receives it."
+            if parent is None
+            else f"A copy of each message is added to the end of its lite topic in {parent}. Every "
+            "consumer group that subscribes to that lite topic receives it.",
             "The copy has a new message id, and its retry count starts at zero.",
             "The dead letters remain in the list. If you resend one twice, it is delivered twice.",
         ],
@@ -75,6 +88,7 @@ async def preview_resending(ctx: PageRequest) -> Response:
 async def resend(ctx: PageRequest) -> Response:
     queue, group, offsets = _selected_dead_letters(ctx)
     sent_offsets: list[int] = []
+    parent = await summaries.lite_parent(ctx.viewer.reader, group)
     with ctx.audit_change(
         "resend_dead_letters", group=group, broker_name=queue.broker, sent=sent_offsets
     ):
@@ -82,7 +96,7 @@ async def resend(ctx: PageRequest) -> Response:
             for offset in offsets:
                 try:
                     dead_letter = await queue_browser.message_at(ctx.viewer.reader, queue, offset)
-                    await resend_dead_letter(client, dead_letter, group, None)
+                    await resend_dead_letter(client, dead_letter, group, parent)
                 except (ClientError, ValueError) as error:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
                     failure.add_note(

@@ -30,6 +30,7 @@ async def topic(ctx: PageRequest) -> Response:
             (state.max_offset - state.min_offset for state in summary.queues), default=0
         ),
         groups=groups,
+        parents=await summaries.parent_summary(reader, name),
         group_rows=await summaries.group_rows(reader, groups.rows, name),
         newest=await queue_browser.newest(reader, name, summary.queues, NEWEST_MESSAGES),
     )
