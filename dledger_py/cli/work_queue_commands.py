@@ -223,9 +223,7 @@ def blocked_message_groups(
         name_servers, lambda admin: work_queues.blocked_groups(admin, group, topic, max_count=top)
     )
     if blocked.full_queues:
-        hint(
-            f"the look-ahead is full in {blocked.full_queues} queues, so new message groups wait too"
-        )
+        hint(f"queues with a full look-ahead: {blocked.full_queues}; new message groups wait there")
     if as_json:
         print_json(plain(blocked))
         return

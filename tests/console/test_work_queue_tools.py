@@ -1,0 +1,134 @@
+"""Tests of the console and the command line with lite topics, priorities and message groups."""
+
+import json
+from contextlib import asynccontextmanager
+from functools import partial
+
+import pytest
+import trio
+from click.testing import CliRunner
+
+from dledger_py.admin import definition_files, definitions, groups
+from dledger_py.admin.dead_letters import dead_letters
+from dledger_py.cli.commands import admin as admin_command
+from dledger_py.cli.commands import send as send_command
+from dledger_py.client import connect
+from dledger_py.console import viewer
+from dledger_py.remoting.commands import lite
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.pop import FROM_FIRST
+from dledger_py.remoting.commands.send_back import SendBack
+from tests.broker.pop_harness import pop
+from tests.console.test_pages import MARKUP, open_orders
+
+
+@pytest.fixture(autouse=True)
+def _no_server_counts_as_silent(monkeypatch):
+    for name in ("STATUS_TIMEOUT_S", "READ_TIMEOUT_S", "CHANGE_TIMEOUT_S"):
+        monkeypatch.setattr(viewer, name, 30)
+
+
+async def run(admin, line, exit_code=0):
+    """Run `dledger send` or a `dledger admin` command, and return its words."""
+    words = [*line.split(), "-n", admin.name_servers[0]]
+    command, args = (send_command, words[1:]) if words[0] == "send" else (admin_command, words)
+    result = await trio.to_thread.run_sync(partial(CliRunner().invoke, command, args))
+    assert exit_code == result.exit_code, (result.output, result.exception)
+    return " ".join(result.output.split())
+
+
+@asynccontextmanager
+async def open_work_queues():
+    """Yield a cluster with a lite group, and a group with a priority topic and a blocked key."""
+    async with open_orders() as (visitor, admin):
+        await admin.update_topic(
+            "Sessions", attributes="+message.type=LITE,+lite.topic.expiration=60"
+        )
+        await admin.update_topic(
+            "Jobs", read_queues=3, write_queues=3, attributes="+message.type=PRIORITY"
+        )
+        await run(admin, "updateSubGroup -g agents --attributes +lite.bind.topic=Sessions")
+        await run(admin, "send Sessions hello --lite-topic s1")
+        await run(admin, "send Jobs urgent --priority 2")
+        await visitor.submit("/topic/send", topic="Sessions", body="again", lite_topic="s1")
+        await visitor.submit("/topic/send", topic="Jobs", body="soon", priority="2")
+        async with connect(admin.name_servers[0]) as client:
+            for key in (MARKUP, MARKUP, "order-7"):
+                await client.send("Orders", b"x", group=key)
+        (address,) = await admin.masters(None, None)
+        one = {"consumer_group": "billing", "max_msg_nums": 1, "init_mode": FROM_FIRST}
+        await admin.ask(address, pop(topic="Jobs", **one))
+        for _ in range(2):
+            await admin.ask(address, pop(topic="Orders", order=True, by_message_group=True, **one))
+        change = lite.SubscriptionChange(
+            action=lite.SubscriptionAction.PARTIAL_ADD,
+            client_id=MARKUP,
+            group="agents",
+            topic="Sessions",
+            lite_topic_set=("s1",),
+        )
+        body = encode_body(lite.SubscriptionChanges(subscription_set=(change,)))
+        await admin.ask(address, lite.ChangeLiteSubscriptions(), body)
+        yield visitor, admin
+
+
+async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
+    async with open_work_queues() as (visitor, admin):
+        for path, text in (
+            ("/group?name=billing", f"{MARKUP} broker-a / 0 0 0 1"),
+            ("/group?name=billing", "Jobs 2 2 Jobs 1 0"),
+            ("/group?name=agents", "all lite topics 2"),
+            ("/topic?name=Sessions", "Lite topics 1 Subscriptions 1"),
+            ("/topic/lite?topic=Sessions&name=s1", f"{MARKUP} agents"),
+            ("/topic/lite?topic=Sessions&name=s2", "does not exist"),
+            (f"/group/lite-client?group=agents&client={MARKUP}", "1 lite topic"),
+            ("/group/lite-lag?group=agents", "s1 2"),
+        ):
+            page = await visitor.get(path)
+            assert text in page.text
+            assert b"<i>" not in page.body
+        for line, text in (
+            ("blockedMessageGroups -g billing -t Orders", f"{MARKUP} broker-a 0 0 0 1"),
+            ("consumerProgress -g billing", "#Priority #Diff Jobs 2 2"),
+            ("consumerProgress -g agents", "Diff Total: 2"),
+            ("getBrokerLiteInfo", "broker-a 1 2000000 1 1"),
+            ("getParentTopicInfo -p Sessions", "1 1 60 min agents"),
+            ("getLiteTopicInfo -p Sessions -l s1", f"agents {MARKUP}"),
+            (f"getLiteClientInfo -g agents -c {MARKUP}", "Topic s1"),
+            ("getLiteGroupInfo -g agents", "s1 2"),
+            ("resetOffsetByTime -g agents -t Sessions -l s1 -o 1", "broker-a -1 1"),
+            ("getLiteGroupInfo -g agents -l s1", "broker-a 2 1 1"),
+        ):
+            assert text in await run(admin, line)
+        assert "expected +key=value" in await run(admin, "updateSubGroup -g a --attributes b", 2)
+
+        await visitor.submit("/group/reset?group=agents&topic=Sessions&to=end")
+        assert 0 == (await admin.consumer_progress("agents")).lag
+
+
+async def test_attributes_are_edited_exported_and_imported_and_dead_letters_are_resent():
+    async with open_work_queues() as (visitor, admin):
+        path = "/group/attributes?group=billing"
+        refused = await visitor.submit(path, **{"priority.factor": "101"})
+        assert "expected 0 to 100" in refused.text
+        await visitor.submit(path, **{"priority.factor": "80"})
+        await visitor.submit(path, **{"order.scope": "message_group"})
+        exported = (await definitions.read_cluster(admin)).as_text()
+        billing = json.loads(exported)["subscriptionGroupTable"]["billing"]
+        assert {"order.scope": "message_group"} == billing["attributes"]
+
+        async with connect(admin.name_servers[0]) as client:
+            receipt = await client.send("Sessions", b"bad", lite_topic="s2")
+            (address,) = await admin.masters(None, None)
+            position = int(receipt.offset_message_id[-16:], 16)
+            await admin.ask(address, SendBack(offset=position, group="agents", delay_level=-1))
+            assert ["s2"] == [letter.lite_topic async for letter in dead_letters(client, "agents")]
+        await visitor.submit("/group/resend?topic=%25DLQ%25agents&broker=broker-a&queue=0&offset=0")
+        assert "broker-a 2 0 2" in await run(admin, "getLiteGroupInfo -g agents -l s2")
+
+    async with open_orders() as (_, admin):
+        await groups.update(admin, "billing", {}, attributes="+order.scope=queue")
+        plan = await definitions.plan(admin, definition_files.from_text(exported))
+        await definitions.check(admin, plan)
+        await definitions.apply(admin, plan)
+        assert exported == (await definitions.read_cluster(admin)).as_text()
