@@ -7,6 +7,8 @@ affected topics and groups. `dledger import` runs this check before it changes a
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from attrs import evolve
+
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.state.commands.topics_and_groups import PutGroup, PutTopic
 from dledger_py.broker.state.groups import GROUPS_MAX
@@ -23,7 +25,7 @@ def dry_run_topics(state: Tables, puts: Sequence[PutTopic], pending_creations: i
 
     **Raises** InvalidParameter if a topic is invalid or the limit on topics would be exceeded.
     """
-    scratch = Tables()
+    scratch = Tables(feature_level=evolve(state.feature_level))
     for put in puts:
         if (existing := state.topics.get(put.name)) is not None:
             scratch.topics.restore(existing)
@@ -42,7 +44,7 @@ def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: i
 
     **Raises** InvalidParameter if a group is invalid or the limit on groups would be exceeded.
     """
-    scratch = Tables()
+    scratch = Tables(feature_level=evolve(state.feature_level))
     for put in puts:
         with errors_prefixed_with("group", put.config.name):
             _apply(scratch, put)
