@@ -103,7 +103,8 @@ def test_user_without_policies_is_denied_almost_all_requests_and_changes_nothing
     shop, unsigned = user(broker), broker.connect()
     names = {"topic": "t", "consumerGroup": "g", "groupName": "g", "clientId": "c", "clientID": "c"}
     row = names | {"topicName": "t", "r": "0", "so": 0, "q": 0, "pt": 0}
-    lists = ("consumerDataSet", "acks", "topicConfigList", "groupConfigList")
+    row |= {"action": "PARTIAL_ADD", "group": "g"}
+    lists = ("subscriptionSet", "consumerDataSet", "acks", "topicConfigList", "groupConfigList")
     body = json.dumps(names | {list_name: [row] for list_name in lists}).encode()
     wire_names = {spelling.code: spelling.names.values() for spelling in request_variants()}
     before = broker.ledger.entries

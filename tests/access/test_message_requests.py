@@ -24,6 +24,7 @@ from tests.proxy.harness import message, open_site
 # These requests return no messages. Other tests cover the messages that they copy, move or send to
 # other clients.
 WITHOUT_MESSAGES_IN_THE_RESPONSE = {
+    Code.GET_BLOCKED_MESSAGE_GROUPS,  # See test_work_queue_requests.
     Code.QUERY_CONSUME_QUEUE,
     Code.CONSUME_MESSAGE_DIRECTLY,
     Code.CONSUMER_SEND_MSG_BACK,

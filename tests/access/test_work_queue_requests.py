@@ -4,20 +4,24 @@ import pytest
 
 from dledger_py.remoting.commands import lite_admin
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
-from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.lite import (
     ChangeLiteSubscriptions,
     SubscriptionAction,
     SubscriptionChange,
     SubscriptionChanges,
 )
-from dledger_py.remoting.commands.message_groups import GetBlockedGroups
+from dledger_py.remoting.commands.message_groups import BlockedGroups, GetBlockedGroups
+from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.resets import ResetOffsets
+from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.router import Refused
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from tests.access import payroll
 from tests.access.test_guard import user
+from tests.broker.pop_harness import pop
 from tests.broker.work_queue_harness import lite_pop
 
 SUBSCRIPTION = SubscriptionChange(
@@ -79,3 +83,16 @@ async def test_denying_sub_hides_the_names_of_message_groups(broker):
     by = user(broker, "Allow All *", "Deny Sub Topic:P")
 
     assert await is_denied(broker, GetBlockedGroups(consumer_group="g", topic="P"), by)
+
+
+async def test_a_message_group_in_a_dead_letter_topic_needs_its_original_topic(broker):
+    position = payroll.send(broker, "Payroll", **{props.SHARDING_KEY: "alice"})
+    broker.ask(SendBack(offset=position, group="hr", delay_level=-1))
+    source = {"consumer_group": "hr", "topic": "%DLQ%hr"}
+    broker.ask(pop(**source, order=True, by_message_group=True, init_mode=FROM_FIRST))
+
+    for by, name in ((broker.client, "alice"), (payroll.eve(broker), None)):
+        response = await broker.ask_async(GetBlockedGroups(**source), by=by)
+        assert [name] == [
+            row.message_group for row in decode_body(BlockedGroups, response.body).groups
+        ]
