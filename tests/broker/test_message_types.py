@@ -100,7 +100,8 @@ REFUSED = {
     "+queue.type=BatchCQ": (3, "whole batches"),
     "+cleanup.policy=COMPACTION": (3, "newest message of each key"),
     "+reserve.time=3600": (3, "retention_hours"),
-    "+lite.topic.expiration=60": (1, "unknown"),
+    "+lite.topic.expiration=43201": (1, "-1 to 43200"),
+    "+colour=red": (1, "unknown"),
 }
 KEPT = ("+queue.type=SimpleCQ", "+cleanup.policy=DELETE", "+reserve.time=-1", "+message.type=DELAY")
 

@@ -1,6 +1,6 @@
 """Commands for the replicated state tests: one example of each, and random generators."""
 
-from attrs import frozen
+from attrs import asdict, frozen
 from hypothesis import strategies as st
 
 from dledger_py.access import policies
@@ -9,6 +9,7 @@ from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command, users
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
+from dledger_py.broker.state.commands.lite import ChangeLiteSubscription, CleanUpLiteTopics
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
@@ -19,7 +20,9 @@ from dledger_py.broker.state.commands.pops import (
     ExpiredPop,
     ExpirePops,
     HandleChange,
+    KeyedPop,
     Pop,
+    PopKeyedMessages,
     PopMessages,
     SetRequestMode,
     SuspendMessages,
@@ -43,9 +46,10 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
-from dledger_py.broker.state.pops import Claim
-from dledger_py.broker.state.put_messages import Message, encode_put_messages
+from dledger_py.broker.state.pops import Claim, KeyedClaim
+from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.remoting.wire.message import encode_record, pack_host
 
 
 @frozen
@@ -190,6 +194,44 @@ EXAMPLES: dict[str, Command] = {
         stamped_ms=1_700_000_002_000,
         changes=(HandleChange("shop", "orders", 3, 1, 1_700_000_001_000, 1, 5_000),),
     ),
+    "31-pop-keyed-messages": PopKeyedMessages(
+        stamped_ms=1_700_000_003_000,
+        pops=(
+            KeyedPop(
+                group="shop",
+                invisible_ms=60_000,
+                ordered=True,
+                attempt_id="a2",
+                claims=(
+                    KeyedClaim(
+                        topic="orders",
+                        queue_id=1,
+                        first_offset=0,
+                        next_offset=3,
+                        runs=((0, 1), (2, 1)),
+                        admitted=((0, 77), (1, 77), (2, 2**63 - 1)),
+                    ),
+                ),
+            ),
+        ),
+    ),
+    "32-change-lite-subscription": ChangeLiteSubscription(
+        stamped_ms=1_700_000_004_000,
+        group="shop",
+        client_id="10.0.0.9@4711",
+        parent="bills",
+        action=0,
+        names=("a", "b"),
+        offset_type=1,
+        offset_value=2,
+    ),
+    "33-clean-up-lite-topics": CleanUpLiteTopics(
+        stamped_ms=1_700_000_005_000,
+        topics=(("0$b", 1),),
+        marks=("0$63",),
+        subscriptions=(("shop", "10.0.0.9@4711", 1_700_000_004_000),),
+        pops=(("shop", "%LMQ%$bills$a", 0, 1_700_000_060_000),),
+    ),
     "25-create-user": users.CreateUser(
         stamped_ms=1_700_000_000_000, user=User(name="shop", encrypted_secret="AAAA")
     ),
@@ -246,6 +288,32 @@ MESSAGES: list[Message] = [
     ("orders", 3, -1504546191, b"third one"),
 ]
 
+
+def lite_message(parent: str, name: str, queue_id: int = 0) -> Message:
+    """Return a message for a lite topic."""
+    host = pack_host("10.0.0.1", 10911)
+    record = encode_record(
+        queue_id=queue_id,
+        flag=0,
+        sys_flag=0,
+        born_timestamp_ms=1,
+        born_host=host,
+        store_timestamp_ms=2,
+        store_host=host,
+        body=b"x",
+        topic=parent,
+        properties=f"__LITE_TOPIC\x01{name}\x02".encode(),
+    )
+    return parent, queue_id, 0, record
+
+
+def put_lite(stamped_ms: int, lite_messages: list[Message]) -> bytes:
+    """Encode a `PutMessages` command whose messages belong to lite topics."""
+    return with_lite_version(encode_put_messages(stamped_ms, lite_messages))
+
+
+LITE_PUT = put_lite(1_700_000_000_000, [lite_message("bills", name) for name in "aba"])
+
 # Use few names, so that commands often refer to the same topics, groups and queues.
 _names = st.sampled_from(["a", "b", "c", "%RETRY%g", "not.legal", HALF_TOPIC])
 _groups = st.sampled_from(["g", "h", "not/legal"])
@@ -256,7 +324,7 @@ _configs = st.builds(GroupConfig, name=_groups, retry_queues=_small)
 _changes = st.lists(
     st.tuples(
         st.sampled_from([*SUPPORTED_ATTRIBUTES, "odd"]),
-        st.none() | st.sampled_from(["FIFO", "DELAY", "BatchCQ", "SimpleCQ", "7"]),
+        st.none() | st.sampled_from(["FIFO", "DELAY", "LITE", "BatchCQ", "SimpleCQ", "7"]),
     ),
     max_size=2,
     unique_by=lambda change: change[0],
@@ -282,6 +350,8 @@ _reset = {
 # These are the positions of the records in the first entries, plus positions without a record.
 _positions = st.integers(0, 3000)
 
+_lite_names = st.sampled_from(["x", "y"])
+_lite_queues = st.sampled_from(["%LMQ%$a$x", "%LMQ%$a$y"])
 _claims = st.builds(
     lambda first, count, skipped, **fields: Claim(
         first_offset=first,
@@ -292,11 +362,18 @@ _claims = st.builds(
     first=st.integers(0, 3),
     count=st.integers(0, 3),
     skipped=st.integers(0, 1),
-    topic=_names,
+    topic=_names | _lite_queues,
     queue_id=_queue_ids,
 )
+_keyed_claims = st.builds(
+    lambda claim, keys: KeyedClaim(
+        **asdict(claim, recurse=False), admitted=tuple(enumerate(keys, claim.first_offset))
+    ),
+    _claims,
+    st.lists(st.integers(0, 1), max_size=3),
+)
 _soon = st.integers(0, 5)
-_handled = (_groups, _names, _queue_ids, st.integers(0, 3), _soon)
+_handled = (_groups, _names | _lite_queues, _queue_ids, st.integers(0, 3), _soon)
 _runs = st.lists(st.tuples(st.integers(0, 3), st.integers(-1, 3)), max_size=2).map(tuple)
 
 _pops = st.one_of(
@@ -342,6 +419,43 @@ _pops = st.one_of(
         group=_groups,
         mode=st.sampled_from(["POP", "PULL", "PUSH"]),
         pop_share_queues=_small,
+    ),
+)
+
+_clients = st.sampled_from(["one", "other"])
+_work_queues = st.one_of(
+    st.builds(
+        PopKeyedMessages,
+        stamped_ms=_soon,
+        pops=st.tuples(
+            st.builds(
+                KeyedPop,
+                group=_groups,
+                invisible_ms=_soon,
+                ordered=st.just(True),
+                attempt_id=st.sampled_from(["", "a"]),
+                claims=st.lists(_keyed_claims, max_size=3).map(tuple),
+            )
+        ),
+    ),
+    st.builds(
+        ChangeLiteSubscription,
+        stamped_ms=_soon,
+        group=_groups,
+        client_id=_clients,
+        parent=_names,
+        action=_small,
+        names=st.lists(_lite_names, max_size=2).map(tuple),
+        offset_type=_small,
+        offset_value=_small,
+    ),
+    st.builds(
+        CleanUpLiteTopics,
+        stamped_ms=_soon,
+        topics=st.tuples(st.tuples(st.sampled_from(["0$x", "0$y", "1$x"]), _small)),
+        marks=st.just(("0$63",)),
+        subscriptions=st.tuples(st.tuples(_groups, _clients, _soon)),
+        pops=st.tuples(st.tuples(_groups, _lite_queues, _queue_ids, _soon)),
     ),
 )
 
@@ -407,6 +521,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(EndResets, **_reset),
     _ends,
     _pops,
+    _work_queues,
     st.builds(
         CheckedTransactions,
         stamped_ms=_times,
@@ -445,6 +560,11 @@ _redeliveries = st.builds(
 payloads: st.SearchStrategy[bytes] = st.one_of(
     commands.map(encode_command),
     st.builds(encode_put_messages, _times, messages),
+    st.builds(
+        put_lite,
+        _times,
+        st.lists(st.builds(lite_message, _names, _lite_names, _queue_ids), max_size=4),
+    ),
     st.builds(encode_move, _moves, messages),
     st.builds(encode_redelivery, _redeliveries, messages),
 )

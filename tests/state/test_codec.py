@@ -37,6 +37,7 @@ from dledger_py.broker.state.put_messages import (
 from tests.state.example_commands import (
     DUE,
     EXAMPLES,
+    LITE_PUT,
     MESSAGES,
     MOVE,
     commands,
@@ -67,6 +68,10 @@ def test_a_number_beyond_64_bits_is_not_encoded(offset: int) -> None:
 
 def test_messages_match_their_golden_bytes() -> None:
     assert golden("01-put-messages") == encode_put_messages(1_700_000_000_000, MESSAGES)
+
+
+def test_lite_messages_match_their_golden_bytes() -> None:
+    assert golden("01-put-lite-messages") == LITE_PUT
 
 
 def test_moved_messages_match_their_golden_bytes() -> None:
@@ -230,8 +235,8 @@ def test_truncated_messages_are_malformed(payload: bytes) -> None:
 
 
 def test_messages_of_another_version_are_unknown() -> None:
-    with pytest.raises(UnknownCommand, match="tag 1, version 2"):
-        decode_command(b"\x01\x02" + PUT[2:])
+    with pytest.raises(UnknownCommand, match="tag 1, version 3"):
+        decode_command(b"\x01\x03" + PUT[2:])
 
 
 END = END_HEAD.pack(15, 1, 1, 4711, Verdict.COMMITTED)
@@ -269,9 +274,9 @@ def test_a_malformed_end_transaction_is_rejected(payload: bytes) -> None:
         decode_command(payload)
 
 
-@pytest.mark.parametrize("payload", [b"\x0f\x02" + END[2:] + PUT, END + b"\x01\x02" + PUT[2:]])
+@pytest.mark.parametrize("payload", [b"\x0f\x03" + END[2:] + PUT, END + b"\x01\x03" + PUT[2:]])
 def test_an_end_transaction_of_another_version_is_unknown(payload: bytes) -> None:
-    with pytest.raises(UnknownCommand, match="version 2"):
+    with pytest.raises(UnknownCommand, match="version 3"):
         decode_command(payload)
 
 

@@ -22,12 +22,16 @@ from dledger_py.broker.state.deletions import Deletion, Deletions
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
+from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
+from dledger_py.broker.state.lite_topics import GroupProgress, LiteTopics, Parent
 from dledger_py.broker.state.locks import Locks, QueueLock
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Moves, Recall
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.pops import Checkpoint, OrderedMessage, OrderedState, PopQueue, Pops
+from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState
+from dledger_py.broker.state.packed_table import PackedTable
+from dledger_py.broker.state.pops import Checkpoint, PopQueue, Pops
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.queues import QueueRange, Queues
 from dledger_py.broker.state.recalls import Minute, Recalls
@@ -44,7 +48,17 @@ from dledger_py.broker.state.snapshot import (
 )
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
-from tests.state.example_commands import EXAMPLES, MESSAGES, MOVE, Entry, log_of, payloads
+from tests.state.example_commands import (
+    EXAMPLES,
+    LITE_PUT,
+    MESSAGES,
+    MOVE,
+    Entry,
+    lite_message,
+    log_of,
+    payloads,
+    put_lite,
+)
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "state" / "snapshots"
 AT = SnapshotPoint(index=7, term=3, position=4096)
@@ -106,6 +120,15 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=3)),
             encode_command(EXAMPLES["30-suspend-messages"]),
+        ]
+    if version >= 7:
+        log += [
+            encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=4)),
+            encode_put_messages(1_700_000_002_500, [("orders", 1, 0, b"keyed")] * 3),
+            encode_command(EXAMPLES["31-pop-keyed-messages"]),
+            LITE_PUT,
+            put_lite(1_700_000_003_500, [lite_message("bills", "a")] * 64),
+            encode_command(EXAMPLES["32-change-lite-subscription"]),
         ]
     return machine_of(log)
 
@@ -210,11 +233,17 @@ def test_a_snapshot_matches_its_golden_bytes() -> None:
     assert golden == encode_snapshot(example(), AT)
 
 
-@pytest.mark.parametrize("version", [4, 5])
+@pytest.mark.parametrize("version", [4, 5, 6])
 def test_an_earlier_release_can_read_snapshots_of_its_feature_level(version: int) -> None:
     golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
 
     assert golden == encode_snapshot(example(version), AT)
+
+
+def test_the_example_has_rows_in_every_section_of_level_4() -> None:
+    kinds = {kind for kind, _body in sections(GOOD)}
+
+    assert {kind for kind in SectionKind if kind >= SectionKind.POP_KEYS} <= kinds
 
 
 def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
@@ -244,6 +273,17 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (RequestModes, RequestMode)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Deletions, Deletion)}
     fields |= {kind: {f.name for f in attrs.fields(kind)} for kind in (Recalls, Minute)}
+    fields |= {
+        kind: {f.name for f in attrs.fields(kind)}
+        for kind in (
+            OrderedQueue,
+            LiteTopics,
+            Parent,
+            GroupProgress,
+            PackedTable,
+            LiteSubscriptions,
+        )
+    }
     fields[Users] = {f.name for f in attrs.fields(Users)}
     fields[FeatureLevel] = {f.name for f in attrs.fields(FeatureLevel)}
 
@@ -258,6 +298,8 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "deletions",
                 "feature_level",
                 "users",
+                "lite_topics",
+                "lite_subscriptions",
             ),
         },
         Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.
@@ -282,15 +324,30 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Resets: {"_groups", "_keys", "count"},
         Transactions: {"_pending"},
         PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
-        Pops: {"count", "_queues"},
+        Pops: {"count", "keyed_messages", "_queues"},
         PopQueue: {
             *("next_offset", "checkpoints", "order"),
-            *("in_flight", "_by_lowest", "_by_time"),  # These are derived from the others.
+            # These are derived from the others.
+            *("in_flight", "counted_keyed", "_by_lowest", "_by_time"),
         },
         OrderedState: {"attempt_id", "held"},
         # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
         Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended"},
-        OrderedMessage: {"pop_ms", "until_ms", "count", "changed", "suspended"},
+        OrderedMessage: {
+            "pop_ms",
+            "until_ms",
+            "count",
+            "changed",
+            "suspended",
+            "key",
+            "first_offset",
+        },
+        OrderedQueue: {"attempt_id", "held", "by_key"},
+        LiteTopics: {"count", "parents", "rows", "marks"},
+        Parent: {"id", "topics", "messages", "next_group_id", "groups"},
+        GroupProgress: {"id", "consumed"},
+        PackedTable: {"_decoder", "_buckets"},
+        LiteSubscriptions: {"count", "by_client", "_by_topic"},
         RequestModes: {"_modes"},
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},
@@ -420,8 +477,8 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (b"x" + GOOD[1:], "not a snapshot: bad magic number"),
         (damaged(20), "corrupt snapshot header: CRC is"),
         (
-            with_header(7),
-            r"version 7 with flags 0 \(expected a version up to 6 with flags 0\)",
+            with_header(8),
+            r"version 8 with flags 0 \(expected a version up to 7 with flags 0\)",
         ),
         (with_header(0), "unsupported snapshot version 0 with flags 0"),
         (with_header(1, 1), "unsupported snapshot version 1 with flags 1"),
@@ -499,6 +556,18 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
                 COUNTERS, (SectionKind.TOPICS, [TOPIC]), (SectionKind.QUEUES, [["a", 0, 2, 1, 1]])
             ),
             "invalid offset range 2-1 for topic 'a', queue 0",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.POP_KEYS, [["g", "a", 0, 77, "", [[5, None]]]])),
+            "a message group of topic 'a' has no messages in flight",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.LITE_TOPICS, [[5, b"junk"]])),
+            "cannot decode bucket 5",
+        ),
+        (
+            snapshot_of(COUNTERS, (SectionKind.LITE_MARKS, [[5, b"\x81\xa40$63\x3f"]])),
+            "bucket 5 is empty or contains another bucket's rows",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.POPS, [pops()])),
