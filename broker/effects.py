@@ -59,6 +59,7 @@ class EffectPerformer:
         else:
             for effect in applied.effects:
                 self._perform(effect)
+            self.lite_clients.wake()
 
     def _index(self, effects: Sequence[IndexMessages]) -> None:
         broker = self.broker
@@ -82,7 +83,7 @@ class EffectPerformer:
             case IndexLiteMessages(first_offset, units, lite_topics):
                 broker.queues.index(LITE_INDEX, 0, first_offset, units)
                 for parent, name in lite_topics:
-                    self.lite_clients.wake(parent, name)
+                    self.lite_clients.add_candidate(parent, name)
             case LiteSubscriptionChanged():
                 self.lite_clients.subscription_changed(effect)
             case TrimQueues(queues):
@@ -114,6 +115,6 @@ class EffectPerformer:
                 self.redelivery.schedule((group, topic, queue_id))
             case QueueFreed(group, topic, _queue_id):
                 if lite_name := split_lite_queue_name(topic):
-                    self.lite_clients.wake(*lite_name, group)
+                    self.lite_clients.add_candidate(*lite_name, group)
                 else:
                     broker.held_pops.wake_unblocked(group, topic)

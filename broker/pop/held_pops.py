@@ -48,6 +48,8 @@ class HeldPops:
     """Whether the member is shutting down and must respond to all suspended pops."""
     arrivals: int = field(default=0, init=False)
     """The number of times that messages have arrived while pops were suspended."""
+    unblocks: int = field(default=0, init=False)
+    """The number of times that an ordered queue or a lite topic may have become available."""
     departures: int = field(default=0, init=False)
     """The number of times that a consumer has left a group or changed its subscriptions."""
     _empty_searches: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
@@ -189,11 +191,13 @@ class HeldPops:
 
     def wake_unblocked(self, group: str, topic: str) -> None:
         """Wake waiting pops because an ordered queue may be unblocked earlier than expected."""
+        self.unblocks += 1
         if self.polls.busy:
             self.polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
 
     def wake_lite(self, group: str, client_id: str | None = None) -> None:
         """Wake the pops that wait for the lite topics of one client, or of a whole group."""
+        self.unblocks += 1
         self.polls.wake(*_lite_wait_key(group, client_id), ())
 
 

@@ -20,7 +20,6 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import matches
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
@@ -157,18 +156,10 @@ class KeyedSelection:
         return len(self._free) >= self.limit
 
     def _following_messages(self) -> Iterator[Mapping[str, str]]:
-        """Yield the properties of the messages from `first_offset` on.
-
-        The first few messages are read separately, because they are usually enough.
-        """
+        """Return the properties of the messages from `first_offset` on, which are read lazily."""
         _group, topic, queue_id = self.query.key
-        offset = self.first_offset
-        for count in (self._keys_max + 1, LOOK_AHEAD_STEP - self._keys_max - 1):
-            units = self.broker.queues.range(topic, queue_id, offset, count)
-            yield from self.broker.reader.read_properties(units, nowait=True)
-            offset += len(units) // UNIT.size
-            if self._next_offset < offset:  # The reader has reached its size limit.
-                return
+        units = self.broker.queues.range(topic, queue_id, self.first_offset, LOOK_AHEAD_STEP)
+        return (self.query.reader or self.broker.reader).read_properties(units, nowait=True)
 
     def _selected(self, bytes_max: int) -> SelectedMessages:
         query, index = self.query, self.broker.queues

@@ -58,6 +58,8 @@ class LiteClients:
     broker: BrokerContext
     _candidates: dict[LiteClient, dict[str, None]] = field(factory=dict, init=False)
     _wildcards: dict[str, _Wildcard] = field(factory=dict, init=False)
+    _to_wake: dict[tuple[str, str | None], None] = field(factory=dict, init=False)
+    """The clients that have new candidates. A client id of None stands for a whole group."""
     _connections: dict[LiteClient, Connection] = field(factory=dict, init=False)
 
     def record_connection(self, group: str, client_id: str, context: RequestContext) -> None:
@@ -78,7 +80,10 @@ class LiteClients:
         """
         state, group = self.broker.state, client[0]
         is_wildcard = state.groups.options(group).is_wildcard
-        candidates = self._of_wildcard(group, parent) if is_wildcard else self._of_client(client)
+        candidates = (
+            self._of_wildcard(group, parent) if is_wildcard else self._of_client(client, parent)
+        )
+        self._schedule_scan(group)  # A pop that fills its response does not finish the loop.
         for name in list(candidates):
             candidates.pop(name, None)
             if not is_wildcard and name not in state.lite_subscriptions.names(client, parent):
@@ -87,24 +92,32 @@ class LiteClients:
             if row is not None and self._is_unfinished(group, parent, row):
                 candidates[name] = None
                 yield name, row
-        if is_wildcard:
-            self._schedule_scan(group)
+        self._schedule_scan(group)
 
-    def wake(self, parent: str, name: str, group: str | None = None) -> None:
-        """Make a lite topic a candidate, and wake its subscribers in one group or in all groups."""
-        held_pops = self.broker.held_pops
-        for client in list(self.broker.state.lite_subscriptions.subscribers(parent, name)):
+    def add_candidate(self, parent: str, name: str, group: str | None = None) -> None:
+        """Make a lite topic a candidate in one group or in all groups. Call `wake` afterwards."""
+        for client in self.broker.state.lite_subscriptions.subscribers(parent, name):
             if group in (None, client[0]):
                 if client in self._candidates:
                     self._candidates[client][name] = None
-                held_pops.wake_lite(*client)
-        for wildcard_group, wildcard in list(self._wildcards.items()):
+                self._to_wake[client] = None
+        for wildcard_group, wildcard in self._wildcards.items():
             if wildcard.parent == parent and group in (None, wildcard_group):
                 if len(wildcard.names) < WILDCARD_CANDIDATES_MAX:
                     wildcard.names[name] = None
                 elif name not in wildcard.names:
                     wildcard.needs_scan = True
-                held_pops.wake_lite(wildcard_group)
+                self._to_wake[wildcard_group, None] = None
+
+    def wake(self) -> None:
+        """Wake the pops that have new candidates.
+
+        One log entry can affect a thousand lite topics, and each pop should search only once.
+        """
+        if self._to_wake:
+            clients, self._to_wake = self._to_wake, {}
+            for client in clients:
+                self.broker.held_pops.wake_lite(*client)
 
     def subscription_changed(self, change: LiteSubscriptionChanged) -> None:
         """Update a client's candidates, and notify it of the lite topics that it has lost."""
@@ -132,9 +145,9 @@ class LiteClients:
         offset = self.broker.state.lite_topics.parents[parent].offset(group, row)
         return (offset or 0) < row.next_offset
 
-    def _of_client(self, client: LiteClient) -> dict[str, None]:
+    def _of_client(self, client: LiteClient, parent: str) -> dict[str, None]:
         subscription = self.broker.state.lite_subscriptions.by_client.get(client)
-        if subscription is None:
+        if subscription is None or subscription.parent != parent:
             return {}
         if client not in self._candidates:
             self._candidates[client] = dict.fromkeys(sorted(subscription.names))

@@ -15,7 +15,7 @@ connection closes. Messages are sent only after their claim has been committed.
 See also: docs/features/pop.md has the full diagram.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from itertools import islice
 from typing import Final
@@ -34,8 +34,10 @@ from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
-from dledger_py.broker.pop.selected import RECHECK_MS, SelectedMessages
+from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages
+from dledger_py.broker.state.pops import PopKey
 from dledger_py.broker.state.replies import Reason
+from dledger_py.broker.store.message_reader import MessageReader, RememberingLog
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -74,6 +76,7 @@ class PopOperation:
     """The value of `HeldPops.departures` when the request arrived."""
     state: PopState = field(default=PopState.SEARCHING, init=False)
     _search: Search = field(init=False)
+    _loaded: tuple[PopKey, MessageReader] | None = field(default=None, init=False)
     _held_pulls: list[HeldPull] = field(factory=list, init=False)
     _lost_races: int = field(default=0, init=False)
     _stamped_ms: int = field(default=0, init=False)
@@ -93,10 +96,10 @@ class PopOperation:
         if self.state is not PopState.PAUSED:
             self._search = Search(
                 selection=self.queues.selection,
-                queries=self.queues.queries(self.request, self.message_filter),
+                queries=self._queries(),
                 messages_max=max(1, self.request.max_msg_nums),
                 one_queue=bool(self.request.one_queue),
-                messages_total=self.broker.state.queues.messages_total,
+                changes=self._count_changes(),
             )
         self.state = PopState.SEARCHING
         match self._search.run():
@@ -113,11 +116,24 @@ class PopOperation:
                 return False
         return True
 
+    def _queries(self) -> Iterator[QueueQuery]:
+        """Return the queues to search. A queue whose records have just been loaded comes first."""
+        queries = self.queues.queries(self.request, self.message_filter)
+        if self._loaded is None:
+            return queries
+        (key, reader), self._loaded = self._loaded, None
+        loaded_first = sorted(queries, key=lambda query: query.key != key)
+        return (query._replace(reader=reader) for query in loaded_first)
+
+    def _count_changes(self) -> int:
+        unblocks = self.broker.held_pops.unblocks if self.request.order else 0
+        return self.broker.state.queues.messages_total + unblocks
+
     def _record_empty_search(self) -> None:
         if not self.may_wait and self.message_filter is not None:
             self._skip_unmatched()
-        if self._search.messages_total != self.broker.state.queues.messages_total:
-            # A message may have arrived in a queue that the search has already checked.
+        if self._search.changes != self._count_changes():
+            # A message may have become available in a queue that the search has already checked.
             self._search.blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
         elif self.message_filter is None and not self.request.order:
             self.broker.held_pops.record_empty_search(self.request)
@@ -138,7 +154,9 @@ class PopOperation:
 
     def _load(self) -> None:
         self.state = PopState.LOADING
-        load = self.queues.selection.reader_for(self._search.uncached)
+        query, reader = self._search.uncached, MessageReader(RememberingLog(self.broker.reader.log))
+        self._loaded = query.key, reader
+        load = self.queues.selection.loader_for(query, reader)
         self.broker.cold_reads.submit(load, self._on_resumed, self._fail)
 
     def _on_resumed(self, _result: object = None) -> None:

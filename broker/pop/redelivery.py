@@ -44,6 +44,7 @@ from dledger_py.broker.state.topics import (
     dead_letter_topic,
     pop_retry_topic,
 )
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
@@ -120,7 +121,8 @@ class Redelivery(Scheduler[PopKey]):
         positions = []
         for (_group, topic, queue_id), queue in broker.state.pops.queues():
             offset = queue.first_needed_offset(now_ms)
-            unit = b"" if offset is None else broker.queues.range(topic, queue_id, offset, 1)
+            index = broker.lite_index if topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
+            unit = b"" if offset is None else index.range(topic, queue_id, offset, 1)
             if unit:
                 positions.append(UNIT_LOCATION.unpack(unit)[0])
         return min(positions, default=None)

@@ -54,8 +54,8 @@ class Search:
     messages_max: int
     one_queue: bool
     """Whether all messages must come from the same queue."""
-    messages_total: int
-    """The total number of stored messages when the search started."""
+    changes: int
+    """The number of stored messages and wake-ups when the search started."""
     uncached: QueueQuery = field(init=False)
     """The query whose records are not cached, if the result is `NOT_CACHED`."""
     parts: list[SelectedMessages] = field(factory=list, init=False)

@@ -7,8 +7,8 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
-from dledger_py.broker.state.pops import Claim, PopKey, Run, runs_to_offsets
-from dledger_py.broker.store.message_reader import FetchedRecords
+from dledger_py.broker.state.pops import Claim, PopKey, Run, offsets_to_runs, runs_to_offsets
+from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
 from dledger_py.remoting.commands.pop import Origin
 
 RECHECK_MS: Final = 200
@@ -36,6 +36,8 @@ class QueueQuery(NamedTuple):
     """Whether the pop keeps order per message group."""
     one_key: bool = False
     """Whether a keyed pop must return the messages of a single message group."""
+    reader: MessageReader | None = None
+    """A reader that has already loaded the records, if they were not cached."""
 
 
 class Span(NamedTuple):
@@ -116,10 +118,14 @@ def spans_of(index: QueueIndex, key: PopKey, runs: Sequence[Run]) -> list[Span]:
 
 def count_within(index: QueueIndex, key: PopKey, offsets: Sequence[int], bytes_max: int) -> int:
     """Return how many of the leading offsets fit in `bytes_max`. The first one always fits."""
-    _group, topic, queue_id = key
+    sizes = {
+        span.first_offset + number: unit_size(span.units, number)
+        for span in spans_of(index, key, offsets_to_runs(sorted(offsets)))
+        for number in span.chosen
+    }
     total = 0
     for count, offset in enumerate(offsets):
-        total += unit_size(index.range(topic, queue_id, offset, 1))
+        total += sizes[offset]
         if count and total > bytes_max:
             return count
     return len(offsets)

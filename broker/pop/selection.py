@@ -21,7 +21,6 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.formats import UNIT
@@ -42,8 +41,8 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
 from dledger_py.broker.state.ordered_pops import OrderedQueue
-from dledger_py.broker.state.pops import Claim, PopKey, PopQueue, offsets_to_runs
-from dledger_py.broker.store.message_reader import FetchedRecords, matching_indexes
+from dledger_py.broker.state.pops import Claim, KeyedClaim, PopKey, PopQueue, offsets_to_runs
+from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader, matching_indexes
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
@@ -95,7 +94,7 @@ class PopSelection:
             return QueueBlocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
         if self._is_keyed(query, queue):
             return self._select_keyed(query, queue, limit, bytes_max)
-        if _is_lite(query.key) and (skip := self._skip_trimmed_lite(query, queue)):
+        if _is_lite(query.key) and (skip := self._skip_trimmed_lite(query)):
             return skip
         if queue is not None and queue.order.held:
             return self._select_released(query, queue, limit, bytes_max)
@@ -104,7 +103,7 @@ class PopSelection:
             return self._skip_to(query, end, end)
         if offset == end:
             return None
-        if query.ordered and self._is_in_flight(query.key):
+        if self._must_wait_for_proposals(query):
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
         return self._select_next(query, offset, end, limit, bytes_max)
 
@@ -138,13 +137,13 @@ class PopSelection:
             for sequence in (order.by_key.values() if self._is_keyed(query, queue) else (order,))
         )
 
-    def reader_for(self, query: QueueQuery) -> Callable[[], object]:
+    def loader_for(self, query: QueueQuery, reader: MessageReader) -> Callable[[], object]:
         """Return a function that loads the uncached records that `select` needs.
 
-        Run the function in a worker thread before calling `select` again.
+        Run the function in a worker thread before calling `select` again with this reader.
         """
         _group, topic, queue_id = query.key
-        offset, reader = self._next_offset(query), self.broker.reader
+        offset = self._next_offset(query)
         if query.keyed:
             following = self.broker.queues.range(topic, queue_id, offset, LOOK_AHEAD_STEP)
             return lambda: list(reader.read_properties(following))
@@ -184,7 +183,8 @@ class PopSelection:
         is_obsolete = not succeeded or not (cursor.proposed or cursor.scanned_to)
         if is_obsolete and self._cursors.get(part.key) is cursor:
             del self._cursors[part.key]
-        if part.keys:  # Other pops may have skipped these keys while the claim was in flight.
+        if isinstance(part.claim, KeyedClaim) and not cursor.proposed:
+            # Other pops may have skipped the keys of the claims while they were in flight.
             self.broker.held_pops.wake_unblocked(*part.key[:2])
 
     def forget(self) -> None:
@@ -229,6 +229,17 @@ class PopSelection:
         cursor = self._cursors.get(key)
         return cursor is not None and bool(cursor.proposed)
 
+    def _must_wait_for_proposals(self, query: QueueQuery) -> bool:
+        """Check whether a pop that is not keyed must wait for the queue's claims in flight.
+
+        A batch proposes its keyed claims last. If an unordered claim overtook one of them, a group
+        that has no offset yet would start after the keyed claim's messages.
+        """
+        cursor = self._cursors.get(query.key)
+        if cursor is None or not cursor.proposed:
+            return False
+        return query.ordered or isinstance(cursor.proposed[-1].claim, KeyedClaim)
+
     def _cursor(self, key: PopKey) -> Cursor:
         cursor = self._cursors.get(key)
         if cursor is None:
@@ -246,17 +257,16 @@ class PopSelection:
         )
         return SelectedMessages(key=query.key, origin=query.origin, claim=claim)
 
-    def _skip_trimmed_lite(
-        self, query: QueueQuery, queue: PopQueue | None
-    ) -> SelectedMessages | None:
+    def _skip_trimmed_lite(self, query: QueueQuery) -> SelectedMessages | QueueBlocked | None:
         """Return a claim that skips a lite topic's trimmed messages, if the group has to.
 
         The replicated state does not know the first offset of a lite topic, so trimming the log
         cannot move the group's offset.
         """
-        is_blocked = queue is not None and self.blocked_until_ms(query) > self.broker.now_ms()
-        if is_blocked or self._is_in_flight(query.key):
+        if self._is_in_flight(query.key):
             return None
+        if self.broker.now_ms() < (until_ms := self.blocked_until_ms(query)) < math.inf:
+            return QueueBlocked(int(until_ms))
         index, (_group, topic, queue_id) = self.broker.lite_index, query.key
         offset = self._next_offset(query)
         if offset >= self._end_offset(query) or index.range(topic, queue_id, offset, 1):
@@ -298,7 +308,7 @@ class PopSelection:
         scan_count = limit if query.message_filter is None else SCANNED_MAX
         units = self._index(query.key).range(topic, queue_id, scanned_to, scan_count)
         selected_indexes, next_offset, fetched = self._apply_filter(
-            query.message_filter, units, scanned_to, limit, bytes_max
+            query, units, scanned_to, limit, bytes_max
         )
         if not selected_indexes:
             # Skip non-matching retries now. The skip that is proposed at the end of a pop's wait
@@ -329,17 +339,17 @@ class PopSelection:
         )
 
     def _apply_filter(
-        self, message_filter: MessageFilter, units: bytes, offset: int, limit: int, bytes_max: int
+        self, query: QueueQuery, units: bytes, offset: int, limit: int, bytes_max: int
     ) -> tuple[Sequence[int], int, FetchedRecords | None]:
         """Apply the filter and the limits to the units.
 
         Return the indexes of the matching units, the offset to continue from, and the records if
         they had to be read.
         """
-        broker = self.broker
+        broker, message_filter = self.broker, query.message_filter
         if isinstance(message_filter, SqlFilter):
             until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
-            fetched = broker.reader.select(
+            fetched = (query.reader or broker.reader).select(
                 units,
                 offset,
                 message_filter.matches,

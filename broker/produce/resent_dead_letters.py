@@ -39,6 +39,11 @@ def pop_retry_topic_for(
     """
     state = broker.state
     topic = props.find(request.properties, props.RETRY_TOPIC) or ""
+    if group.options.lite_parent:
+        raise InvalidParameter(
+            f"group {group.name!r} cannot receive this dead letter: lite consumers have no retry "
+            "topic; send the message to its lite topic again"
+        )
     was_popped = props.find(request.properties, props.FIRST_POP_TIME) is not None
     if names.is_retry_topic(topic) or not _uses_pop(broker, group, topic, was_popped=was_popped):
         return None

@@ -166,6 +166,9 @@ class OrderedQueue(OrderedState):
             sequence = self.by_key[key]
             if not sequence.is_retry(attempt_id):
                 sequence.count_failure()
+            else:  # The lost response may have contained more messages of this key.
+                for message in sequence.popped():
+                    message.until_ms, message.suspended = min(message.until_ms, stamped_ms), True
             sequence.attempt_id = attempt_id
         self.attempt_id = ""
         for message in messages:

@@ -399,6 +399,9 @@ class Pops:
                 messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, 0)
         self._unindex_attempt(key, queue)
         queue.order.attempt_id = attempt_id
+        for offset in offsets:  # A repeated keyed pop must not take these messages back.
+            if (message_key := messages[offset].key) is not None:
+                queue.order.by_key[message_key].attempt_id = ""
         self._index_attempt(key, queue)
         return tuple(messages[offset].count for offset in offsets)
 

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, Protocol
 
-from attrs import define, frozen
+from attrs import define, field, frozen
 
 from dledger_py import native
 from dledger_py.actors import FailStop
@@ -57,6 +57,27 @@ class ReadableLog(Protocol):
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
         """Return a copy of the bytes. With `nowait`, raise `BlockingIOError` instead of waiting."""
         ...
+
+
+@define(eq=False)
+class RememberingLog:
+    """A view of the log that can repeat its blocking reads without blocking.
+
+    Loading data into the page cache is not enough, because some systems and file systems do not
+    support reads with `nowait` at all.
+    """
+
+    _log: ReadableLog
+    _reads: dict[tuple[int, int], bytes] = field(factory=dict, init=False)
+
+    def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
+        """Return a copy of the bytes, as `ReadableLog.read_bytes` does."""
+        if (data := self._reads.get((position, length))) is not None:
+            return bytearray(data)
+        buffer = self._log.read_bytes(position, length, nowait=nowait)
+        if not nowait:
+            self._reads[position, length] = bytes(buffer)
+        return buffer
 
 
 @frozen(kw_only=True)

@@ -20,7 +20,8 @@ from attrs import evolve
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.state.codec import CONDITIONAL_PUT_DECODERS, messages_in
+from dledger_py.broker.state.codec import COMMANDS, CONDITIONAL_PUT_DECODERS, messages_in
+from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
 from dledger_py.broker.state.effects import DropQueues, Effect, IndexLiteMessages, IndexMessages
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.locks import Queue
@@ -91,6 +92,8 @@ def _replay(
 ) -> Iterator[IndexMessages | DropQueues]:
     """Replay the commands and yield their queue effects. The effects' offsets are meaningless."""
     machine = ReplicatedState()
+    # The entry that raised the level may have been trimmed, and later entries may depend on it.
+    machine.feature_level.number = state.feature_level.number
     all_queues = [
         evolve(config, read_queues=QUEUES_MAX, write_queues=QUEUES_MAX, attributes=())
         for config in state.topics
@@ -107,6 +110,10 @@ def _replay(
 def _effects(
     machine: ReplicatedState, state: ReplicatedState, command: Committed
 ) -> Iterable[Effect]:
+    if COMMANDS.get(command.payload[0]) is CleanUpLiteTopics:
+        # Its index offsets could match the wrong messages here. Without it, a re-created lite topic
+        # is linked to its predecessor, but readers never follow the link of offset 0.
+        return ()
     if command.payload[0] not in CONDITIONAL_PUT_DECODERS:
         return machine.apply(command).effects
     embedded_put = messages_in(command.payload)

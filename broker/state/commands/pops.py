@@ -114,7 +114,8 @@ class PopMessages:
             tuple(_claim(tables, pop, claim, self.stamped_ms, effects) for claim in pop.claims)
             for pop in self.pops
         )
-        return Applied(Popped(outcomes=outcomes), effects)
+        # Many keyed pops can share a queue, whose waiting pops should be woken only once.
+        return Applied(Popped(outcomes=outcomes), list(dict.fromkeys(effects)))
 
 
 @frozen(kw_only=True)
