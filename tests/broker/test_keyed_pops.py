@@ -101,3 +101,77 @@ def test_the_look_ahead_stops_at_its_limit_and_loses_nothing(harness, monkeypatc
     second = harness.pop_keyed(1)
     harness.ack(second.handles[0])
     assert [words(second), words(harness.pop_keyed())] == ["a2", "a3 a4 b1"]
+
+
+def test_a_repeated_pop_releases_the_rest_of_the_lost_response(harness):
+    harness.send_keyed("a1 a2")
+    harness.pop_keyed(2, attempt_id="x")
+    harness.send_keyed("b1")
+    repeated = harness.pop_keyed(2, attempt_id="x")
+    harness.ack(repeated.handles[0])
+    rest = harness.pop_keyed()
+    assert (words(repeated), words(rest), rest.counts) == ("a1 b1", "a2", [0])
+
+
+def test_a_repeated_pop_cannot_take_a_message_from_a_later_pop_per_queue(harness):
+    harness.send_keyed("a1")
+    harness.pop_keyed(attempt_id="x")
+    harness.advance(INVISIBLE_MS)
+    assert words(harness.pop(order=True)) == "a1"
+    assert words(harness.pop_keyed(attempt_id="x")) == ""
+
+
+def test_an_unordered_pop_does_not_overtake_the_first_keyed_pop_of_a_group(harness):
+    harness.send_keyed("a1 b1 c1")
+    client = harness.connect()
+    harness.put(pop(order=True, by_message_group=True, max_msg_nums=1), by=client)
+    harness.put(pop(), by=harness.connect())
+    harness.end_iteration()
+    assert words(PopResult(client.answers[0])) == "a1"
+
+
+@pytest.mark.parametrize(
+    "how", [{"order": True, "by_message_group": True}, {"exp_type": "SQL92", "exp": "TRUE"}]
+)
+def test_a_pop_succeeds_on_a_system_where_every_read_may_block(harness, how):
+    harness.send_keyed("a1 b1")
+    harness.ledger.cached, client = False, harness.connect()
+    harness.ask(pop(**how), by=client)
+    for _ in range(2):  # The first read is for the search, and the second for the response.
+        harness.cold_reads.run()
+        harness.end_iteration()
+    assert words(PopResult(client.answers[0])) == "a1 b1"
+
+
+@pytest.mark.parametrize("how", [{"exp": "red"}, {"exp_type": "SQL92", "exp": "TAGS = 'red'"}])
+def test_messages_that_the_filter_excludes_do_not_block_their_group(harness, how):
+    for word, tag in (("a1", "blue"), ("a2", "red"), ("b1", "blue")):
+        harness.send_with("orders", word.encode(), {"__SHARDINGKEY": word[0], "TAGS": tag})
+    result = harness.pop_keyed(**how)
+    harness.ack(result.handles[0])
+    assert (words(result), harness.machine.offsets.get(GROUP, "orders", 0)) == ("a2", 3)
+
+
+def test_the_look_ahead_gets_past_large_messages(harness):
+    for key in "aaab":
+        harness.send_with("orders", key.encode() * 700_000, {"__SHARDINGKEY": key})
+    received = [[body[:1] for body in harness.pop_keyed().bodies] for _ in range(3)]
+    assert received == [[b"a"], [b"b"], []]
+
+
+def test_a_queue_may_admit_a_few_messages_beyond_the_global_limit(harness, monkeypatch):
+    monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_TOTAL_MAX", 0)
+    monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MIN", 3)
+    harness.send_keyed("a1 a2 b1 c1")
+    assert [words(harness.pop_keyed(1)) for _ in range(3)] == ["a1", "b1", ""]
+
+
+def test_an_expired_handle_has_no_effect_after_the_next_pop(harness):
+    harness.send_keyed("a1")
+    stale = harness.pop_keyed().handles[0]
+    harness.advance(INVISIBLE_MS)
+    current = harness.pop_keyed().handles[0]
+    harness.ack(stale)
+    assert harness.change(stale, 0).code != 0
+    assert harness.change(current, 0, suspend=True).code == 0
+    assert harness.pop_keyed().counts == [1]

@@ -4,6 +4,9 @@ from typing import Any, NamedTuple
 
 from attrs import define
 
+from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.log import TrimLog
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite import (
@@ -40,6 +43,14 @@ class LiteDelivery(NamedTuple):
 
 @define(eq=False, slots=False)
 class WorkQueueHarness(PopHarness):
+    def __attrs_post_init__(self) -> None:
+        super().__attrs_post_init__()
+
+        async def commit(payload: bytes) -> None:
+            self.ledger.apply(payload)
+
+        self.ledger.commit = commit
+
     def answer(self, request: Any, body: bytes = b"", **how: Any) -> Frame:
         frame = self.ask(request, body, **how)
         assert frame is not None
@@ -63,6 +74,29 @@ class WorkQueueHarness(PopHarness):
         text = props.encode(properties)
         request = SendMessage(producer_group="p", topic=topic, queue_id=0, properties=text)
         return self.answer(request, body)
+
+    def apply(self, command: Any) -> Any:
+        reply = self.ledger.apply(encode_command(command))
+        self.end_iteration()
+        return reply
+
+    def trim(self, topic: str, first_offset: int) -> None:
+        """Trim queue 0 of a topic, or the lite index."""
+        starts = ((topic, 0, first_offset),)
+        self.apply(TrimLog(stamped_ms=self.now_ms, index=0, position=0, queues=starts))
+
+    def restore_own_snapshot(self) -> None:
+        """Replace the state with its snapshot, which must not change anything."""
+        point = SnapshotPoint(index=1, term=1, position=1)
+        restored, _point = restore_snapshot(encode_snapshot(self.machine, point))
+        assert restored.state_digest() == self.machine.state_digest()
+        assert restored.pops == self.machine.pops
+        self.machine.replace_with(restored)
+
+    def run_paused(self) -> None:
+        """Finish the paused searches and the scans of wildcard groups."""
+        while self.held_pops.resume_one():
+            self.end_iteration()
 
     # --- message groups --------------------------------------------------------------------------
 
@@ -115,7 +149,7 @@ class WorkQueueHarness(PopHarness):
 
     def ack_lite(self, *deliveries: LiteDelivery) -> None:
         for delivery in deliveries:
-            assert self.answer(AckMessage(**_location(delivery))).code == 0
+            assert self.answer(lite_ack(delivery)).code == 0
 
     def change_lite(self, delivery: LiteDelivery, ms: int, *, suspend: bool = False) -> Frame:
         return self.answer(
@@ -141,6 +175,10 @@ def lite_pop(client: str, **how: Any) -> PopLiteMessage:
         "poll_time": 0,
     }
     return PopLiteMessage(**(defaults | how))
+
+
+def lite_ack(delivery: LiteDelivery) -> AckMessage:
+    return AckMessage(**_location(delivery))
 
 
 def lite_deliveries(frame: Frame) -> list[LiteDelivery]:
