@@ -324,7 +324,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Resets: {"_groups", "_keys", "count"},
         Transactions: {"_pending"},
         PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
-        Pops: {"count", "keyed_messages", "_queues"},
+        Pops: {"count", "keyed_messages", "_queues", "_lite_attempts"},  # The last is derived.
         PopQueue: {
             *("next_offset", "checkpoints", "order"),
             # These are derived from the others.
