@@ -17,6 +17,8 @@ from dledger_py.broker.retention.retention import (
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.broker.state.commands.log import TrimLog
+from dledger_py.broker.state.groups import Groups
+from dledger_py.broker.state.lite_topics import LiteTopics
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.store.entry_times import first_message
 from dledger_py.ledger import snapshotter
@@ -122,6 +124,8 @@ class FakeDependencies:
             state=SimpleNamespace(
                 queues=queues,
                 offsets=Offsets(),
+                groups=Groups(),
+                lite_topics=LiteTopics(),
                 transactions=SimpleNamespace(lowest_position=lambda: None),
             ),
             queues=queues,

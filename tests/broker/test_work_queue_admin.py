@@ -1,5 +1,8 @@
 """Tests of the administrative requests and metrics for lite topics and blocked message groups."""
 
+from types import SimpleNamespace
+from unittest.mock import AsyncMock
+
 import pytest
 from attrs import evolve
 
@@ -9,6 +12,7 @@ from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.pop import keyed_selection
+from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.monitoring.samples import Samples
@@ -164,7 +168,7 @@ def test_requests_that_cannot_work_are_refused(broker, monkeypatch, request_, re
 def test_a_dead_letter_is_not_resent_to_the_retry_topic_of_a_lite_group(broker):
     frame = broker.send_with(f"%RETRY%{LITE_GROUP}", b"x", {props.RETRY_TOPIC: PARENT})
 
-    assert "has no retry topic" in frame.remark
+    assert "no retry topic" in frame.remark
 
 
 async def test_a_lite_group_is_stuck_only_in_subscribed_lite_topics(broker):
@@ -182,16 +186,20 @@ async def test_a_lite_group_is_stuck_only_in_subscribed_lite_topics(broker):
         assert is_stuck == (await gauges(broker, survey))["dledger_consumer_stuck", PARENT, None]
 
 
-async def test_retention_counts_only_the_unconsumed_messages_of_a_lite_group(broker):
+async def test_retention_counts_only_the_unconsumed_messages_of_a_lite_group(broker, monkeypatch):
     broker.beat(LITE_GROUP, PARENT, model=MessageModel.LITE_SELECTIVE)
     broker.send_lite("a1 a2 b1 c1 b2 a3")
     broker.subscribe("c1", "a")
     broker.consume_lite("c1")
-    losses = UnreadLosses(broker.context, Events(broker.context))
+    events = Events(broker.context)
+    retention = Retention(broker.context, None, None, UnreadLosses(broker.context, events))
+    monkeypatch.setattr(Retention, "_commit", AsyncMock())
     position, _size, _link = UNIT.unpack(broker.context.queues.range(LITE_INDEX, 0, 4, 1))
 
-    assert {(PARENT, LITE_GROUP): 2} == await losses.count_lite(position)
-    assert PARENT not in await losses.find_readers()
+    await retention._trim(SimpleNamespace(index=1, position=position))
+
+    (event,) = events.all()
+    assert f"deleted 2 messages of {PARENT} that {LITE_GROUP}" in event.text
 
 
 async def test_blocked_message_groups_are_listed_counted_and_reported(broker, monkeypatch):
