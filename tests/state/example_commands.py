@@ -9,7 +9,11 @@ from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command, users
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
-from dledger_py.broker.state.commands.lite import ChangeLiteSubscription, CleanUpLiteTopics
+from dledger_py.broker.state.commands.lite import (
+    ChangeLiteSubscription,
+    CleanUpLiteTopics,
+    ResetLiteOffsets,
+)
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
@@ -232,6 +236,9 @@ EXAMPLES: dict[str, Command] = {
         subscriptions=(("shop", "10.0.0.9@4711", 1_700_000_004_000),),
         pops=(("shop", "%LMQ%$bills$a", 0, 1_700_000_060_000),),
     ),
+    "34-reset-lite-offsets": ResetLiteOffsets(
+        stamped_ms=1_700_000_006_000, group="shop", parent="bills", offsets=(("a", 1),)
+    ),
     "25-create-user": users.CreateUser(
         stamped_ms=1_700_000_000_000, user=User(name="shop", encrypted_secret="AAAA")
     ),
@@ -448,6 +455,13 @@ _work_queues = st.one_of(
         names=st.lists(_lite_names, max_size=2).map(tuple),
         offset_type=_small,
         offset_value=_small,
+    ),
+    st.builds(
+        ResetLiteOffsets,
+        stamped_ms=_soon,
+        group=_groups,
+        parent=_names,
+        offsets=st.tuples(st.tuples(st.sampled_from("xy"), _small)),
     ),
     st.builds(
         CleanUpLiteTopics,
