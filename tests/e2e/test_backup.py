@@ -13,12 +13,15 @@ import trio
 from attrs import evolve
 
 from dledger_py.admin import Admin
+from dledger_py.admin.groups import update as update_group
+from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import Client, connect
 from dledger_py.cluster.layout import MemberPorts, node_names
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
 from tests.e2e.test_failover import DEADLINE_S, TOPIC, assert_all_there, send_some, stored
+from tests.released.test_rolling_upgrade import wait_level
 
 pytestmark = pytest.mark.e2e
 
@@ -87,6 +90,48 @@ async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> Non
 
     assert set(receipts) == set(found.values())
     assert_all_there(receipts, found)
+
+
+async def consumed_lite(mq: Client, name: str, count: int) -> list[int]:
+    """Consume the next messages of a lite topic, and return the numbers in their bodies."""
+    numbers = []
+    async with mq.lite_consumer(GROUP, "Sessions", name) as messages:
+        while len(numbers) < count:
+            message = await anext(messages)
+            message.ack()
+            numbers.append(int(message.body))
+    return numbers
+
+
+async def test_a_backup_restores_lite_topics_and_their_offsets(tmp_path: Path) -> None:
+    """A backup has no lite index, so the member rebuilds it. The snapshot covers only a part."""
+    old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
+    count = 70  # Each lite topic has a mark.
+    with trio.fail_after(DEADLINE_S):
+        async with LocalCluster(old, nodes=1).running() as cluster:
+            await cluster.wait_leader()
+            admin = cluster.admin()
+            await wait_level(cluster, HIGHEST)
+            await admin.update_topic("Sessions", attributes="+message.type=LITE")
+            await update_group(admin, GROUP, {"attributes": {"+lite.bind.topic": "Sessions"}})
+            async with connect(cluster.namesrv_address, timeout_s=30) as mq:
+                for number in range(count):
+                    if number == count - 3:
+                        assert [0, 1, 2] == await consumed_lite(mq, "alice", 3)
+                        await cluster.stop("n0")  # The member writes a snapshot.
+                        await cluster.start("n0")
+                    for name in ("alice", "bob"):
+                        await mq.send("Sessions", b"%d" % number, lite_topic=name)
+            await dledger("backup", old / "n0", backup)
+        assert "sound" in await dledger("verify", backup)
+        assert await dledger("dump", backup)
+        await dledger("restore", backup, new / "n0", "--member", "n0", "--members", "n0")
+        async with LocalCluster(new, nodes=1).running() as cluster:
+            await cluster.wait_leader()
+            async with connect(cluster.namesrv_address, timeout_s=30) as mq:
+                await mq.send("Sessions", b"%d" % count, lite_topic="alice")
+                assert [*range(3, count + 1)] == await consumed_lite(mq, "alice", count - 2)
+                assert [*range(count)] == await consumed_lite(mq, "bob", count)
 
 
 async def test_the_last_of_three_members_is_rescued_and_a_new_member_joins(tmp_path: Path) -> None:

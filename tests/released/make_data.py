@@ -1,7 +1,7 @@
 """Fill a cluster with every kind of data that it stores, and archive it for `test_data`.
 
 Copy this directory into a checkout of the released version, and run `python -m
-tests.released.make_data tests/released/0.2.0.tar.xz` there.
+tests.released.make_data tests/released/0.4.0.tar.xz` there.
 
 The archive contains two data directories, `killed` and `stopped`, named for how their servers
 exited. Each has an `expected.json`. The servers enforce access control with a key that is generated
@@ -25,11 +25,12 @@ from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
+from tests.released.ordered_pops import pop_one, send_ordered
 
 TOPIC = "Kept"
 FAR = datetime(2099, 1, 1, tzinfo=UTC)
 SMALL_FILES = {"ledger.segment_size_bytes": "16384", "ledger.snapshot_every_bytes": "32768"}
-MODULES = {"namesrv": "namesrv", "broker": "tests.released.past_broker"}
+MODULES = {"namesrv": "dledger_py.namesrv", "broker": "tests.released.past_broker"}
 KEY_FILE = "cluster.key"
 SECRETS = {name: f"the secret of {name}" for name in ("root", "reader", "former")}
 POPPED_PAIRS = {"shop": "eu_orders", "shop_eu": "orders", "kept-pop": "KeptPopRetry"}
@@ -72,6 +73,9 @@ async def store(cluster):
         for n in range(3):
             await mq.send("KeptPop", b"p%d" % n)
         await pop(admin, "kept-pop", "KeptPop", count=2, invisible_s=300)
+        await send_ordered(mq, admin)
+        await update_group(admin, "kept-ordered", {}, cluster="DefaultCluster")
+        await pop_one(admin, leader, "kept-ordered")
         await let_pops_expire(mq, admin)
         await delete_a_topic(mq, admin)
         transaction = mq.transaction("KeptHalf", b"half", keys=["half-1"])
@@ -153,8 +157,8 @@ async def let_pops_expire(mq, admin):
     for group, topic in POPPED_PAIRS.items():
         await pop(admin, group, topic, count=1, invisible_s=5)
     await trio.sleep(10)
-    assert 2 == await mq.max_offset("%RETRY%shop_eu_orders", 0)
-    assert 1 == await mq.max_offset("%RETRY%kept-pop_KeptPopRetry", 0)
+    for group, topic in POPPED_PAIRS.items():
+        assert 1 == await mq.max_offset(f"%RETRY%{group}+{topic}", 0)
 
 
 async def delete_a_topic(mq, admin):

@@ -9,10 +9,13 @@ import trio
 
 from dledger_py.admin import PolicyEntry, User
 from dledger_py.admin.groups import settings as group_settings
+from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import AccessDenied, SendRefused, TransactionState, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
+from tests.polling import wait_next_poll
 from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
+from tests.released.ordered_pops import BODIES, pop_one
 
 pytestmark = pytest.mark.e2e
 
@@ -113,6 +116,18 @@ async def check_feature_level_2(mq, admin):
     assert [b"in the new topic"] == bodies(await read_all(mq, "KeptDeleted"))
 
 
+async def check_ordered_pops(admin):
+    """Check that the message in flight is redelivered first, and that it blocks its whole queue."""
+    (leader,) = await admin.masters(None, None)
+    while (await admin.ask(leader, GetFeatureLevel())).header.level < HIGHEST:
+        await wait_next_poll()
+    for expected in BODIES:
+        body, ack = await pop_one(admin, leader, "kept-ordered")
+        assert expected == body
+        assert (None, None) == await pop_one(admin, leader, "kept-ordered")
+        await admin.ask(leader, ack)
+
+
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
@@ -149,6 +164,8 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
                     await check_users(cluster)
                     await check_feature_level_2(mq, admin)
                     await check_pop_retries(mq)
+                if expected.get("feature_level", 1) >= 3:
+                    await check_ordered_pops(admin)
             route = await admin.topic_route("KeptSettings")
             (group,) = await group_settings(admin, "kept-settings")
 

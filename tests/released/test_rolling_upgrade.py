@@ -1,0 +1,175 @@
+"""Tests a rolling upgrade from the processes of an earlier release to this version."""
+
+import io
+import subprocess
+import tarfile
+from pathlib import Path
+
+import pytest
+import trio
+
+from dledger_py import __version__
+from dledger_py.admin.groups import update as update_group
+from dledger_py.admin.records import UnknownName
+from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.client import SendRefused, connect
+from dledger_py.client.errors import ResponseError
+from dledger_py.cluster.layout import node_names
+from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from tests.polling import wait_next_poll
+from tests.released.ordered_pops import pop_one, send_ordered
+from tests.released.switchable_broker import release_link
+
+pytestmark = pytest.mark.e2e
+
+DEADLINE_S = 180
+ROOT = Path(__file__).resolve().parents[2]
+MODULES = {"namesrv": "dledger_py.namesrv", "broker": "tests.released.switchable_broker"}
+RELEASES = {"0.2.0": ("15dced2", 2), "0.4.0": ("0b375b11", 3)}
+"""The commit and the highest feature level of each release."""
+
+
+def extract_sources(commit, folder):
+    command = ["git", "archive", commit, "dledger_py", "broker", "namesrv"]
+    archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
+    if archive.returncode:
+        pytest.skip(f"this checkout does not have commit {commit}: {archive.stderr.decode()}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        tar.extractall(folder)
+
+
+async def levels_of(cluster, node):
+    """Return the group's level as this member knows it, and the highest level that it supports."""
+    header = (await cluster.admin().ask(cluster.members[node].address, GetFeatureLevel())).header
+    return header.level, header.highest
+
+
+async def wait_level(cluster, level):
+    for node in cluster.members:
+        while (await levels_of(cluster, node))[0] < level:
+            await wait_next_poll()
+
+
+async def upgrade(cluster, node):
+    await cluster.stop(node)
+    release_link(cluster.layout.config_path(node)).unlink()
+    await cluster.start(node)
+
+
+async def make_leader(cluster, node):
+    """Transfer leadership to a member, and return its address."""
+    while await cluster.wait_leader() != node:
+        try:
+            await cluster.admin().transfer_leader(node)
+        except (ResponseError, UnknownName):  # The member is behind, or the route is outdated.
+            await wait_next_poll()
+    return cluster.members[node].address
+
+
+async def check_keyed_pops_keep_order_per_queue(admin, leader, group):
+    await update_group(admin, group, {})
+    for expected in (b"a1", b"b1"):
+        body, ack = await pop_one(admin, leader, group, by_message_group=True)
+        assert expected == body
+        assert (None, None) == await pop_one(admin, leader, group, by_message_group=True)
+        await admin.ask(leader, ack)
+
+
+async def check_new_topic_types_are_refused(admin, reason):
+    for kind in ("LITE", "PRIORITY"):
+        with pytest.raises(ResponseError, match=reason):
+            await admin.update_topic("Early", attributes=f"+message.type={kind}")
+
+
+async def check_new_member_refuses(mq, admin):
+    await check_new_topic_types_are_refused(admin, "requires feature level 4; upgrade all members")
+    with pytest.raises(ResponseError, match="requires feature level 4; upgrade all members"):
+        await update_group(admin, "early", {"attributes": {"+order.scope": "message_group"}})
+    with pytest.raises(SendRefused, match="cannot have lite topics"):
+        await mq.send("KeptOrdered", b"too early", lite_topic="alice")
+
+
+async def check_old_group_keeps_order_per_queue(admin, leader, first_ack):
+    """The message that the old release delivered blocks the queue, and its handle is valid."""
+    assert (None, None) == await pop_one(admin, leader, "packing")
+    assert (None, None) == await pop_one(admin, leader, "packing", by_message_group=True)
+    await admin.ask(leader, first_ack)
+    for expected in (b"b1", b"a2", b"b2"):
+        body, ack = await pop_one(admin, leader, "packing")
+        assert expected == body
+        assert (None, None) == await pop_one(admin, leader, "packing")
+        await admin.ask(leader, ack)
+
+
+async def check_order_per_message_group(admin, leader):
+    await update_group(admin, "keyed", {"attributes": {"+order.scope": "message_group"}})
+    assert [b"a1", b"b1", None] == [(await pop_one(admin, leader, "keyed"))[0] for _ in range(3)]
+
+
+async def check_priorities(mq, admin):
+    await admin.update_topic("Jobs", attributes="+message.type=PRIORITY")
+    for priority in (0, 2, 1):
+        await mq.send("Jobs", b"job", priority=priority)
+    async with mq.pop_consumer("workers", "Jobs") as jobs:
+        for expected in (2, 1, 0):
+            job = await anext(jobs)
+            job.ack()
+            assert expected == job.priority
+
+
+async def check_lite_topics(mq, admin):
+    await admin.update_topic("Sessions", attributes="+message.type=LITE")
+    await update_group(admin, "gateway", {"attributes": {"+lite.bind.topic": "Sessions"}})
+    for name in ("alice", "bob"):
+        await mq.send("Sessions", f"for {name}".encode(), lite_topic=name)
+    async with mq.lite_consumer("gateway", "Sessions", ["bob"]) as messages:
+        message = await anext(messages)
+        message.ack()
+        assert b"for bob" == message.body
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("release", RELEASES)
+async def test_new_features_start_only_after_the_last_member_is_upgraded(release, tmp_path) -> None:
+    assert release != __version__
+    commit, old_level = RELEASES[release]
+    extract_sources(commit, tmp_path / release)
+    for node in node_names(3):
+        release_link(tmp_path / f"{node}.toml").symlink_to(tmp_path / release)
+    with trio.fail_after(DEADLINE_S):
+        async with (
+            LocalCluster(tmp_path, modules=MODULES).running() as cluster,
+            connect(cluster.namesrv_address, timeout_s=30) as mq,
+        ):
+            admin, old_node = cluster.admin(), await cluster.wait_leader()
+            new_nodes = sorted(cluster.members.keys() - {old_node})
+            await wait_level(cluster, old_level)
+            await send_ordered(mq, admin)
+            await update_group(admin, "packing", {})
+            body, first_ack = await pop_one(admin, cluster.members[old_node].address, "packing")
+            assert b"a1" == body
+
+            for node in new_nodes:
+                await upgrade(cluster, node)
+            leader = await make_leader(cluster, new_nodes[0])
+            await check_new_member_refuses(mq, admin)
+            await check_keyed_pops_keep_order_per_queue(admin, leader, "with-new-leader")
+
+            # The old release must replay what the new leader wrote, and must be able to lead.
+            await cluster.kill(old_node)
+            await cluster.start(old_node)
+            assert (old_level, HIGHEST) == await levels_of(cluster, new_nodes[0])
+            leader = await make_leader(cluster, old_node)
+            assert (old_level, old_level) == await levels_of(cluster, old_node)
+            await check_new_topic_types_are_refused(admin, "message.type")
+            await check_keyed_pops_keep_order_per_queue(admin, leader, "with-old-leader")
+
+            await upgrade(cluster, old_node)
+            await wait_level(cluster, HIGHEST)
+            leader = await make_leader(cluster, old_node)
+            await check_old_group_keeps_order_per_queue(admin, leader, first_ack)
+            await check_order_per_message_group(admin, leader)
+            await check_priorities(mq, admin)
+            await check_lite_topics(mq, admin)
