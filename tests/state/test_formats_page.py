@@ -11,7 +11,7 @@ from dledger_py.broker.state.codec import COMMANDS, VERSION
 from dledger_py.broker.state.commands import delays, pops, transactions
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
-from dledger_py.broker.state.pops import Claim
+from dledger_py.broker.state.pops import Claim, KeyedClaim
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.topics import TopicConfig
 
@@ -41,6 +41,7 @@ def test_every_command_is_on_the_page() -> None:
         (tag, version, command.__name__, "(custom layout)")
         for tag, version, command in (
             (put_messages.TAG, put_messages.VERSION, PutMessages),
+            (put_messages.TAG, put_messages.LITE_VERSION, PutMessages),
             (delays.MOVE_TAG, delays.MOVE_VERSION, delays.MoveMessages),
             (transactions.END_TAG, transactions.END_VERSION, transactions.EndTransaction),
             (pops.REDELIVER_TAG, pops.REDELIVER_VERSION, pops.RedeliverMessages),
@@ -73,6 +74,7 @@ def test_every_field_of_a_pop_is_on_the_page() -> None:
         rows["pops in PopMessages"],
         rows["claims"],
     )
+    assert f"arrays of {fields(KeyedClaim)}" == rows["keyed claims"]
 
 
 def test_every_section_of_a_snapshot_is_on_the_page() -> None:
