@@ -21,6 +21,7 @@ from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.servers import ServerProcess
 from tests.e2e.test_failover import DEADLINE_S, TOPIC, assert_all_there, send_some, stored
+from tests.polling import wait_next_poll
 from tests.released.test_rolling_upgrade import wait_level
 
 pytestmark = pytest.mark.e2e
@@ -103,25 +104,31 @@ async def consumed_lite(mq: Client, name: str, count: int) -> list[int]:
     return numbers
 
 
-async def test_a_backup_restores_lite_topics_and_their_offsets(tmp_path: Path) -> None:
-    """A backup has no lite index, so the member rebuilds it. The snapshot covers only a part."""
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("trimmed", [False, True], ids=["whole", "trimmed"])
+async def test_a_backup_restores_lite_topics_and_their_offsets(
+    tmp_path: Path, trimmed: bool
+) -> None:
+    """A backup has no lite index. The member replays a whole log, and re-indexes a trimmed one."""
+    settings = {"ledger.segment_size_bytes": "16384", "retention_bytes": "100000"}
     old, new, backup = tmp_path / "old", tmp_path / "new", tmp_path / "backup"
     count = 70  # Each lite topic has a mark.
     with trio.fail_after(DEADLINE_S):
-        async with LocalCluster(old, nodes=1).running() as cluster:
+        async with LocalCluster(old, nodes=1, settings=settings).running() as cluster:
             await cluster.wait_leader()
             admin = cluster.admin()
             await wait_level(cluster, HIGHEST)
             await admin.update_topic("Sessions", attributes="+message.type=LITE")
             await update_group(admin, GROUP, {"attributes": {"+lite.bind.topic": "Sessions"}})
             async with connect(cluster.namesrv_address, timeout_s=30) as mq:
+                for _ in range(50 if trimmed else 0):
+                    await mq.send("Sessions", bytes(3000), lite_topic="expired")
                 for number in range(count):
-                    if number == count - 3:
-                        assert [0, 1, 2] == await consumed_lite(mq, "alice", 3)
-                        await cluster.stop("n0")  # The member writes a snapshot.
-                        await cluster.start("n0")
                     for name in ("alice", "bob"):
                         await mq.send("Sessions", b"%d" % number, lite_topic=name)
+                assert [0, 1, 2] == await consumed_lite(mq, "alice", 3)
+                while trimmed and (old / "n0" / f"{0:020}.log").exists():
+                    await wait_next_poll()
             await dledger("backup", old / "n0", backup)
         assert "sound" in await dledger("verify", backup)
         assert await dledger("dump", backup)
@@ -132,6 +139,7 @@ async def test_a_backup_restores_lite_topics_and_their_offsets(tmp_path: Path) -
                 await mq.send("Sessions", b"%d" % count, lite_topic="alice")
                 assert [*range(3, count + 1)] == await consumed_lite(mq, "alice", count - 2)
                 assert [*range(count)] == await consumed_lite(mq, "bob", count)
+    assert trimmed == ("broker.queues_rebuilt" in (new / "logs" / "n0.log").read_text())
 
 
 async def test_the_last_of_three_members_is_rescued_and_a_new_member_joins(tmp_path: Path) -> None:
