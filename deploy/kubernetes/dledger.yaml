@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 22e20764fcce).
+# `make manifest` generates this file from deploy/helm/dledger (digest be2719db96f1).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -160,7 +160,7 @@ spec:
             matchLabels: {app: broker}
       containers:
         - name: broker
-          image: "localhost/dledger-py:0.4.0"
+          image: "localhost/dledger-py:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -255,7 +255,7 @@ spec:
             matchLabels: {app: namesrv}
       containers:
         - name: namesrv
-          image: "localhost/dledger-py:0.4.0"
+          image: "localhost/dledger-py:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
