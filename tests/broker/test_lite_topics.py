@@ -103,7 +103,7 @@ def test_a_snapshot_contains_lite_topics_subscriptions_and_keyed_pops(harness):
         (PARENT, {LITE_TOPIC: "a b"}, "invalid lite topic name"),
         (PARENT, {LITE_TOPIC: "a", "DELAY": "1"}, "cannot also be a DELAY"),
         (PARENT, {LITE_TOPIC: "a", "big": "x" * 32_600}, "too large"),
-        (f"%RETRY%{LITE_GROUP}", {"RETRY_TOPIC": PARENT}, "lite consumers have no retry topic"),
+        (f"%RETRY%{LITE_GROUP}", {"RETRY_TOPIC": PARENT}, "has no retry topic"),
     ],
 )
 def test_a_message_that_no_lite_consumer_could_receive_is_rejected(
