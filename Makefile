@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
-.PHONY: docs
+.PHONY: docs bench-work-queues
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -161,8 +161,13 @@ RUN ?= queues
 bench-scale: $(READY)  ## Measure how performance changes with scale (needs cc). Options: RUN=queues, connections, log, snapshot or soak
 	$(BIN)/python -m bench.scale $(RUN)
 
-bench-versus: $(READY)  ## Compare the performance of this checkout with another that is already set up (needs cc). Options: WITH=../other, SIGNED=1
-	$(BIN)/python -m bench.versus $(WITH) $(if $(SIGNED),--signed)
+bench-versus: $(READY)  ## Compare the performance of this checkout with another that is already set up (needs cc). Options: WITH=../other, SIGNED=1, POPS=1
+	$(BIN)/python -m bench.versus $(WITH) $(if $(SIGNED),--signed) $(if $(POPS),--loads pops)
+
+FLUSH ?= sync
+bench-work-queues: $(READY)  ## Measure order per key, priorities and lite topics against their goals. Options: LOAD=keys, priority or lite; SCALE, FLUSH, WITH=../other (needs cc)
+	$(if $(WITH),$(BIN)/python -m bench.versus $(WITH) --loads pops --flush $(FLUSH) --rounds 5)
+	$(BIN)/python -m bench.work_queues $(LOAD) --flush $(FLUSH) $(if $(SCALE),--scale $(SCALE))
 
 bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower forwards (needs cc)
 	$(BIN)/python -m bench.forwarding

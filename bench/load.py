@@ -16,8 +16,8 @@ import socket
 import struct
 import sys
 import time
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, Self
 
 import msgspec
 
@@ -30,6 +30,11 @@ from dledger_py.remoting.wire.frame import encode_request
 FIRST_OPAQUE = 1_000_000_000  # The id always has ten digits, so it can be overwritten in place.
 RECEIVE_BYTES = 1 << 20
 REJECTED_SENDS_MAX = 10  # The run is aborted after this many rejected sends.
+RESPONSE_TIMEOUT_S = 60.0
+
+
+class LoadFailed(Exception):
+    """Raised when a load cannot continue, so that its results would be meaningless."""
 
 
 class ResponseHeader(msgspec.Struct):
@@ -39,6 +44,11 @@ class ResponseHeader(msgspec.Struct):
     opaque: int
     remark: str | None = None
     ext: dict[str, str] = msgspec.field(name="extFields", default_factory=dict)
+
+    def check(self) -> None:
+        """Raise LoadFailed unless the request succeeded."""
+        if self.code != 0:
+            raise LoadFailed(f"a request was rejected with code {self.code}: {self.remark}")
 
 
 _decode = msgspec.json.Decoder(ResponseHeader).decode
@@ -64,6 +74,14 @@ class BrokerConnection:
         self._socket = socket.create_connection((host, int(port)))
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._buffer = bytearray()
+
+    def __enter__(self) -> Self:
+        """Limit the wait for a response. This costs a system call per read and per write."""
+        self._socket.settimeout(RESPONSE_TIMEOUT_S)
+        return self
+
+    def __exit__(self, *_exception: object) -> None:
+        self._socket.close()
 
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
@@ -140,9 +158,27 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
         send_count = min(response_count, count - (opaque - FIRST_OPAQUE))
         if send_count > 0:
             connection.send(next_requests(send_count))
-    return _statistics(latencies, clock() - start, time.process_time() - cpu) | {
+    return summarize(latencies, clock() - start, time.process_time() - cpu) | {
         "refused": rejected_count
     }
+
+
+def send_all(address: str, templates: Sequence[Template], count: int, in_flight: int) -> None:
+    """Send `count` requests, rotating through the templates. The ids start at `FIRST_OPAQUE`.
+
+    **Raises** LoadFailed if a request is rejected.
+    """
+    sent = confirmed = 0
+    with BrokerConnection(address) as connection:
+        while confirmed < count:
+            numbers = range(sent, min(count, confirmed + in_flight))
+            connection.send(
+                b"".join(templates[n % len(templates)].with_id(FIRST_OPAQUE + n) for n in numbers)
+            )
+            sent += len(numbers)
+            for response, _size in connection.responses():
+                response.check()
+                confirmed += 1
 
 
 def _create_topic(connection: BrokerConnection, template: Template) -> None:
@@ -190,11 +226,12 @@ def drain(address: str, topic: str, queues: int) -> dict[str, float]:
             start_times[queue_id] = clock()
             connection.send(pull(queue_id))
     seconds = clock() - start
-    results = _statistics(latencies, seconds, time.process_time() - cpu)
+    results = summarize(latencies, seconds, time.process_time() - cpu)
     return results | {"count": messages, "per_s": messages / seconds, "bytes": body_bytes}
 
 
-def _statistics(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, float]:
+def summarize(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, float]:
+    """Return the rate and the latency percentiles of a run."""
     sorted_latencies = sorted(latencies)
 
     def percentile(share: float) -> float:

@@ -4,6 +4,7 @@
     python -m bench.versus ../before                     # asynchronous flush, unless --flush sync
     python -m bench.versus ../before . .:deduplication_messages=0
     python -m bench.versus ../before --signed            # the cost of access control
+    python -m bench.versus ../before --loads pops        # pops and acknowledgements, not sends
 
 Both clusters run the whole time and receive alternating bursts of about one second, so that other
 work on the machine affects both equally. The result is the median ratio between the rates of
@@ -13,6 +14,9 @@ To change broker settings, append them to the directory after a colon. Each chec
 virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
 titles say otherwise. The first round is discarded. The report shows the CPU time per message for
 the leader, and the mean for the two followers.
+
+In the pop loads, a new consumer group consumes the same backlog in each burst, and acknowledges
+each pop with one request. The latencies are those of the pops.
 
 With `--signed`, all clusters except the first enforce access control, and the generator
 authenticates as a normal user. The generator signs its requests before the measurement starts, so
@@ -37,6 +41,7 @@ from attrs import evolve, field, frozen
 from bench.peers.measure import cpu_seconds, rss_mb
 from bench.peers.peer import PeerMissing
 from bench.peers.workloads import build_generator
+from bench.pop_load import pop_and_ack
 from bench.signing import add_publisher, enforcing_settings
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.client.credentials import Credentials
@@ -47,7 +52,7 @@ TOPIC: Final = "Versus"
 BurstResult = tuple[float, float, float, float, float]
 """The result of one burst.
 
-The values are the send rate, the p50 and p99 latencies in ms, and the CPU time per message in µs
+The values are the message rate, the p50 and p99 latencies in ms, and the CPU time per message in µs
 for the leader and for a follower.
 """
 
@@ -73,6 +78,27 @@ KINDS: Final = (
 
 
 @frozen(kw_only=True)
+class PopKind:
+    """The parameters of a burst of pops and acknowledgements."""
+
+    title: str
+    batch: int
+    ordered: bool
+    count: int
+
+
+POP_KINDS: Final = (
+    PopKind(title="pops of 32", batch=32, ordered=False, count=25_000),
+    PopKind(title="ordered pops of 32", batch=32, ordered=True, count=25_000),
+    PopKind(title="pops of 1", batch=1, ordered=False, count=1_500),
+    PopKind(title="ordered pops of 1", batch=1, ordered=True, count=1_500),
+)
+
+BACKLOG: Final = Kind(title="the backlog of the pop loads", words=("--queues", 8), count=50_000)
+"""The backlog is twice the size of a burst, so that no queue runs out of messages."""
+
+
+@frozen(kw_only=True)
 class Side:
     """The running cluster of one checkout."""
 
@@ -83,8 +109,22 @@ class Side:
     follower_pids: Sequence[int]
     credentials: Credentials | None = None
 
-    def burst(self, generator: Path, kind: Kind) -> BurstResult:
-        """Run one burst. Raise CalledProcessError if the generator fails."""
+    def burst(self, generator: Path, kind: Kind | PopKind) -> BurstResult:
+        """Run one burst. Raise CalledProcessError or LoadFailed if it fails."""
+        before = self._used_s()
+        if isinstance(kind, PopKind):
+            row = pop_and_ack(
+                self.leader, TOPIC, count=kind.count, batch=kind.batch, ordered=kind.ordered
+            )
+        else:
+            row = self._send(generator, kind)
+        leader, follower = (
+            (after - earlier) * 1e6 / row["count"]
+            for after, earlier in zip(self._used_s(), before, strict=True)
+        )
+        return row["per_s"], row["p50_ms"], row["p99_ms"], leader, follower
+
+    def _send(self, generator: Path, kind: Kind) -> dict[str, float]:
         command = [generator, "send", "--dialect", "remoting", "--topic", TOPIC]
         command += ["--address", self.leader, "--count", kind.count]
         command += ["--body-bytes", kind.body_bytes, *kind.words]
@@ -92,16 +132,11 @@ class Side:
         if self.credentials:
             command += ["--access-key", self.credentials.access_key]
             environment["DLEDGER_SECRET_KEY"] = self.credentials.secret_key
-        before = self._used_s()
         completed = subprocess.run(
             [str(word) for word in command], capture_output=True, check=True, env=environment
         )
-        row = json.loads(completed.stdout)
-        leader, follower = (
-            (after - earlier) * 1e6 / kind.count
-            for after, earlier in zip(self._used_s(), before, strict=True)
-        )
-        return row["per_s"], row["p50_ms"], row["p99_ms"], leader, follower
+        row: dict[str, float] = json.loads(completed.stdout)
+        return row | {"count": kind.count}
 
     def memory(self) -> str:
         """Return the resident memory of the leader and the followers as text."""
@@ -164,7 +199,7 @@ def side_of(name: str, status: Mapping[str, Any]) -> Side:
 class Comparison:
     """The results of one kind of burst, by side and round. The first side is the baseline."""
 
-    kind: Kind
+    kind: Kind | PopKind
     by_side: Mapping[str, list[BurstResult]] = field(factory=dict)
 
     def lines(self) -> Iterator[str]:
@@ -184,7 +219,7 @@ class Comparison:
 
 
 def run_comparisons(
-    sides: Sequence[Side], kinds: Sequence[Kind], rounds: int, generator: Path
+    sides: Sequence[Side], kinds: Sequence[Kind | PopKind], rounds: int, generator: Path
 ) -> Iterator[Comparison]:
     """Run each kind of burst on all sides, reversing the order of the sides in each round."""
     for kind in kinds:
@@ -214,9 +249,15 @@ def main() -> int:
             clusters.append(
                 stack.enter_context(start(checkout, options.flush, scratch / str(number)))
             )
+        print(f"three members, {options.flush} flush")
         for side in clusters:
             print(f"idle: {side.memory()}   {side.name}", flush=True)
-        for comparison in run_comparisons(clusters, KINDS, options.rounds, generator):
+        kinds: Sequence[Kind | PopKind] = KINDS
+        if options.loads == "pops":
+            kinds = POP_KINDS
+            for side in clusters:
+                side.burst(generator, BACKLOG)
+        for comparison in run_comparisons(clusters, kinds, options.rounds, generator):
             print(*comparison.lines(), sep="\n", flush=True)
         for side in clusters:
             print(f"at the end: {side.memory()}   {side.name}")
@@ -238,13 +279,17 @@ def _options() -> argparse.Namespace:
         help="the checkouts; the first is the baseline",
     )
     parser.add_argument("--flush", choices=("sync", "async"), default="async")
+    parser.add_argument("--loads", choices=("sends", "pops"), default="sends")
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument(
         "--signed",
         action="store_true",
         help="enforce access control on all clusters except the first",
     )
-    return parser.parse_args()
+    options = parser.parse_args()
+    if options.signed and options.loads == "pops":
+        parser.error("--signed cannot be combined with --loads pops, because pops are not signed")
+    return options
 
 
 if __name__ == "__main__":

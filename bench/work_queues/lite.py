@@ -1,0 +1,172 @@
+"""Measures the memory, event loop stalls and restart times of a million lite topics.
+
+Each lite topic has one message. The members are killed before their first snapshot, so they have to
+replay every message, which is the worst case. All three members restart at the same time. A restart
+ends when they have all applied the log and a lite topic has delivered its message.
+
+The cleanup scan finds nothing to delete, because a lite topic lives for at least 15 minutes.
+"""
+
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+import trio
+
+from bench.load import FIRST_OPAQUE, LoadFailed, Template
+from bench.peers.measure import PROC
+from bench.work_queues.harness import NUMBER, Bench, numbered_send, send_request
+from bench.work_queues.stalls import Delays
+from dledger_py.admin import groups
+from dledger_py.broker.pop import lite_cleanup
+from dledger_py.broker.settings.config import LedgerSettings
+from dledger_py.remoting.commands.attribute_names import LITE_PARENT
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.lite import (
+    ChangeLiteSubscriptions,
+    PopLiteMessage,
+    SubscriptionAction,
+    SubscriptionChange,
+    SubscriptionChanges,
+)
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import decode_records
+
+PARENT: Final = "Sessions"
+GROUP: Final = "agents"
+LITE_TOPICS: Final = 1_000_000
+
+MEMORY_MB_MAX: Final = 300
+RESTART_S_MAX: Final = 10
+STALL_S_MAX: Final = 0.05
+
+SCAN_S: Final = 5.0
+"""The time allowed for a cleanup scan, which takes a second or two."""
+
+PADDING_BYTES: Final = 64 << 10
+"""The body size of the ordinary messages that grow the log until a snapshot is due."""
+
+
+async def run(bench: Bench) -> None:
+    """Run the load and print its results."""
+    report, cluster, count = bench.report, bench.cluster, max(2, bench.scaled(LITE_TOPICS))
+    report.title(f"{count:,} lite topics of one message each")
+    attributes = "+message.type=LITE,+lite.topic.expiration=60"
+    await bench.create_topic(PARENT, queues=1, attributes=attributes)
+    await groups.create_or_update(
+        cluster.admin(),
+        GROUP,
+        {"attributes": {f"+{LITE_PARENT}": PARENT}},
+        broker_address=await bench.leader(),
+    )
+    empty_mb = min(_memory_mb(bench, "VmRSS"))
+
+    async with _reporting_stalls(bench, "while loading"):
+        template = numbered_send(PARENT, {props.LITE_TOPIC: f"session-{NUMBER}"})
+        seconds = await bench.fill([template], count)
+        report.figure("loading", f"{seconds:.1f} s, {count / seconds:,.0f}/s")
+    _report_memory(bench, "after loading", empty_mb)
+    if bench.scale == 1:
+        async with _reporting_stalls(bench, "in the cleanup scan"):
+            await trio.sleep(lite_cleanup.INTERVAL_S + SCAN_S)
+    else:
+        report.figure("longest stall in the cleanup scan", "measured only at full size")
+
+    await _restart(bench, "a kill", cluster.kill, number=count - 1)
+    async with _reporting_stalls(bench, "in a snapshot"):
+        await _cause_snapshot(bench)
+    _report_memory(bench, "after the snapshot", empty_mb)
+    await _restart(bench, "a graceful stop", cluster.stop, number=0)
+    _report_memory(bench, "after the restart", empty_mb)
+
+
+@asynccontextmanager
+async def _reporting_stalls(bench: Bench, period: str) -> AsyncIterator[None]:
+    before = Delays.from_pages(await bench.scrape())
+    yield
+    delays = Delays.from_pages(await bench.scrape()).since(before)
+    count = delays.count_above(STALL_S_MAX)
+    bench.report.goal(
+        f"longest stall {period}",
+        f"{delays.longest()} ({count} above the goal)",
+        goal=f"at most {STALL_S_MAX * 1000:g} ms",
+        is_met=not count,
+    )
+
+
+def _report_memory(bench: Bench, moment: str, empty_mb: float) -> None:
+    """Report how much more resident memory the largest member uses than an empty one."""
+    extra_mb, peak_mb = (max(_memory_mb(bench, key)) - empty_mb for key in ("VmRSS", "VmHWM"))
+    bench.report.goal(
+        f"extra memory {moment}",
+        f"{extra_mb:.0f} MB, peak {peak_mb:.0f} MB",
+        goal=f"under {MEMORY_MB_MAX} MB per member",
+        is_met=peak_mb < MEMORY_MB_MAX,
+    )
+
+
+def _memory_mb(bench: Bench, key: str) -> list[float]:
+    """Return a field of /proc/PID/status for each member."""
+    members = bench.cluster.members.values()
+    texts = ((PROC / str(member.pid) / "status").read_text() for member in members)
+    return [int(re.findall(rf"{key}:\s*(\d+) kB", text)[0]) * 1024 / 1e6 for text in texts]
+
+
+async def _cause_snapshot(bench: Bench) -> None:
+    """Grow the log until every member has a snapshot that contains all lite topics."""
+    applied_index = max(await bench.metric("dledger_raft_applied_index"))
+    await bench.create_topic("Padding", queues=1)
+    template = Template(send_request("Padding", {}), bytes(PADDING_BYTES))
+    steps = 16
+    for _ in range(steps):
+        if min(await bench.metric("dledger_snapshot_index")) >= applied_index:
+            return
+        count = LedgerSettings().snapshot_every_bytes // steps // PADDING_BYTES
+        await bench.fill([template], count, in_flight=1)
+    await bench.wait_metric("dledger_snapshot_index", applied_index)
+
+
+async def _restart(
+    bench: Bench, cause: str, stop: Callable[[str], Awaitable[None]], *, number: int
+) -> None:
+    """Restart all members, and consume the lite topic with the given number."""
+    applied_index = max(await bench.metric("dledger_raft_applied_index"))
+    stop_s = trio.current_time()
+    await bench.on_all_members(stop)
+    start_s = trio.current_time()
+    await bench.on_all_members(bench.cluster.start)
+    await bench.wait_metric("dledger_raft_applied_index", applied_index + 1)
+    await _consume(bench, str(FIRST_OPAQUE + number))
+    seconds = trio.current_time() - start_s
+    bench.report.goal(
+        f"restart after {cause}",
+        f"{seconds:.1f} s (stopping took {start_s - stop_s:.1f} s)",
+        goal=f"at most {RESTART_S_MAX} s",
+        is_met=seconds <= RESTART_S_MAX,
+    )
+
+
+async def _consume(bench: Bench, number: str) -> None:
+    """Pop one lite topic. **Raises** LoadFailed unless it contains exactly its own message."""
+    admin, leader, name = bench.cluster.admin(), await bench.leader(), f"session-{number}"
+    change = SubscriptionChange(
+        action=SubscriptionAction.PARTIAL_ADD,
+        client_id=name,
+        group=GROUP,
+        topic=PARENT,
+        lite_topic_set=(name,),
+    )
+    body = encode_body(SubscriptionChanges(subscription_set=(change,)))
+    await admin.ask(leader, ChangeLiteSubscriptions(), body)
+    request = PopLiteMessage(
+        client_id=name,
+        consumer_group=GROUP,
+        topic=PARENT,
+        max_msg_num=32,
+        invisible_time=60_000,
+        poll_time=1_000,
+    )
+    bodies = [record.body for record in decode_records((await admin.ask(leader, request)).body)]
+    if bodies != [number.encode()]:
+        raise LoadFailed(f"lite topic {name!r} delivered {bodies} (expected [b'{number}'])")

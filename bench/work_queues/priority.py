@@ -1,0 +1,57 @@
+"""Measures whether an urgent message overtakes a large backlog of the lowest priority."""
+
+from statistics import median
+from typing import Final
+
+import trio
+
+from bench.work_queues.harness import Bench, numbered_send, send_request
+from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import decode_records
+
+TOPIC: Final = "Jobs"
+PRIORITIES: Final = 4
+BACKLOG: Final = 1_000_000
+ATTEMPTS: Final = 100
+
+POP: Final = PopMessage(
+    consumer_group="workers",
+    topic=TOPIC,
+    queue_id=ANY_QUEUE,
+    max_msg_nums=1,
+    invisible_time=300_000,
+    poll_time=1_000,
+)
+
+
+async def run(bench: Bench) -> None:
+    """Run the load and print its results."""
+    report, backlog = bench.report, max(ATTEMPTS, bench.scaled(BACKLOG))
+    report.title(f"An urgent message after a backlog of {backlog:,}")
+    await bench.create_topic(TOPIC, queues=PRIORITIES, attributes="+message.type=PRIORITY")
+    seconds = await bench.fill([numbered_send(TOPIC, {props.PRIORITY: "0"})], backlog)
+    report.figure("loading", f"{seconds:.1f} s, {backlog / seconds:,.0f}/s")
+
+    urgent = send_request(TOPIC, {props.PRIORITY: str(PRIORITIES - 1)})
+    delivered, durations_ms = 0, []
+    async with open_connection(*parse_address(await bench.leader())) as connection:
+        for attempt in range(ATTEMPTS):
+            await connection.call(POP)  # The consumer is working through the backlog.
+            body = b"urgent %d" % attempt
+            await connection.call(urgent, body)
+            start_s = trio.current_time()
+            reply = await connection.call(POP)
+            durations_ms.append((trio.current_time() - start_s) * 1000)
+            delivered += [record.body for record in decode_records(reply.body)] == [body]
+    report.goal(
+        "delivered by the next receive",
+        f"{delivered} of {ATTEMPTS}",
+        goal="all",
+        is_met=delivered == ATTEMPTS,
+    )
+    report.figure(
+        "duration of that receive",
+        f"p50 {median(durations_ms):.1f} ms, max {max(durations_ms):.1f} ms",
+    )
