@@ -4,17 +4,24 @@ from statistics import median
 from typing import Final
 
 import trio
+from attrs import evolve
 
-from bench.work_queues.harness import Bench, numbered_send, send_request
+from bench.load import Template
+from bench.work_queues.harness import Bench, send_request
 from dledger_py.client.transport.connection import open_connection, parse_address
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import decode_records
+from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
 
 TOPIC: Final = "Jobs"
 PRIORITIES: Final = 4
 BACKLOG: Final = 1_000_000
 ATTEMPTS: Final = 100
+
+BATCH: Final = 100
+"""The backlog is sent in batches, which is much faster. A batch cannot have a priority, so it is
+addressed to queue 0, where the messages of the lowest priority are stored.
+"""
 
 POP: Final = PopMessage(
     consumer_group="workers",
@@ -28,10 +35,13 @@ POP: Final = PopMessage(
 
 async def run(bench: Bench) -> None:
     """Run the load and print its results."""
-    report, backlog = bench.report, max(ATTEMPTS, bench.scaled(BACKLOG))
+    report, batches = bench.report, bench.scaled(BACKLOG // BATCH)
+    backlog = batches * BATCH
     report.title(f"An urgent message after a backlog of {backlog:,}")
     await bench.create_topic(TOPIC, queues=PRIORITIES, attributes="+message.type=PRIORITY")
-    seconds = await bench.fill([numbered_send(TOPIC, {props.PRIORITY: "0"})], backlog)
+    items = encode_batch_body([BatchItem(flag=0, body=b"routine", properties=b"")] * BATCH)
+    template = Template(evolve(send_request(TOPIC, {}), batch=True), items)
+    seconds = await bench.fill([template], batches, in_flight=8)
     report.figure("loading", f"{seconds:.1f} s, {backlog / seconds:,.0f}/s")
 
     urgent = send_request(TOPIC, {props.PRIORITY: str(PRIORITIES - 1)})
