@@ -1,8 +1,8 @@
 """Measures the memory, event loop stalls and restart times of a million lite topics.
 
-Each lite topic has one message. The members are killed before their first snapshot, so they have to
-replay every message, which is the worst case. All three members restart at the same time. A restart
-ends when they have all applied the log and a lite topic has delivered its message.
+Each lite topic has one message. After a kill, the members replay the messages that follow their
+latest snapshot. All three members restart at the same time. A restart ends when they have all
+applied the log and a lite topic has delivered its message.
 
 The cleanup scan finds nothing to delete, because a lite topic lives for at least 15 minutes.
 """

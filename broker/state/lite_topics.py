@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from attrs import define, field
-from msgspec import Struct, msgpack
+from msgspec import Struct, msgpack, structs
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
@@ -39,7 +39,7 @@ MARK_INTERVAL: Final = 64
 """The number of messages per mark. This number is part of the snapshot format."""
 
 
-class LiteTopic(Struct, array_like=True, gc=False):
+class LiteTopic(Struct, array_like=True, frozen=True, gc=False):
     """The row of one lite topic. Its offsets start at 0."""
 
     queue_id: int
@@ -187,10 +187,10 @@ class LiteTopics:
         if row.next_offset % MARK_INTERVAL == MARK_INTERVAL - 1:
             self.marks.put(f"{row.queue_id}${row.next_offset}", index_offset)
         link = index_offset - row.last_index_offset
-        row.next_offset += 1
-        row.last_index_offset, row.last_stored_ms = index_offset, stamped_ms
         totals.messages += 1
-        self.rows.put(key, row)
+        self.rows.put(
+            key, LiteTopic(row.queue_id, row.next_offset + 1, index_offset, stamped_ms, row.offsets)
+        )
         return link
 
     def put_offset(self, group: str, parent: str, name: str, offset: int) -> None:
@@ -205,8 +205,8 @@ class LiteTopics:
         offsets = {group_id: stored for group_id, stored in row.offsets if group_id in live_ids}
         if offsets.get(progress.id) != offset:
             progress.consumed += offset - offsets.get(progress.id, 0)
-            row.offsets = tuple(sorted((offsets | {progress.id: offset}).items()))
-            self.rows.put(f"{totals.id}${name}", row)
+            pairs = tuple(sorted((offsets | {progress.id: offset}).items()))
+            self.rows.put(f"{totals.id}${name}", structs.replace(row, offsets=pairs))
 
     def delete(self, parent: str, name: str) -> None:
         """Delete an existing lite topic and its offsets."""

@@ -28,27 +28,29 @@ RowT = TypeVar("RowT")
 
 @define
 class PackedTable(Generic[RowT]):
-    """Maps strings to rows. Rows are copies, so a changed row must be stored with `put`."""
+    """Maps strings to rows, which must be immutable."""
 
     _decoder: "msgspec.msgpack.Decoder[dict[str, RowT]]" = field(eq=False)
     _buckets: dict[int, bytes] = field(factory=dict)
     """The buckets that are not empty, by number."""
+    _cached: tuple[int, dict[str, RowT]] | None = field(default=None, eq=False)
+    """The decoded bucket that was used last. Consecutive calls usually concern the same row."""
 
     def get(self, key: str) -> RowT | None:
         """Return a row, or None if there is no such row."""
-        return self.bucket(_bucket_number(key)).get(key)
+        return self._cached_bucket(_bucket_number(key)).get(key)
 
     def put(self, key: str, row: RowT) -> None:
         """Add or replace a row."""
         number = _bucket_number(key)
-        rows = self.bucket(number)
+        rows = self._cached_bucket(number)
         rows[key] = row
         self._store(number, rows)
 
     def delete(self, key: str) -> None:
         """Remove a row if it exists."""
         number = _bucket_number(key)
-        rows = self.bucket(number)
+        rows = self._cached_bucket(number)
         rows.pop(key, None)
         self._store(number, rows)
 
@@ -73,7 +75,12 @@ class PackedTable(Generic[RowT]):
             raise MalformedCommand(f"cannot decode bucket {number}: {error}") from error
         if not rows or _bucket_number(next(iter(rows))) != number:
             raise MalformedCommand(f"bucket {number} is empty or contains another bucket's rows")
-        self._buckets[number] = encoded
+        self._buckets[number], self._cached = encoded, None
+
+    def _cached_bucket(self, number: int) -> dict[str, RowT]:
+        if self._cached is None or self._cached[0] != number:
+            self._cached = number, self.bucket(number)
+        return self._cached[1]
 
     def _store(self, number: int, rows: dict[str, RowT]) -> None:
         if rows:
@@ -84,7 +91,9 @@ class PackedTable(Generic[RowT]):
 
 def bucket_rows(buckets: Mapping[int, bytes]) -> Iterator[tuple[int, bytes]]:
     """Yield the number and the contents of each bucket, in ascending order."""
-    return ((number, buckets[number]) for number in sorted(buckets))
+    # Sorting all bucket numbers at once would stall the event loop.
+    numbers = sorted(buckets) if len(buckets) < BUCKETS // 16 else range(BUCKETS)
+    return ((number, buckets[number]) for number in numbers if number in buckets)
 
 
 def _bucket_number(key: str) -> int:

@@ -221,7 +221,7 @@ class Snapshotter:
         self._log = raft_log
         self._every_bytes = config.snapshot_every_bytes
         self._run_in_thread = host.run_in_thread
-        self._last_position = applier.applied_position
+        self._last_replay_bytes = self._replay_bytes()
         self._stopping = False
         self.taken = 0
 
@@ -244,13 +244,17 @@ class Snapshotter:
             finally:
                 self._stopping = True
             nursery.cancel_scope.cancel()
-        if self._applier.applied_position > self._last_position:
+        if self._replay_bytes() > self._last_replay_bytes:
             await self._take_snapshot()
+
+    def _replay_bytes(self) -> int:
+        """Return the size of the applied log, with extra weight for commands that are slow."""
+        return self._applier.applied_position + self._machine.extra_replay_bytes()
 
     async def _take_periodically(self) -> None:
         while True:
             await trio.sleep(CHECK_INTERVAL_S)
-            grown_bytes = self._applier.applied_position - self._last_position
+            grown_bytes = self._replay_bytes() - self._last_replay_bytes
             trim = self._trim
             trim_is_due = trim is not None and self._applier.applied_index >= trim.requested_at
             if trim_is_due or grown_bytes >= self._every_bytes:
@@ -274,9 +278,9 @@ class Snapshotter:
         )
         if point.index <= self._snapshots.newest_index:
             return  # The replay has not yet advanced beyond the latest snapshot.
-        snapshot = self._machine.capture(point)
+        snapshot, replay_bytes = self._machine.capture(point), self._replay_bytes()
         try:
-            await self._prepare(point, snapshot)
+            await self._prepare(snapshot, replay_bytes)
             # With asynchronous flush, the log may not be durable yet. The writer thread does not
             # notify the event loop of its background syncs, so poll.
             while self._log.durable_index < point.index:  # noqa: ASYNC110
@@ -286,11 +290,11 @@ class Snapshotter:
             raise FailStop(f"cannot write the snapshot at index {point.index}: {error}") from error
         finally:
             snapshot.end()
-        self._last_position = point.position
+        self._last_replay_bytes = replay_bytes
         self.taken += 1
         log.info("snapshot.taken", index=point.index, term=point.term, size_bytes=size)
 
-    async def _prepare(self, point: AppliedPoint, snapshot: Snapshot) -> None:
+    async def _prepare(self, snapshot: Snapshot, replay_bytes: int) -> None:
         # Yield, because capturing the state counts as a time slice.
         await trio.lowlevel.checkpoint()
         started_s = trio.current_time()
@@ -299,7 +303,7 @@ class Snapshotter:
                 await self._run_in_thread(step)
             if (slice_s := trio.current_time() - started_s) < SLICE_S:
                 continue
-            intervals = (self._applier.applied_position - point.position) / self._every_bytes
+            intervals = (self._replay_bytes() - replay_bytes) / self._every_bytes
             await trio.sleep(0 if self._stopping else pause_s(slice_s, intervals=intervals))
             started_s = trio.current_time()
 

@@ -54,6 +54,9 @@ class SnapshotRecorder(Recorder):
     """The number of commands that were restored from the snapshot."""
     calls: list[str] = field(factory=list)
 
+    def extra_replay_bytes(self):
+        return 1_000_000 * self.commands.count(b"slow")
+
     def capture(self, place):
         texts = [command.decode() for command in self.commands]
         return CapturedState(json.dumps([texts, self.positions]).encode(), self.calls)
@@ -172,6 +175,18 @@ async def test_whole_group_restarts_from_its_snapshots(open_group):
                 assert texts(10 * (life + 1)) == member.machine.commands
             for name in group.names:
                 await group.stop(name)
+
+
+async def test_a_command_that_is_slow_to_replay_makes_a_snapshot_due(open_group):
+    async with open_group(1, machine=SnapshotRecorder, snapshot_every_bytes=1_000_000) as group:
+        await group.start()
+        leader = await group.wait_leader()
+        await leader.ledger.commit(b"slow")
+        with trio.fail_after(10):
+            while "end" not in leader.machine.calls:
+                await trio.lowlevel.checkpoint()
+
+        assert 1 == leader.machine.calls.count("end")
 
 
 async def test_growing_log_is_snapshotted_repeatedly_and_snapshots_survive_a_kill(
