@@ -158,9 +158,10 @@ class Clock:
         ordered_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
         for group, topic, _queue_id in ordered_queues:
             if lite_name := split_lite_queue_name(topic):
-                broker.lite_clients.wake(*lite_name, group)
+                broker.lite_clients.add_candidate(*lite_name, group)
             else:
                 context.held_pops.wake_unblocked(group, topic)
+        broker.lite_clients.wake()
         return (await self._run_due()).context.ledger.applied_index > end.index or bool(
             ordered_queues
         )
