@@ -37,10 +37,15 @@ STARTED = b"rocketmq-proxy startup successfully"
 
 def build() -> None:
     """Build the proxy with its dependencies, and the client program."""
-    jars = f"-DoutputDirectory={BUILD / 'proxy'}"
-    goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
-    call(["mvn", "-q", "-B", *goal], HERE / "proxy")
+    fetch_jars("proxy")
     call(["mvn", "-q", "-B", f"-Dbuild.dir={BUILD / CLIENT}", "package"], HERE / CLIENT)
+
+
+def fetch_jars(project: str) -> None:
+    """Copy the dependencies of a Maven project to the build directory of the same name."""
+    jars = f"-DoutputDirectory={BUILD / project}"
+    goal = ["dependency:copy-dependencies", "-DincludeScope=runtime", jars]
+    call(["mvn", "-q", "-B", *goal], HERE / project)
 
 
 @frozen(kw_only=True)
@@ -53,7 +58,7 @@ class ProxyRun:
     async def run(self) -> list[Result]:
         self.folder.mkdir(parents=True)
         await self._make_topics_and_groups()
-        async with self.open_proxy() as endpoint:
+        async with open_proxy(self.cluster.namesrv_address, self.folder) as endpoint:
             return [await self._check(name, endpoint) for name in CHECKS]
 
     async def _make_topics_and_groups(self) -> None:
@@ -63,46 +68,6 @@ class ProxyRun:
             await admin.update_topic(name, cluster="DefaultCluster", attributes=attributes)
             ordered = {"consume_message_orderly": kind == "FIFO"}
             await update_group(admin, name, ordered, cluster="DefaultCluster")
-
-    @asynccontextmanager
-    async def open_proxy(self) -> AsyncIterator[str]:
-        """Run the proxy and yield its client endpoint."""
-        ports = PortReservations()
-        grpc, remoting = ports.reserve_any(), ports.reserve_any()
-        settings = {
-            "rocketMQClusterName": "DefaultCluster",
-            "namesrvAddr": self.cluster.namesrv_address,
-            "proxyMode": "CLUSTER",
-            "grpcServerPort": grpc,
-            "remotingListenPort": remoting,
-        }
-        path = self.folder / "rmq-proxy.json"
-        path.write_text(json.dumps(settings))
-        ports.close()
-        command = [
-            *("java", "-Xmx512m", f"-Duser.home={self.folder}", "-cp", f"{BUILD / 'proxy'}/*"),
-            *("org.apache.rocketmq.proxy.ProxyStartup", "-pc", str(path)),
-        ]
-        async with trio.open_nursery() as nursery:
-            start = partial(
-                trio.run_process,
-                command,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT,
-                env={"PATH": os.environ["PATH"], "ROCKETMQ_HOME": str(self.folder)},
-                check=False,
-                deliver_cancel=_kill,  # A graceful shutdown takes a long time.
-            )
-            process = await nursery.start(start)
-            assert process.stdout is not None
-            output = b""
-            with trio.fail_after(START_LIMIT_S):
-                while STARTED not in output:
-                    chunk = await process.stdout.receive_some()
-                    assert chunk, f"the proxy ended: {output.decode(errors='replace')[-2000:]}"
-                    output += chunk
-            yield f"127.0.0.1:{grpc}"
-            nursery.cancel_scope.cancel()
 
     async def _check(self, name: str, endpoint: str) -> Result:
         started_at = time.monotonic()
@@ -126,6 +91,49 @@ class ProxyRun:
             duration_s=time.monotonic() - started_at,
             problems=problems,
         )
+
+
+@asynccontextmanager
+async def open_proxy(
+    namesrv: str, folder: Path, jars: Path = BUILD / "proxy"
+) -> AsyncIterator[str]:
+    """Run Apache's proxy and yield its client endpoint."""
+    ports = PortReservations()
+    grpc, remoting = ports.reserve_any(), ports.reserve_any()
+    settings = {
+        "rocketMQClusterName": "DefaultCluster",
+        "namesrvAddr": namesrv,
+        "proxyMode": "CLUSTER",
+        "grpcServerPort": grpc,
+        "remotingListenPort": remoting,
+    }
+    path = folder / "rmq-proxy.json"
+    path.write_text(json.dumps(settings))
+    ports.close()
+    command = [
+        *("java", "-Xmx512m", f"-Duser.home={folder}", "-cp", f"{jars}/*"),
+        *("org.apache.rocketmq.proxy.ProxyStartup", "-pc", str(path)),
+    ]
+    async with trio.open_nursery() as nursery:
+        start = partial(
+            trio.run_process,
+            command,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            env={"PATH": os.environ["PATH"], "ROCKETMQ_HOME": str(folder)},
+            check=False,
+            deliver_cancel=_kill,  # A graceful shutdown takes a long time.
+        )
+        process = await nursery.start(start)
+        assert process.stdout is not None
+        output = b""
+        with trio.fail_after(START_LIMIT_S):
+            while STARTED not in output:
+                chunk = await process.stdout.receive_some()
+                assert chunk, f"the proxy ended: {output.decode(errors='replace')[-2000:]}"
+                output += chunk
+        yield f"127.0.0.1:{grpc}"
+        nursery.cancel_scope.cancel()
 
 
 async def _kill(process: trio.Process) -> None:

@@ -39,7 +39,7 @@ from mqadmin import STEPS, MQAdminRun
 from mqadmin_access import ACCESS_STEPS
 from oldest_releases import oldest_of
 from programs import BUILD, GO_SNAPSHOT, PROGRAMS, TOOLS, BuildFailed, Program
-from proxy import ProxyRun
+from proxy import ProxyRun, fetch_jars
 from proxy import build as build_proxy
 from refusals import Refusals, nothing_refused
 from rich.console import Console
@@ -434,6 +434,9 @@ def _build_all(options: argparse.Namespace, programs: Sequence[Program]) -> None
     if _proxy_wanted(options) or grpc.DIFFERENTIAL in grpc.wanted(options):
         _print("building the proxy and its client …")
         build_proxy()
+    if grpc.LITE_DIFFERENTIAL in grpc.wanted(options):
+        _print("fetching Apache's servers …")
+        fetch_jars("apache")
 
 
 def _build(program: Program) -> None:

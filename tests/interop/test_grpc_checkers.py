@@ -31,6 +31,15 @@ def test_deliveries_are_compared_with_the_acknowledged_sends(consumed, killed, p
     assert problems == list(Deliveries({"a": A, "b": B}, consumed).problems(killed=killed))
 
 
+def test_lite_topics_are_ordered_and_compared():
+    a, b = (message(key, group="", lite_topic="x") for key in "ab")
+    deliveries = Deliveries({"a": a, "b": b}, [b, a | {"lite_topic": "y"}])
+    assert list(deliveries.problems(killed=False)) == [
+        "a: lite_topic is 'y', not 'x'",
+        "lite topic x: b was consumed before a",
+    ]
+
+
 @pytest.mark.parametrize(
     "ours, problems",
     [

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 import trio
@@ -16,6 +17,8 @@ INVISIBLE_S = 10
 """The shortest invisible time that a proxy allows."""
 
 POLL_S = 0.1
+LITE_TOPICS = ("g0", "g1", "g2")
+"""The default subscriptions of a lite consumer, which are named like the message groups."""
 
 
 @define
@@ -52,6 +55,11 @@ class Application:
     opening: trio.Lock
     """Limits concurrent client starts, which would exceed their request timeout on a small machine.
     """
+    is_lite: bool
+    """Whether the topic has the type LITE. If so, the consumers are lite consumers, and each
+    message is sent to a lite topic instead of a message group.
+    """
+    broker_groups: int
     deliveries: Deliveries = Factory(Deliveries)
     problems: list[str] = Factory(list)
     failed_calls: list[str] = Factory(list)
@@ -59,13 +67,19 @@ class Application:
     clients: list[str] = Factory(list)
 
     async def open(
-        self, client: str, callback: Callable[[Json], str] | None = None, **changes: Any
+        self,
+        client: str,
+        callback: Callable[[Json], str] | None = None,
+        lite_topics: Sequence[str] = LITE_TOPICS,
+        **changes: Any,
     ) -> None:
         """Open a client.
 
         `client` is `producer`, `simple` or `push`. It can be any name if `kind` is one of those.
         """
-        self.driver.callbacks[f"{self.name}/{client}"] = callback or self.consume
+        self.driver.callbacks[f"{self.name}/{client}"] = callback or partial(
+            self.consume, by=client
+        )
         defaults = {
             "kind": client,
             "topic": self.name,
@@ -73,9 +87,15 @@ class Application:
             "tags": "*",
             **self.login,
         }
+        arguments = defaults | changes
+        subscribes = self.is_lite and arguments["kind"] != "producer" and "group" not in changes
+        if subscribes:
+            arguments["kind"] = f"lite-{arguments['kind']}"
         async with self.opening:
-            await self.call_once("open", client, **defaults | changes)
+            await self.call_once("open", client, **arguments)
         self.clients.append(client)
+        for name in lite_topics if subscribes else ():
+            await self.call_once("subscribe", client, lite_topic=name)
 
     async def close(self) -> None:
         for client in self.clients:
@@ -97,12 +117,15 @@ class Application:
             try:
                 return await self.call_once(op, client, **arguments)
             except CallFailed as error:
-                self._tolerate(error)
+                self.tolerate(error)
             await trio.sleep(POLL_S)
 
     def message(self, key: str, **changes: Any) -> Json:
         defaults = {"body": f"body of {key} 消息", "tag": "a", "note": f"é {key}", "group": ""}
-        return {"topic": self.name, "key": key, **defaults, **changes}
+        message = {"topic": self.name, "key": key, **defaults, **changes}
+        if self.is_lite:
+            message |= {"lite_topic": message["group"] or LITE_TOPICS[0], "group": ""}
+        return message
 
     async def send(self, key: str, *, expected: bool = True, **changes: Any) -> Json:
         message = self.message(key, **changes)
@@ -112,20 +135,20 @@ class Application:
             self.deliveries.expected[key] = message | receipt
         return receipt
 
-    def consume(self, message: Json) -> str:
-        self.deliveries.consumed.append(message | {"at_s": time.time()})
+    def consume(self, message: Json, by: str = "push") -> str:
+        self.deliveries.consumed.append(message | {"at_s": time.time(), "by": by})
         return "SUCCESS"
 
-    async def receive(self, invisible_s: int) -> list[Json]:
-        return await self.call("receive", "simple", invisible_s=invisible_s)
+    async def receive(self, invisible_s: int, client: str = "simple") -> list[Json]:
+        return await self.call("receive", client, invisible_s=invisible_s)
 
-    async def receive_and_ack(self, invisible_s: int = INVISIBLE_S) -> None:
-        for message in await self.receive(invisible_s):
-            self.consume(message)
+    async def receive_and_ack(self, invisible_s: int = INVISIBLE_S, client: str = "simple") -> None:
+        for message in await self.receive(invisible_s, client):
+            self.consume(message, client)
             try:
-                await self.call_once("ack", "simple", message_id=message["message_id"])
+                await self.call_once("ack", client, message_id=message["message_id"])
             except CallFailed as error:
-                self._tolerate(error)
+                self.tolerate(error)
 
     async def drain(self, until_s: float = 0) -> None:
         """Receive all expected messages, and continue until `until_s` to detect any others."""
@@ -139,7 +162,7 @@ class Application:
         if found != wanted:
             self.problems.append(f"{what}: {found}, not {wanted}")
 
-    def _tolerate(self, error: CallFailed) -> None:
+    def tolerate(self, error: CallFailed) -> None:
         if not self.schedule.killed:
             raise error
         self.failed_calls.append(str(error))

@@ -7,7 +7,7 @@ import json
 from base64 import b64encode
 from typing import Any
 
-from attrs import define
+from attrs import define, evolve
 
 from grpc_clients.program import Driver, Json
 
@@ -99,7 +99,11 @@ class Caller:
         return response.get("entries", [{}])[0]
 
     async def receive(self, case: str, **changes: Any) -> Json:
-        """Receive messages and return the id and the receipt handle of the first one."""
+        """Receive messages and return the entry that acknowledges the first one."""
+        return entry_of(next(iter(await self.receive_all(case, **changes)), {}))
+
+    async def receive_all(self, case: str, **changes: Any) -> list[Json]:
+        """Receive messages and return their system properties."""
         defaults = {
             "group": self.resource,
             "message_queue": self.queue,
@@ -109,13 +113,30 @@ class Caller:
             "long_polling_timeout": "6s",
         }
         responses = await self.call("ReceiveMessage", case, **defaults | changes)
-        found = (
+        return [
             response["message"]["system_properties"]
             for response in responses
             if "message" in response
-        )
-        first = next(found, {})
-        return {name: first.get(name) for name in ("message_id", "receipt_handle")}
+        ]
+
+    async def drain(self, case: str, **changes: Any) -> None:
+        """Receive and acknowledge messages until there are none, and record their tags in order.
+
+        The tags are recorded per lite topic, because the order between lite topics is arbitrary.
+        """
+        tags: dict[str, list[str]] = {}
+        unrecorded = evolve(self, responses={})
+        while True:
+            unrecorded.responses.clear()
+            messages = await unrecorded.receive_all(case, **changes)
+            if not messages:
+                break
+            for message in messages:
+                tags.setdefault(message.get("lite_topic", "topic"), []).append(message["tag"])
+            await unrecorded.in_group("AckMessage", case, entries=list(map(entry_of, messages)))
+        ((last, *_),) = unrecorded.responses.values()
+        delivered = {name: " ".join(found) for name, found in tags.items()}
+        self.record(f"drain: {case}", [last | {"delivered": delivered}])
 
     async def in_group(self, method: str, case: str, **request: Any) -> Json:
         defaults = {"topic": self.resource, "group": self.resource}
@@ -124,3 +145,8 @@ class Caller:
     @property
     def _id_prefix(self) -> str:
         return "01" + hashlib.sha256(self.name.encode()).hexdigest()[:28].upper()
+
+
+def entry_of(properties: Json) -> Json:
+    """Return the fields that identify a received message in later calls."""
+    return {name: properties.get(name) for name in ("message_id", "receipt_handle", "lite_topic")}

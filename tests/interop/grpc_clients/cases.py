@@ -6,6 +6,7 @@ import gzip
 from datetime import UTC, datetime, timedelta
 
 from grpc_clients.caller import Caller
+from grpc_clients.resources import Resources
 
 ACK, CHANGE = "AckMessage", "ChangeInvisibleDuration"
 FORWARD = "ForwardMessageToDeadLetterQueue"
@@ -16,7 +17,7 @@ BAD_GROUPS = BAD_NAMES | {"system": "CID_RMQ_SYS_x"}
 
 async def routes(caller: Caller) -> None:
     here = caller.endpoints
-    await _route(caller, "normal")
+    await route(caller, "normal")
     for case, name in BAD_TOPICS.items():
         topic = {"name": name}
         await caller.call("QueryRoute", f"{case} topic", topic=topic, endpoints=here)
@@ -31,7 +32,7 @@ async def routes(caller: Caller) -> None:
     await caller.call("QueryRoute", "namespace", topic=spaced, endpoints=here)
 
 
-async def _route(caller: Caller, case: str) -> None:
+async def route(caller: Caller, case: str) -> None:
     await caller.call("QueryRoute", case, topic=caller.resource, endpoints=caller.endpoints)
     await caller.in_group("QueryAssignment", case, endpoints=caller.endpoints)
 
@@ -72,7 +73,7 @@ async def sends(caller: Caller) -> None:
         "129 properties": {"user": {f"p{n}": "v" for n in range(129)}},
         "large properties": {"user": {"a": "v" * (16 << 10)}},
         "FIFO to a normal topic": {"message_type": "FIFO", "message_group": "g"},
-        "delay to a normal topic": {"message_type": "DELAY", "delivery_timestamp": _after(60)},
+        "delay to a normal topic": {"message_type": "DELAY", "delivery_timestamp": after(60)},
         "transaction to a normal topic": {"message_type": "TRANSACTION"},
         "empty body": {"body": b""},
     }
@@ -130,7 +131,7 @@ async def filters(caller: Caller) -> None:
 
 
 async def fifo(caller: Caller) -> None:
-    await _route(caller, "FIFO")
+    await route(caller, "FIFO")
     await caller.settings("FIFO", "PUSH_CONSUMER")
     groups = {"first": "g", "second": "g", "blank": " ", "long": "g" * 64, "no": ""}
     for case, group in groups.items():
@@ -145,10 +146,10 @@ async def fifo(caller: Caller) -> None:
 
 async def delays(caller: Caller) -> None:
     async def send(case: str, delay_s: int) -> str | None:
-        entry = await caller.send(case, message_type="DELAY", delivery_timestamp=_after(delay_s))
+        entry = await caller.send(case, message_type="DELAY", delivery_timestamp=after(delay_s))
         return entry.get("recall_handle")
 
-    await _route(caller, "delay")
+    await route(caller, "delay")
     await caller.settings("delays", "SIMPLE_CONSUMER")
     await send("due already", -5)
     await caller.receive("due already")
@@ -169,7 +170,7 @@ async def transactions(caller: Caller) -> None:
         await caller.call("EndTransaction", case, **ids, **request)
 
     producer, half = f"{caller.name}-producer", {"message_type": "TRANSACTION"}
-    await _route(caller, "transaction")
+    await route(caller, "transaction")
     await caller.settings("transactions", "SIMPLE_CONSUMER")
     await caller.settings("checker", "PRODUCER", producer)
     for resolution in ("ROLLBACK", "COMMIT"):
@@ -194,20 +195,19 @@ async def offsets(caller: Caller) -> None:
     await caller.call("UpdateOffset", "valid", **target, offset=1)
     await caller.call("GetOffset", "valid", **target)
     await caller.call("QueryOffset", "valid", message_queue=queue, query_offset_policy="END")
-    await caller.in_group("SyncLiteSubscription", "valid")
 
 
-def _after(seconds: int) -> str:
+def after(seconds: int) -> str:
     return f"{datetime.now(UTC) + timedelta(seconds=seconds):%Y-%m-%dT%H:%M:%SZ}"
 
 
 SCRIPTS = {
-    routes: ("NORMAL", 3),
-    **dict.fromkeys((sessions, sends, receipts, receives, filters, offsets), ("NORMAL", 1)),
-    fifo: ("FIFO", 8),
-    delays: ("DELAY", 1),
-    transactions: ("TRANSACTION", 1),
+    routes: Resources("NORMAL", queues=3),
+    **dict.fromkeys(
+        (sessions, sends, receipts, receives, filters, offsets), Resources("NORMAL", queues=1)
+    ),
+    fifo: Resources("FIFO", queues=8),
+    delays: Resources("DELAY", queues=1),
+    transactions: Resources("TRANSACTION", queues=1),
 }
-"""The scripts, each with its topic's type and queue count. The count is 1 where a proxy could
-choose any queue.
-"""
+"""The scripts with their topics. A topic has one queue where a proxy could choose any queue."""

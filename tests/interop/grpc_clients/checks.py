@@ -1,15 +1,12 @@
-"""The checks that run with every client. `Deliveries.problems` also verifies each of them."""
+"""The checks of the basic features. `Deliveries.problems` also verifies each of them."""
 
 from __future__ import annotations
 
 import random
 import re
 import time
-from collections.abc import Awaitable, Callable
-from functools import partial
 
 import trio
-from attrs import frozen
 
 from grpc_clients.application import INVISIBLE_S, Application, wait_until
 from grpc_clients.program import CallFailed, Json
@@ -32,10 +29,10 @@ async def simple(app: Application, groups: int = 0) -> None:
         await app.drain(time.time() + INVISIBLE_S + 1)  # A lost ack shows by then.
 
     sent = trio.Event()
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(consume)
-        await _send_stream(app, groups)
+        await send_stream(app, groups)
         sent.set()
 
 
@@ -55,12 +52,15 @@ async def push(app: Application, groups: int = 0, *, fails: bool = False) -> Non
     await app.open("producer")
     await app.open("push", listener, tags="a || b")
     await app.start()
-    await app.send("other-tag", expected=False, tag="c", group="g0" if groups else "")
-    await _send_stream(app, groups)
+    if app.is_lite:  # Lite consumers have no filters.
+        await app.send("other-lite-topic", expected=False, group="other")
+    else:
+        await app.send("other-tag", expected=False, tag="c", group="g0" if groups else "")
+    await send_stream(app, groups)
     await app.wait_consumed()
 
 
-async def _send_stream(app: Application, groups: int) -> None:
+async def send_stream(app: Application, groups: int) -> None:
     number, remaining = 0, STREAM_COUNT
     while remaining:
         await app.send(f"m{number}", group=f"g{number % groups}" if groups else "")
@@ -72,14 +72,14 @@ async def _send_stream(app: Application, groups: int) -> None:
 
 
 async def first_send(app: Application) -> None:
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     await app.halfway()
     await app.send("first")
     await app.drain()
 
 
 async def large(app: Application) -> None:
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     await app.send("large", body=random.randbytes(3 << 19).hex())
     await app.halfway()
     while app.deliveries.missing():
@@ -88,7 +88,7 @@ async def large(app: Application) -> None:
 
 async def invisible(app: Application) -> None:
     """Check that receipt handles outlive the leader and the proxy that issued them."""
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     for key in ("acked", "changed", "left"):
         await app.send(key, expected=key != "acked")
     ids = {}
@@ -108,7 +108,7 @@ async def invisible(app: Application) -> None:
 
 
 async def delay(app: Application) -> None:
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     for delay_s in (3, 8, 15):
         await app.send(f"after-{delay_s}", due_s=int(time.time()) + delay_s)
     await app.halfway()
@@ -120,7 +120,7 @@ async def delay(app: Application) -> None:
 
 
 async def recall(app: Application) -> None:
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     due_s = int(time.time()) + OVER_THE_KILLS_S
     before = await app.send("recalled-before", expected=False, due_s=due_s)
     after = await app.send("recalled-after", expected=False, due_s=due_s)
@@ -196,7 +196,7 @@ async def refused(app: Application) -> None:
 
     The Python client reports the reason only in its log.
     """
-    await _start_with_simple_consumer(app)
+    await start_with_simple_consumer(app)
     await app.send("allowed")
     logins = {
         "a wrong secret": {"secret": "not-the-secret"},
@@ -218,59 +218,7 @@ async def refused(app: Application) -> None:
     await app.drain(time.time() + 1)
 
 
-async def lite(app: Application, kind: str) -> None:
-    """Check that a lite consumer fails to start or receive, and takes no message from its group."""
-    await _start_with_simple_consumer(app)
-    await app.send("of-the-parent")
-    try:
-        await app.open(kind)
-        if kind == "lite-simple":
-            await app.call_once("receive", kind, invisible_s=600)
-    except CallFailed:
-        await app.drain()
-    else:
-        app.problems.append(f"a {kind} consumer was not refused")
-
-
-async def _start_with_simple_consumer(app: Application) -> None:
+async def start_with_simple_consumer(app: Application) -> None:
     await app.open("producer")
     await app.open("simple")
     await app.start()
-
-
-@frozen
-class Check:
-    run: Callable[[Application], Awaitable[None]]
-    topic_type: str | None = "NORMAL"
-    """If this is None, the topic and the consumer group are not created."""
-    streams: bool = False
-    """Whether the check sends continuously, so that any pause is due to the cluster or the client.
-    """
-
-
-REFUSED = "refused"
-LITE_CHECKS = ("lite-push", "lite-simple")
-OLDEST_CHECKS = ("simple", "push", "first-send")
-"""The checks for the oldest releases. `first-send` uses an untyped topic, whose route lists several
-message types.
-"""
-
-CHECKS = {
-    "simple": Check(simple, streams=True),
-    "push": Check(push, streams=True),
-    "fifo-simple": Check(partial(simple, groups=3), "FIFO", streams=True),
-    "fifo-push": Check(partial(push, groups=3), "FIFO", streams=True),
-    "fifo-retry": Check(partial(push, groups=3, fails=True), "FIFO"),
-    "large": Check(large),
-    "invisible": Check(invisible),
-    "delay": Check(delay, "DELAY"),
-    "recall": Check(recall, "DELAY"),
-    "transactions": Check(transactions, "TRANSACTION"),
-    "check-back": Check(check_back, "TRANSACTION"),
-    "dead-letters": Check(dead_letters),
-    "fifo-dead-letters": Check(partial(dead_letters, group="g"), "FIFO"),
-    "first-send": Check(first_send, None),
-    REFUSED: Check(refused),
-    "lite-push": Check(partial(lite, kind="lite-push")),
-    "lite-simple": Check(partial(lite, kind="lite-simple")),
-}

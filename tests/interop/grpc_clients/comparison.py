@@ -9,8 +9,8 @@ from typing import Any
 from attrs import frozen
 
 ABSENT = "absent"
-VARYING = re.compile(r".*\.(receipt_handle|recall_handle|store_timestamp|delivery_timestamp)")
-"""The fields with opaque values or timestamps, for which only presence is compared."""
+VARYING = re.compile(r".*\.((receipt|recall)_handle|(store|delivery)_timestamp|store_host)")
+"""The fields with opaque values, times or addresses, for which only presence is compared."""
 
 JAVA_TRACES = re.compile(
     r"^(org\.apache\.[\w.]+Exception: )+|\nFor more information, .*|\nSee https.*"

@@ -10,6 +10,8 @@ from typing import Any
 from attrs import Factory, define
 
 COMPARED = ("body", "tag", "note", "group")
+OPTIONAL = ("lite_topic", "priority")
+ORDERED_BY = {"group": "message group", "lite_topic": "lite topic"}
 
 
 @define
@@ -37,19 +39,25 @@ class Deliveries:
             if (sent := self.expected.get(key)) is None:
                 yield f"{key} must not be delivered"
                 continue
-            for name in COMPARED if killed else (*COMPARED, "message_id"):
-                if message[name] != sent[name]:
-                    yield f"{key}: {name} is {message[name]!r:.60}, not {sent[name]!r:.60}"
+            names = [*COMPARED, *(name for name in OPTIONAL if name in sent)]
+            for name in names if killed else (*names, "message_id"):
+                if (found := message.get(name)) != sent[name]:
+                    yield f"{key}: {name} is {found!r:.60}, not {sent[name]!r:.60}"
             if message["at_s"] < sent.get("due_s", 0):
                 yield f"{key} came {sent['due_s'] - message['at_s']:.3f} s early"
         counts = Counter(delivery["key"] for delivery in self.consumed)
         if not killed and (again := [key for key, count in counts.items() if count > 1]):
             yield f"consumed more than once: {again[:5]}"
-        for group in sorted({sent["group"] for sent in self.expected.values()} - {""}):
-            keys = [key for key, sent in self.expected.items() if sent["group"] == group]
-            for first, second in pairwise(key for key in counts if key in keys):
-                if keys.index(first) > keys.index(second):
-                    yield f"message group {group}: {first} was consumed before {second}"
+        for field, title in ORDERED_BY.items():
+            for value in sorted({sent.get(field, "") for sent in self.expected.values()} - {""}):
+                keys = [key for key, sent in self.expected.items() if sent.get(field) == value]
+                for first, second in pairwise(key for key in counts if key in keys):
+                    if keys.index(first) > keys.index(second):
+                        yield f"{title} {value}: {first} was consumed before {second}"
+
+    def first(self, key: str) -> dict[str, Any]:
+        """Return the first delivery of a message, or an empty dictionary if there was none."""
+        return next((delivery for delivery in self.consumed if delivery["key"] == key), {})
 
 
 def longest_pause_s(times_s: Sequence[float]) -> float:

@@ -1,48 +1,99 @@
-"""Makes the same calls through Apache's proxy and ours, both in front of the same cluster."""
+"""Makes the same calls through Apache's proxy and ours, and compares the responses."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 
 import trio
-from proxy import ProxyRun
+from attrs import frozen
+from proxy import open_proxy
 
+from dledger_py.admin import Admin
 from dledger_py.cluster.local import LocalCluster
+from grpc_clients import cases, lite_cases
+from grpc_clients.apache import LITE_TOPICS_MAX, open_apache
 from grpc_clients.caller import Caller
-from grpc_clients.cases import SCRIPTS
-from grpc_clients.comparison import compare
-from grpc_clients.intended import INTENDED
+from grpc_clients.comparison import Intended, compare
+from grpc_clients.intended import INTENDED, LITE_INTENDED
 from grpc_clients.libraries import RAW_CALLS
-from grpc_clients.program import open_driver
-from grpc_clients.rounds import create_topic_and_group
+from grpc_clients.program import Driver, Json, open_driver
+from grpc_clients.resources import Resources
 
-SIDES = ("apache", "ours")
+Scripts = Mapping[Callable[[Caller], Awaitable[None]], Resources]
+Server = tuple[Admin, str]
+"""An admin client for a cluster, and the gRPC endpoint in front of that cluster."""
 
-LIMIT_S = 90
+LIMIT_S = 120
 
 
-async def run(cluster: LocalCluster, endpoint: str, folder: Path) -> tuple[int, list[str]]:
-    """Return the number of calls and the problems, and save all responses in `responses.json`."""
-    responses = {side: {} for side in SIDES}
-    for side in SIDES:
-        for script, (kind, queues) in SCRIPTS.items():
-            await create_topic_and_group(cluster, f"{side}-{script.__name__}", kind, queues)
-    async with (
-        open_driver(RAW_CALLS, folder) as driver,
-        ProxyRun(cluster=cluster, folder=folder).open_proxy() as apache,
-        trio.open_nursery() as nursery,
-    ):
-        nursery.cancel_scope.relative_deadline = LIMIT_S
-        for side, address in zip(SIDES, (apache, endpoint), strict=True):
-            for script in SCRIPTS:
-                name, side_responses = f"{side}-{script.__name__}", responses[side]
-                caller = Caller(
-                    driver=driver, endpoint=address, name=name, responses=side_responses
-                )
-                nursery.start_soon(script, caller)
-    (folder / "responses.json").write_text(json.dumps(responses, indent=1))
-    problems = compare(*responses.values(), INTENDED)
-    if nursery.cancel_scope.cancelled_caught:
-        problems.append(f"no end within {LIMIT_S} s")
-    return len(responses["apache"]), problems
+@frozen(kw_only=True)
+class Comparison:
+    open_reference: Callable[[LocalCluster, Path], AbstractAsyncContextManager[Server]]
+    stages: Sequence[Scripts]
+    """The scripts of a stage run in parallel, after those of the previous stage have finished."""
+    intended: Sequence[Intended]
+    settings: Mapping[str, str]
+    """The settings of our brokers."""
+
+    async def run(
+        self, cluster: LocalCluster, endpoint: str, folder: Path
+    ) -> tuple[int, list[str]]:
+        """Return the number of calls and the problems. Save the responses in `responses.json`."""
+        responses = {"apache": {}, "ours": {}}
+        async with (
+            open_driver(RAW_CALLS, folder) as driver,
+            self.open_reference(cluster, folder) as reference,
+            trio.open_nursery() as nursery,
+        ):
+            nursery.cancel_scope.relative_deadline = LIMIT_S
+            for side, server in {"apache": reference, "ours": (cluster.admin(), endpoint)}.items():
+                nursery.start_soon(self._play, side, server, driver, responses[side])
+        (folder / "responses.json").write_text(json.dumps(responses, indent=1))
+        problems = compare(*responses.values(), self.intended)
+        if nursery.cancel_scope.cancelled_caught:
+            problems.append(f"no end within {LIMIT_S} s")
+        return len(responses["apache"]), problems
+
+    async def _play(
+        self, side: str, server: Server, driver: Driver, responses: dict[str, list[Json]]
+    ) -> None:
+        admin, endpoint = server
+        for scripts in self.stages:
+            names = {script: f"{side}-{script.__name__}" for script in scripts}
+            for script, resources in scripts.items():
+                await resources.create(admin, names[script])
+            # Apache's broker registers new topics asynchronously.
+            while set(names.values()) - set(await admin.topic_list()):  # noqa: ASYNC110
+                await trio.sleep(0.1)
+            async with trio.open_nursery() as nursery:
+                for script, name in names.items():
+                    caller = Caller(
+                        driver=driver, endpoint=endpoint, name=name, responses=responses
+                    )
+                    nursery.start_soon(script, caller)
+
+
+@asynccontextmanager
+async def _proxy_for(cluster: LocalCluster, folder: Path) -> AsyncIterator[Server]:
+    async with open_proxy(cluster.namesrv_address, folder) as endpoint:
+        yield cluster.admin(), endpoint
+
+
+PROXIES = Comparison(
+    open_reference=_proxy_for,
+    stages=[cases.SCRIPTS],
+    intended=INTENDED,
+    settings={"auto_create_topics": "false"},
+)
+"""Compares our proxy with Apache's proxy 5.3.3. Both are in front of our cluster."""
+
+SERVERS = Comparison(
+    open_reference=lambda cluster, folder: open_apache(folder),
+    stages=[lite_cases.SCRIPTS, lite_cases.LAST_SCRIPTS],
+    intended=LITE_INTENDED,
+    settings={"auto_create_topics": "false", "lite_topics_max": str(LITE_TOPICS_MAX)},
+)
+"""Compares our proxy and brokers with Apache's proxy and broker 5.5.0."""

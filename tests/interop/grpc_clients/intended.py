@@ -56,12 +56,6 @@ INTENDED = (
         "Apache's does not implement these calls",
     ),
     Intended(
-        "SyncLiteSubscription: valid",
-        CODE,
-        "NOT_IMPLEMENTED",
-        "neither has lite topics; Apache's does not know the call and fails with a gRPC status",
-    ),
-    Intended(
         "QueryRoute: no endpoints",
         r".*\.broker.endpoints(.scheme)?",
         r"\{\}|absent",
@@ -74,3 +68,5 @@ INTENDED = (
         "both proxies write to the broker's one queue of half messages, and one of delayed ones",
     ),
 )
+
+LITE_INTENDED = ()

@@ -32,7 +32,13 @@ ONE_ADDRESS = {"node"}
 CANNOT = {("python", "check-back"): "it reopens Telemetry only after up to 5 minutes"}
 """The reason why a check cannot pass after the client's server is killed, by client and check."""
 
-LACKS = {("python501", "push"): "no push consumers", ("node", "lite-simple"): "no such consumers"}
+LACKS = {
+    ("python501", "push"): "no push consumers",
+    **{
+        ("node", f"lite-{check}"): "no lite simple consumers"
+        for check in ("simple", "blocked", "shared-simple", "exclusive-simple")
+    },
+}
 """The features that a library does not have, by client and check."""
 
 

@@ -13,9 +13,10 @@ from security import Access, SecureAccess
 from dledger_py.admin.groups import update as update_group
 from dledger_py.cluster.local import LocalCluster
 from grpc_clients.application import Application, Schedule, wait_until
-from grpc_clients.checks import CHECKS, RETRIES
+from grpc_clients.catalog import CHECKS
 from grpc_clients.libraries import LIBRARIES, ONE_ADDRESS
 from grpc_clients.program import CallFailed, Json, ProgramEnded, open_driver
+from grpc_clients.resources import Resources
 
 START_LIMIT_S = 120
 HALFWAY_LIMIT_S = 15
@@ -25,8 +26,6 @@ consumer are redelivered after up to 60 s.
 """
 
 BETWEEN_KILLS_S = 3
-RETRY_POLICY = {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [3000] * 18}}
-"""A retry policy that is slow enough for the kill to happen between two attempts."""
 
 
 @frozen(kw_only=True)
@@ -52,7 +51,7 @@ class Round:
 
     async def run(self) -> list[Outcome]:
         outcomes = []
-        await create_topic_and_group(self.cluster, "forbidden")
+        await Resources().create(self.cluster.admin(), "forbidden")
         async with AsyncExitStack() as stack:
             for client, checks in self.checks.items():
                 home, opening = self.folder / client, trio.Lock()
@@ -68,6 +67,8 @@ class Round:
                         login=login,
                         schedule=self.schedule,
                         opening=opening,
+                        is_lite=CHECKS[check].is_lite,
+                        broker_groups=self.cluster.groups,
                     )
                     outcomes.append(Outcome(client=client, check=check, application=application))
             async with trio.open_nursery() as nursery:
@@ -91,11 +92,9 @@ class Round:
 
     async def _create(self, name: str, check: str) -> None:
         admin, cluster = self.cluster.admin(), self.cluster.cluster_name
-        if kind := CHECKS[check].topic_type:
-            await create_topic_and_group(self.cluster, name, kind)
+        if resources := CHECKS[check].resources:
+            await resources.create(admin, name)
         if check.endswith("dead-letters"):
-            retries = {"retry_max_times": RETRIES, "group_retry_policy": RETRY_POLICY}
-            await update_group(admin, name, retries, cluster=cluster)
             await update_group(admin, f"{name}-reader", {}, cluster=cluster)
             await admin.update_topic(f"%DLQ%{name}", cluster=cluster, read_queues=1, write_queues=1)
 
@@ -143,19 +142,3 @@ class Round:
         if await self.cluster.wait_leader() != node:
             await self.cluster.admin().transfer_leader(node, broker_name=self.cluster.broker_name)
             await trio.sleep(BETWEEN_KILLS_S)
-
-
-async def create_topic_and_group(
-    cluster: LocalCluster, name: str, kind: str = "NORMAL", queues: int = 2
-) -> None:
-    admin, cluster_name = cluster.admin(), cluster.cluster_name
-    await admin.update_topic(
-        name,
-        cluster=cluster_name,
-        read_queues=queues,
-        write_queues=queues,
-        attributes=f"+message.type={kind}",
-    )
-    await update_group(
-        admin, name, {"consume_message_orderly": kind == "FIFO"}, cluster=cluster_name
-    )

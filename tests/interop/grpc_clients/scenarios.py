@@ -22,19 +22,18 @@ from dledger_py.cluster.servers import ServerProcess
 from grpc_clients import differential
 from grpc_clients.application import Schedule
 from grpc_clients.balancer import open_balancer
-from grpc_clients.checks import CHECKS, LITE_CHECKS, OLDEST_CHECKS, REFUSED
+from grpc_clients.catalog import BATCHES, CHECKS, OLDEST_CHECKS, REFUSALS
 from grpc_clients.deliveries import longest_pause_s
-from grpc_clients.intended import INTENDED
 from grpc_clients.libraries import CANNOT, LACKS, LIBRARIES, NOT_TRIED, OLDEST
 from grpc_clients.rounds import Outcome, Round
 
 BROKERS_KILLED, BALANCER_KILLED = "grpc-brokers-killed", "grpc-balancer-killed"
-OLDEST_ROUND, LITE_ROUND = "grpc-oldest", "grpc-lite"
+OLDEST_ROUND = "grpc-oldest"
 FULL_ROUNDS = ("grpc-brokers", BROKERS_KILLED, "grpc-proxy", "grpc-proxy-killed", BALANCER_KILLED)
-ROUNDS = (*FULL_ROUNDS, OLDEST_ROUND, LITE_ROUND)
-DIFFERENTIAL = "grpc-differential"
-SCENARIOS = (*ROUNDS, DIFFERENTIAL)
-NO_NEW_TOPICS = {"auto_create_topics": "false"}
+ROUNDS = (*FULL_ROUNDS, OLDEST_ROUND)
+DIFFERENTIAL, LITE_DIFFERENTIAL = "grpc-differential", "grpc-lite-differential"
+COMPARISONS = {DIFFERENTIAL: differential.PROXIES, LITE_DIFFERENTIAL: differential.SERVERS}
+SCENARIOS = (*ROUNDS, *COMPARISONS)
 FREQUENT_CHECKS = {"transaction_check_interval_ms": "5000"}
 
 
@@ -49,7 +48,7 @@ def wanted(options: argparse.Namespace) -> list[str]:
 def programs(options: argparse.Namespace) -> list[Program]:
     names = set()
     for scenario in wanted(options):
-        names |= {"python"} if scenario == DIFFERENTIAL else set(_clients(scenario, options))
+        names |= {"python"} if scenario in COMPARISONS else set(_clients(scenario, options))
     return [library for name, library in LIBRARIES.items() if name in names]
 
 
@@ -59,24 +58,26 @@ def _clients(round_name: str, options: argparse.Namespace) -> list[str]:
     return [client for client in LIBRARIES if client in options.clients]
 
 
-def _checks(round_name: str, options: argparse.Namespace) -> list[str]:
-    """Return the checks of a round.
-
-    The lite checks have their own round, because a rejected lite consumer takes a long time to fail
-    and would delay the other checks.
-    """
-    refuses = options.secure and not round_name.endswith("-killed")
-    usual = [name for name in CHECKS if name not in LITE_CHECKS and (name != REFUSED or refuses)]
-    checks = {OLDEST_ROUND: OLDEST_CHECKS, LITE_ROUND: LITE_CHECKS}.get(round_name, usual)
-    return [check for check in checks if check in (options.checks or CHECKS)]
+def _batches(round_name: str, options: argparse.Namespace) -> dict[str, list[str]]:
+    """Return the checks of a round, by batch."""
+    chosen = set(options.checks or CHECKS)
+    if round_name == OLDEST_ROUND:
+        chosen &= set(OLDEST_CHECKS)
+    if not options.secure or round_name.endswith("-killed"):
+        chosen -= set(REFUSALS)
+    return {name: [check for check in batch if check in chosen] for name, batch in BATCHES.items()}
 
 
 async def run(options: argparse.Namespace, folder: Path) -> list[Result]:
     results = []
     for name in wanted(options):
         print(f"{name} …", flush=True)
-        play = _compare if name == DIFFERENTIAL else _round
-        results += await play(name, options, folder)
+        if name in COMPARISONS:
+            results += await _compare(name, options, folder)
+            continue
+        for batch, checks in _batches(name, options).items():
+            (folder / batch).mkdir(exist_ok=True)
+            results += await _round(name, batch, checks, options, folder / batch)
     if set(ROUNDS) & set(options.scenarios):
         for client in NOT_TRIED.keys() & options.clients:
             print(f"{client}: NOT TRIED with gRPC: {NOT_TRIED[client]}")
@@ -91,22 +92,24 @@ def _open_cluster(name: str, options: argparse.Namespace, folder: Path):
         groups=options.groups,
         secure=options.secure,
         stable_address=options.stable_address,
-        settings=NO_NEW_TOPICS if name == DIFFERENTIAL else FREQUENT_CHECKS,
+        settings=COMPARISONS[name].settings if name in COMPARISONS else FREQUENT_CHECKS,
     )
 
 
 async def _compare(name: str, options: argparse.Namespace, folder: Path) -> list[Result]:
     started_at = time.monotonic()
     async with _open_cluster(name, options, folder) as (cluster, _), _brokers(cluster) as endpoints:
-        calls, problems = await differential.run(cluster, endpoints[0], folder / name)
-    for difference in INTENDED:
+        calls, problems = await COMPARISONS[name].run(cluster, endpoints[0], folder / name)
+    for difference in COMPARISONS[name].intended:
         print(f"  intended: {difference.case}: {difference.reason}")
     return [_result("raw gRPC", f"{name}, {calls} calls", started_at, problems)]
 
 
-async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[Result]:
+async def _round(
+    name: str, batch: str, chosen: Sequence[str], options: argparse.Namespace, folder: Path
+) -> list[Result]:
     started_at, killed = time.monotonic(), name.endswith("-killed")
-    chosen, clients = _checks(name, options), _clients(name, options)
+    clients = _clients(name, options)
     if not (chosen and clients):
         return []
     cannot = LACKS | CANNOT if name in (BROKERS_KILLED, BALANCER_KILLED) else LACKS
@@ -126,7 +129,7 @@ async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[R
             },
             schedule=Schedule(killed),
         ).run()
-    _print_table(name, clients, chosen, outcomes)
+    _print_table(f"{name}, {batch}", clients, chosen, outcomes)
     results = []
     for client in clients:
         if client_outcomes := [outcome for outcome in outcomes if outcome.client == client]:
@@ -135,7 +138,7 @@ async def _round(name: str, options: argparse.Namespace, folder: Path) -> list[R
                 for outcome in client_outcomes
                 for text in outcome.application.problems
             ]
-            title = f"{name}, {len(client_outcomes)} checks"
+            title = f"{name}, {batch}, {len(client_outcomes)} checks"
             if len(client_outcomes) < len(chosen):
                 title += f", {len(chosen) - len(client_outcomes)} that it cannot do"
             results.append(_result(client, title, started_at, problems))

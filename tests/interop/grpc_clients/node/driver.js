@@ -29,9 +29,11 @@ const operations = {
     await clients.get(client).startup();
   },
 
-  async send({ client, topic, key, body, tag, note, group, due_s, half }) {
+  async send({ client, topic, key, body, tag, note, group, due_s, half, lite_topic, priority }) {
     const message = { topic, tag, keys: [key], body: Buffer.from(body), properties: new Map([['note', note]]) };
     if (group) message.messageGroup = group;
+    if (lite_topic) message.liteTopic = lite_topic;
+    if (priority !== undefined) message.priority = priority;
     if (due_s) message.deliveryTimestamp = new Date(due_s * 1000);
     const transaction = half ? clients.get(client).beginTransaction() : undefined;
     const receipt = await clients.get(client).send(message, transaction);
@@ -51,6 +53,9 @@ const operations = {
   ack: ({ client, message_id }) => clients.get(client).ack(received.get(client + message_id)),
   change: ({ client, message_id, invisible_s }) =>
     clients.get(client).changeInvisibleDuration(received.get(client + message_id), invisible_s * 1000),
+  subscribe: ({ client, lite_topic }) => clients.get(client).subscribeLite(lite_topic),
+  unsubscribe: ({ client, lite_topic }) => clients.get(client).unsubscribeLite(lite_topic),
+  subscriptions: ({ client }) => [...clients.get(client).getLiteTopicSet()],
   close: ({ client }) => clients.get(client).shutdown(),
 };
 
@@ -66,6 +71,8 @@ function described(view) {
     tag: view.tag,
     note: view.properties.get('note'),
     group: view.messageGroup || '',
+    lite_topic: view.liteTopic,
+    priority: view.priority,
     attempt: view.deliveryAttempt,
   };
 }

@@ -51,12 +51,14 @@ class Operations:
         opened.startup()
         self.clients[client] = opened
 
-    def send(self, client, topic, key, body, tag, note, group=None, due_s=None, half=False):
+    def send(self, client, topic, key, body, tag, note, due_s=None, half=False, **placement):
         message = rocketmq.Message()
         message.topic, message.keys, message.body, message.tag = topic, key, body.encode(), tag
         message.add_property("note", note)
-        if group:
-            message.message_group = group
+        if placement.get("group"):
+            message.message_group = placement["group"]
+        for name in placement.keys() & {"priority", "lite_topic"}:
+            setattr(message, name, placement[name])
         if due_s:
             message.delivery_timestamp = due_s
         producer = self.clients[client]
@@ -73,6 +75,15 @@ class Operations:
 
     def recall(self, client, topic, handle):
         self.clients[client].recall_message(topic, handle)
+
+    def subscribe(self, client, lite_topic):
+        self.clients[client].subscribe_lite(lite_topic)
+
+    def unsubscribe(self, client, lite_topic):
+        self.clients[client].unsubscribe_lite(lite_topic)
+
+    def subscriptions(self, client):
+        """Return None, because the client ignores evictions and does not expose its lite topics."""
 
     def receive(self, client, invisible_s):
         messages = self.clients[client].receive(16, invisible_s) or []
@@ -103,6 +114,8 @@ def described(message):
         "tag": message.tag,
         "note": message.properties.get("note"),
         "group": message.message_group or "",
+        "lite_topic": getattr(message, "lite_topic", None),
+        "priority": getattr(message, "priority", None),
         "attempt": message.delivery_attempt,
     }
 

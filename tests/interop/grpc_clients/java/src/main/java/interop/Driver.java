@@ -11,8 +11,10 @@ import java.io.InputStreamReader;
 import java.io.PrintStream;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutorService;
@@ -23,6 +25,8 @@ import org.apache.rocketmq.client.apis.ClientServiceProvider;
 import org.apache.rocketmq.client.apis.StaticSessionCredentialsProvider;
 import org.apache.rocketmq.client.apis.consumer.ConsumeResult;
 import org.apache.rocketmq.client.apis.consumer.FilterExpression;
+import org.apache.rocketmq.client.apis.consumer.LitePushConsumer;
+import org.apache.rocketmq.client.apis.consumer.LiteSimpleConsumer;
 import org.apache.rocketmq.client.apis.consumer.MessageListener;
 import org.apache.rocketmq.client.apis.consumer.SimpleConsumer;
 import org.apache.rocketmq.client.apis.message.MessageView;
@@ -37,8 +41,9 @@ public final class Driver {
         int id, callback;
         long dueS, invisibleS;
         boolean half;
+        Integer priority;
         String op, answer, client, kind, endpoints, user, secret;
-        String topic, group, tags, key, body, tag, note, messageId, handle;
+        String topic, group, tags, key, body, tag, note, messageId, handle, liteTopic;
     }
 
     private static final Gson JSON =
@@ -47,6 +52,7 @@ public final class Driver {
 
     private final ClientServiceProvider provider = ClientServiceProvider.loadService();
     private final Map<String, Closeable> clients = new ConcurrentHashMap<>();
+    private final Set<String> liteClients = ConcurrentHashMap.newKeySet();
     private final Map<String, Transaction> transactions = new ConcurrentHashMap<>();
     private final Map<String, MessageView> received = new ConcurrentHashMap<>();
     private final Map<Integer, CompletableFuture<String>> answers = new ConcurrentHashMap<>();
@@ -81,22 +87,49 @@ public final class Driver {
         Closeable client = clients.get(command.client);
         MessageView view = received.get(command.client + command.messageId);
         Duration invisible = Duration.ofSeconds(command.invisibleS);
+        if (liteClients.contains(command.client) && !command.op.equals("close")) {
+            return runLite(client, command, view, invisible);
+        }
         switch (command.op) {
-            case "open": clients.put(command.client, open(command)); break;
+            case "open":
+                clients.put(command.client, open(command));
+                if (command.kind.startsWith("lite-")) {
+                    liteClients.add(command.client);
+                }
+                break;
             case "send": return send((Producer) client, command);
             case "commit": transactions.get(command.messageId).commit(); break;
             case "rollback": transactions.get(command.messageId).rollback(); break;
             case "recall": ((Producer) client).recallMessage(command.topic, command.handle); break;
-            case "receive":
-                List<MessageView> views = ((SimpleConsumer) client).receive(16, invisible);
-                views.forEach(each -> received.put(command.client + each.getMessageId(), each));
-                return views.stream().map(Driver::described).toArray();
+            case "receive": return remember(command.client, ((SimpleConsumer) client).receive(16, invisible));
             case "ack": ((SimpleConsumer) client).ack(view); break;
             case "change": ((SimpleConsumer) client).changeInvisibleDuration(view, invisible); break;
             case "close": client.close(); break;
             default: throw new IllegalArgumentException(command.op);
         }
         return Map.of();
+    }
+
+    /** The lite consumers have no interface in common with each other or with other consumers. */
+    private Object runLite(Closeable client, Command command, MessageView view, Duration invisible) throws Exception {
+        switch ((client instanceof LitePushConsumer ? "push " : "") + command.op) {
+            case "push subscribe": ((LitePushConsumer) client).subscribeLite(command.liteTopic); break;
+            case "push unsubscribe": ((LitePushConsumer) client).unsubscribeLite(command.liteTopic); break;
+            case "push subscriptions": return ((LitePushConsumer) client).getLiteTopicSet();
+            case "subscribe": ((LiteSimpleConsumer) client).subscribeLite(command.liteTopic); break;
+            case "unsubscribe": ((LiteSimpleConsumer) client).unsubscribeLite(command.liteTopic); break;
+            case "subscriptions": return ((LiteSimpleConsumer) client).getLiteTopicSet();
+            case "receive": return remember(command.client, ((LiteSimpleConsumer) client).receive(16, invisible));
+            case "ack": ((LiteSimpleConsumer) client).ack(view); break;
+            case "change": ((LiteSimpleConsumer) client).changeInvisibleDuration(view, invisible); break;
+            default: throw new IllegalArgumentException(command.op);
+        }
+        return Map.of();
+    }
+
+    private Object remember(String client, List<MessageView> views) {
+        views.forEach(view -> received.put(client + view.getMessageId(), view));
+        return views.stream().map(Driver::described).toArray();
     }
 
     private Closeable open(Command command) throws Exception {
@@ -137,6 +170,12 @@ public final class Driver {
         if (command.group != null && !command.group.isEmpty()) {
             message.setMessageGroup(command.group);
         }
+        if (command.liteTopic != null) {
+            message.setLiteTopic(command.liteTopic);
+        }
+        if (command.priority != null) {
+            message.setPriority(command.priority);
+        }
         if (command.dueS != 0) {
             message.setDeliveryTimestamp(command.dueS * 1000);
         }
@@ -162,14 +201,21 @@ public final class Driver {
     }
 
     private static Map<String, Object> described(MessageView view) {
-        return Map.of(
+        Map<String, Object> fields = new HashMap<>(Map.of(
             "message_id", view.getMessageId().toString(),
             "key", String.join(" ", view.getKeys()),
             "body", UTF_8.decode(view.getBody()).toString(),
             "tag", view.getTag().orElse(""),
             "note", view.getProperties().getOrDefault("note", ""),
             "group", view.getMessageGroup().orElse(""),
-            "attempt", view.getDeliveryAttempt());
+            "attempt", view.getDeliveryAttempt()));
+        try {
+            view.getLiteTopic().ifPresent(name -> fields.put("lite_topic", name));
+            view.getPriority().ifPresent(priority -> fields.put("priority", priority));
+        } catch (NoSuchMethodError error) {
+            // The oldest release has neither field.
+        }
+        return fields;
     }
 
     private static void write(Map<String, Object> line) {
