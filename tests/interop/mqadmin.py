@@ -10,7 +10,7 @@ from __future__ import annotations
 import re
 import subprocess
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -49,6 +49,8 @@ class Step:
     """Whether to retry until the output matches, because another process has to act first."""
     needs_leader: bool = False
     """Whether the output matches only if `routed` points to the leader."""
+    prepare: Callable[[Access, str], Awaitable[None]] | None = None
+    """Creates state that no subcommand can create. It is given the leader's address."""
 
 
 def step(
@@ -334,6 +336,8 @@ class MQAdminRun:
         if command.startswith("AS "):
             self._sign_as(*command.split()[1:])
             return
+        if current.prepare is not None:
+            await current.prepare(self.access, self.known["leader"])
         deadline = trio.current_time() + WAIT_LIMIT_S
         while True:
             output = await self._ask(command)

@@ -34,9 +34,10 @@ from features import Check
 from grpc_clients import scenarios as grpc
 from grpc_clients.libraries import LIBRARIES
 from history_checks import History
-from matrix import CLIENTS, REQUEST, SQL, STEADY, TRANSACTIONS, table
+from matrix import CLIENTS, JAVA_55, REQUEST, SQL, STEADY, TRANSACTIONS, table
 from mqadmin import STEPS, MQAdminRun
 from mqadmin_access import ACCESS_STEPS
+from mqadmin_lite import LITE_STEPS
 from oldest_releases import oldest_of
 from programs import BUILD, GO_SNAPSHOT, PROGRAMS, TOOLS, BuildFailed, Program
 from proxy import ProxyRun, fetch_jars
@@ -312,7 +313,8 @@ def _tools_wanted(options: argparse.Namespace) -> list[str]:
 async def _tool(program: Program, options: argparse.Namespace, folder: Path) -> list[Result]:
     """Run mqadmin on separate clusters, because each step's output depends on earlier steps."""
     tool, results = TOOLS[program.name], []
-    for name, steps, secure in ((MQADMIN, STEPS, options.secure), (USERS, ACCESS_STEPS, True)):
+    usual = (*STEPS, *LITE_STEPS) if program.client is JAVA_55 else STEPS
+    for name, steps, secure in ((MQADMIN, usual, options.secure), (USERS, ACCESS_STEPS, True)):
         if name not in options.scenarios:
             continue
         _print(f"{tool.name}: {name} …")
