@@ -1,0 +1,72 @@
+"""Proposes the claims of a pop, and keeps the selection's cursors in step with the outcome."""
+
+from collections.abc import Sequence
+
+from attrs import asdict
+
+from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
+from dledger_py.broker.pop.selected import SelectedMessages
+from dledger_py.broker.pop.selection import PopSelection
+from dledger_py.broker.state.commands.pops import KeyedPop, Pop
+from dledger_py.broker.state.pops import Claim, KeyedClaim
+from dledger_py.broker.state.replies import Reason
+from dledger_py.remoting.commands.pop import PopMessage
+
+
+def _ignore(*_outcome: object) -> None:
+    """Do nothing. This is the default callback."""
+
+
+def propose_claims(
+    selection: PopSelection,
+    request: PopMessage,
+    parts: Sequence[SelectedMessages],
+    on_result: PopCallback = _ignore,
+    on_error: ErrorCallback = _ignore,
+) -> None:
+    """Add a pop of the selected messages to the next log entry. One callback is called later."""
+    cursors = [selection.mark_proposed(part) for part in parts]
+
+    def release_cursors(outcomes: Outcomes) -> None:
+        for part, cursor, outcome in zip(parts, cursors, outcomes, strict=True):
+            selection.mark_completed(part, cursor, succeeded=not isinstance(outcome, Reason))
+
+    def on_applied(stamped_ms: int, outcomes: Outcomes) -> None:
+        release_cursors(outcomes)
+        on_result(stamped_ms, outcomes)
+
+    def on_lost(error: Exception) -> None:
+        release_cursors((Reason.OUTDATED,) * len(parts))
+        on_error(error)
+
+    selection.broker.pop_batch.pop(_command(request, parts), on_applied, on_lost)
+
+
+def _command(request: PopMessage, parts: Sequence[SelectedMessages]) -> Pop:
+    group, invisible_ms = request.consumer_group, request.invisible_time
+    attempt_id = (request.attempt_id or "") if request.order else ""
+    claims = tuple(part.claim for part in parts)
+    if any(isinstance(claim, KeyedClaim) for claim in claims):
+        return KeyedPop(
+            group=group,
+            invisible_ms=invisible_ms,
+            ordered=True,
+            attempt_id=attempt_id,
+            claims=tuple(map(_as_keyed, claims)),
+        )
+    return Pop(
+        group=group,
+        invisible_ms=invisible_ms,
+        ordered=request.order,
+        attempt_id=attempt_id,
+        claims=claims,
+    )
+
+
+def _as_keyed(claim: Claim) -> KeyedClaim:
+    """Convert a claim for messages that were popped in order per queue, which admits nothing."""
+    return (
+        claim
+        if isinstance(claim, KeyedClaim)
+        else KeyedClaim(**asdict(claim, recurse=False), admitted=())
+    )
