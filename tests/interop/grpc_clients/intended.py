@@ -1,8 +1,9 @@
-"""The intended differences between our proxy and Apache's proxy 5.3.3, with their reasons."""
+"""The intended differences between our responses and Apache's, with their reasons."""
 
 from grpc_clients.comparison import Intended
 
 CODE = ".0.status.code"
+MESSAGE = ".0.status.message"
 NUMBER = r"\d+|absent"
 
 INTENDED = (
@@ -26,7 +27,7 @@ INTENDED = (
     ),
     Intended(
         "ReceiveMessage: illegal tags",
-        ".0.status.message",
+        MESSAGE,
         "expression format is not correct",
         "Apache's passes on the text of an inner exception, `subString split error`",
     ),
@@ -68,5 +69,105 @@ INTENDED = (
         "both proxies write to the broker's one queue of half messages, and one of delayed ones",
     ),
 )
+"""The differences from Apache's proxy 5.3.3."""
 
-LITE_INTENDED = ()
+LITE_INTENDED = (
+    Intended(
+        "(Telemetry|Heartbeat|NotifyClientTermination): LITE_SIMPLE_CONSUMER in a lite group",
+        CODE,
+        "OK",
+        "Apache's proxy 5.5.0 does not support lite simple consumers",
+    ),
+    Intended(
+        "Heartbeat: (PUSH|SIMPLE)_CONSUMER in a lite group"
+        "|ReceiveMessage: lite consumer in an ordinary group",
+        CODE,
+        "ILLEGAL_CONSUMER_GROUP",
+        "we repeat why the settings were rejected; Apache's reports only that they are missing",
+    ),
+    Intended(
+        "NotifyClientTermination: (PUSH|SIMPLE)_CONSUMER in a lite group",
+        CODE,
+        "OK",
+        "a client may terminate without having sent its settings to this proxy",
+    ),
+    Intended(
+        "ReceiveMessage: lite.*",
+        r".*\.user_properties.INNER_MULTI_DISPATCH",
+        "absent",
+        "Apache's exposes an internal property as a user property",
+    ),
+    Intended(
+        "ReceiveMessage: lite filter",
+        CODE,
+        "OK",
+        "lite topics have no filters; Apache's proxy discards the messages with other tags",
+    ),
+    Intended(
+        "drain: after a lite dead letter",
+        ".0.delivered.a",
+        "1",
+        "Apache's broker also appends a dead letter to its lite topic, and delivers it again",
+    ),
+    Intended(
+        "SendMessage: batch (of lite messages|with priorities)",
+        r".0.entries.(0.message_id|1\..*)",
+        r"ID\d{4}|1|OK",
+        "we return one entry per message; Apache's joins the ids in one entry",
+    ),
+    Intended(
+        "SendMessage: negative priority",
+        CODE,
+        "BAD_REQUEST",
+        "this is the client's mistake, but Apache's reports INTERNAL_SERVER_ERROR",
+    ),
+    Intended(
+        "SendMessage: priority and lite topic",
+        CODE,
+        "MESSAGE_PROPERTY_CONFLICT_WITH_TYPE",
+        "Apache's accepts the message, although no lite consumer can bind to a PRIORITY topic",
+    ),
+    Intended(
+        "SendMessage: .* lite topic name|SyncLiteSubscription: add .* name",
+        MESSAGE,
+        "invalid lite topic name .*",
+        "our message contains the name and the complete rule",
+    ),
+    Intended(
+        "SendMessage: new lite topic above the quota|SyncLiteSubscription: far above the quota",
+        MESSAGE,
+        ".*(already has 100|at most 2) lite topics.*",
+        "our message explains the limit",
+    ),
+    Intended(
+        "SyncLiteSubscription: (ordinary group|unknown group|wildcard, add)",
+        MESSAGE,
+        ".* (is not a lite group|receives all lite topics).*",
+        "our message explains what is wrong with the group",
+    ),
+    Intended(
+        "SyncLiteSubscription: empty offset option",
+        CODE,
+        "OK",
+        "an empty option keeps the offset; Apache's reports INTERNAL_SERVER_ERROR",
+    ),
+    Intended(
+        "SyncLiteSubscription: (negative (offset|tail)|(remove|replace with) an illegal name)",
+        CODE,
+        "BAD_REQUEST|ILLEGAL_LITE_TOPIC",
+        "Apache's does not validate offsets, and validates names only for PARTIAL_ADD",
+    ),
+    Intended(
+        "SyncLiteSubscription: one above the quota",
+        CODE,
+        "LITE_SUBSCRIPTION_QUOTA_EXCEEDED",
+        "our broker enforces the quota; Apache's relies on clients unless one request is far above",
+    ),
+    Intended(
+        "Telemetry: eviction, after COMPLETE_ADD",
+        ".0(.notify_unsubscribe_lite_command.lite_topic)?",
+        "absent|a",
+        "we notify an evicted client again; Apache's 5.5.0 gives it the lite topic back",
+    ),
+)
+"""The differences from Apache's proxy and broker 5.5.0."""

@@ -190,13 +190,6 @@ async def lite_receives(caller: Caller) -> None:
     await caller.receive("lite filter", filter_expression={"type": "TAG", "expression": "other"})
 
 
-async def lite_simple(caller: Caller) -> None:
-    await caller.settings("lite simple", SIMPLE)
-    await _sync(caller, "lite simple", "PARTIAL_ADD", "a")
-    await _fill(caller, "lite simple", "ab", [0])
-    await caller.drain("lite simple")
-
-
 async def lite_dead_letters(caller: Caller) -> None:
     await caller.settings("lite dead letters", PUSH)
     await _sync(caller, "lite dead letters", "PARTIAL_ADD", "a")
@@ -312,9 +305,7 @@ SCRIPTS = {
         (lite_sends, lite_sessions, invalid_syncs, actions, offset_options, shared),
         Resources("LITE", queues=8),
     ),
-    **dict.fromkeys(
-        (lite_receipts, lite_receives, lite_simple, lite_dead_letters), Resources("LITE", queues=8)
-    ),
+    **dict.fromkeys((lite_receipts, lite_receives, lite_dead_letters), Resources("LITE", queues=8)),
     exclusive: Resources("LITE", EXCLUSIVE),
     reset_on_eviction: Resources("LITE", EXCLUSIVE | {"lite.sub.reset.offset.exclusive": "true"}),
     reset_on_unsubscribe: Resources("LITE", {"lite.sub.reset.offset.unsubscribe": "true"}),
