@@ -34,7 +34,7 @@ is shared with sockets and log segments.
 
 # These characters are legal in Linux file names, but not on every system.
 _FILE_NAME_TRANSLATION = str.maketrans("%|", "~,")
-_VALID_TOPIC_NAME = re.compile(r"[%|A-Za-z0-9_+-]{1,255}")
+_VALID_TOPIC_NAME = re.compile(r"[$%|A-Za-z0-9_+-]{1,255}")
 
 Key = tuple[str, int, str]
 """(topic, queue id, file name)."""
