@@ -41,6 +41,7 @@ class Caller:
         *,
         client_id: str | None = None,
         timeout_s: int = 30,
+        language: str = "PYTHON",
         **request: Any,
     ) -> list[Json]:
         responses = await self.driver.call(
@@ -50,6 +51,7 @@ class Caller:
             request=request,
             client_id=self.name if client_id is None else client_id,
             timeout_s=timeout_s,
+            language=language,
         )
         return self.record(f"{method}: {case}", responses)
 

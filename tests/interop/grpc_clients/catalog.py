@@ -67,6 +67,9 @@ WORK_QUEUES = {
     **_ordered_checks("keyed", KEYED),
     "keyed-blocked": Check(work_queue_checks.blocked, KEYED),
     **_ordered_checks("lite", LITE),
+    "lite-unordered-dead-letters": Check(
+        checks.dead_letters, evolve(LITE, ordered=False, retries=RETRIES)
+    ),
     "lite-blocked": Check(work_queue_checks.blocked, LITE),
     **{
         f"lite-{run.__name__}-{kind}": Check(partial(run, kind=kind), resources)

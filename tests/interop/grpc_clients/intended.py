@@ -104,6 +104,12 @@ LITE_INTENDED = (
         "lite topics have no filters; Apache's proxy discards the messages with other tags",
     ),
     Intended(
+        "drain: split name",
+        ".0.delivered.ab?",
+        "absent|0",
+        "we join the characters that the Python client 5.1.2 sends instead of a name",
+    ),
+    Intended(
         "drain: after a lite dead letter",
         ".0.delivered.a",
         "1",

@@ -190,6 +190,14 @@ async def lite_receives(caller: Caller) -> None:
     await caller.receive("lite filter", filter_expression={"type": "TAG", "expression": "other"})
 
 
+async def split_name(caller: Caller) -> None:
+    """Subscribe like the Python client 5.1.2, which sends each character as a separate name."""
+    await caller.settings("split name", PUSH)
+    await _sync(caller, "split name", "PARTIAL_ADD", "a", "b", language="PYTHON")
+    await _fill(caller, "split name", ("a", "ab"), [0])
+    await caller.drain("split name")
+
+
 async def lite_dead_letters(caller: Caller) -> None:
     await caller.settings("lite dead letters", PUSH)
     await _sync(caller, "lite dead letters", "PARTIAL_ADD", "a")
@@ -267,8 +275,8 @@ async def _fill(caller: Caller, case: str, names: Iterable[str], numbers: Iterab
 
 
 async def _sync(caller: Caller, case: str, action: str, *names: str, **changes: Any) -> None:
-    request = {"action": action, "lite_topic_set": names}
-    await caller.in_group("SyncLiteSubscription", case, **request, **changes)
+    request = {"action": action, "lite_topic_set": names, "language": "JAVA"}
+    await caller.in_group("SyncLiteSubscription", case, **request | changes)
 
 
 async def _consume_first(caller: Caller, case: str) -> None:
@@ -305,7 +313,9 @@ SCRIPTS = {
         (lite_sends, lite_sessions, invalid_syncs, actions, offset_options, shared),
         Resources("LITE", queues=8),
     ),
-    **dict.fromkeys((lite_receipts, lite_receives, lite_dead_letters), Resources("LITE", queues=8)),
+    **dict.fromkeys(
+        (lite_receipts, lite_receives, split_name, lite_dead_letters), Resources("LITE", queues=8)
+    ),
     exclusive: Resources("LITE", EXCLUSIVE),
     reset_on_eviction: Resources("LITE", EXCLUSIVE | {"lite.sub.reset.offset.exclusive": "true"}),
     reset_on_unsubscribe: Resources("LITE", {"lite.sub.reset.offset.unsubscribe": "true"}),

@@ -21,6 +21,8 @@ class Resources:
     topic_type: str = "NORMAL"
     group_attributes: Mapping[str, str] = Factory(dict)
     queues: int = 2
+    ordered: bool = True
+    """Whether the group of a FIFO or LITE topic has `consumeMessageOrderly`."""
     retries: int | None = None
     """The number of retries with `RETRY_POLICY`, or None for the default policy."""
 
@@ -36,7 +38,7 @@ class Resources:
         if self.topic_type == "LITE":
             attributes["+lite.bind.topic"] = name
         settings = {
-            "consume_message_orderly": self.topic_type in ("FIFO", "LITE"),
+            "consume_message_orderly": self.ordered and self.topic_type in ("FIFO", "LITE"),
             "attributes": attributes,
         }
         if self.retries is not None:

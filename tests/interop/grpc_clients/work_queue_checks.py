@@ -12,7 +12,9 @@ from grpc_clients.application import LITE_TOPICS, POLL_S, Application, wait_unti
 from grpc_clients.checks import UNAUTHORIZED, send_stream, start_with_simple_consumer
 from grpc_clients.program import CallFailed
 
-PRIORITY_LEVELS = 4
+PRIORITY_LEVELS = 5
+"""The number of queues. The check sends priorities 1 to 5, because the Node client rejects 0."""
+
 PRIORITY_MESSAGES = 40
 """More than one receive can return, so that the order between receives is also checked."""
 
@@ -34,7 +36,7 @@ async def priority(app: Application, kind: str) -> None:
     for number in range(PRIORITY_MESSAGES):
         if number == PRIORITY_MESSAGES // 2:
             await app.halfway()
-        await app.send(f"m{number}", priority=number % (PRIORITY_LEVELS + 1))
+        await app.send(f"m{number}", priority=1 + number % PRIORITY_LEVELS)
     await app.schedule.kills_done.wait()
     await _open_after_kills(app, kind)
     async with _consuming(app, kind, [kind]):

@@ -49,6 +49,8 @@ class Operations:
             opened = rocketmq.PushConsumer(config, group, Callbacks(client), subscription)
         asyncio.set_event_loop(MAIN_LOOP)  # The oldest release expects the main thread's loop.
         opened.startup()
+        if kind == "lite-simple":  # It cannot subscribe until its settings have arrived.
+            opened._init_settings_event.wait(10)
         self.clients[client] = opened
 
     def send(self, client, topic, key, body, tag, note, due_s=None, half=False, **placement):

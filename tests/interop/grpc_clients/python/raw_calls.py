@@ -16,7 +16,7 @@ class Operations:
     def __init__(self):
         self.streams = {}
 
-    def call(self, endpoint, method, request, client_id, timeout_s):
+    def call(self, endpoint, method, request, client_id, timeout_s, language):
         """Make a call and return all responses.
 
         For Telemetry, return only the first response and keep the stream open for `read`.
@@ -30,7 +30,7 @@ class Operations:
         )
         metadata = [
             ("x-mq-client-id", client_id),
-            ("x-mq-language", "PYTHON"),
+            ("x-mq-language", language),
             ("x-mq-client-version", "5.1.2"),
         ]
         requests = queue.SimpleQueue()
