@@ -104,7 +104,11 @@ async def exclusive(app: Application, kind: str) -> None:
         await trio.sleep(max(0, synced_s - time.time()))
         for number in range(4):
             await _expect_consumer(app, f"later-{number}", name, "second")
-        app.expect("lite topics after eviction", await app.call("subscriptions", "first") or [], [])
+        if (names := await app.call("subscriptions", "first")) is None:  # It ignores evictions.
+            await app.call("unsubscribe", "first", lite_topic=name)
+            await _expect_consumer(app, "after-unsubscribing", name, "second")
+        else:
+            app.expect("lite topics after the eviction", names, [])
         await app.call("subscribe", "first", lite_topic=name)
         await _expect_consumer(app, "taken-back", name, "first")
 

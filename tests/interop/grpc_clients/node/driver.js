@@ -55,7 +55,7 @@ const operations = {
     clients.get(client).changeInvisibleDuration(received.get(client + message_id), invisible_s * 1000),
   subscribe: ({ client, lite_topic }) => clients.get(client).subscribeLite(lite_topic),
   unsubscribe: ({ client, lite_topic }) => clients.get(client).unsubscribeLite(lite_topic),
-  subscriptions: ({ client }) => [...clients.get(client).getLiteTopicSet()],
+  subscriptions: () => null, // The client ignores evictions, so its set is out of date.
   close: ({ client }) => clients.get(client).shutdown(),
 };
 
