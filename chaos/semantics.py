@@ -1,9 +1,9 @@
 """A scenario that kills leaders while the broker's advanced features are in use.
 
 In addition to the usual load, the scenario exercises delayed messages and recalls, transactions
-with and without transaction checks, queue handovers between ordered consumers, retries, and pop
-consumers. At the end, the scenario reads every topic in full. This shows whether a new leader
-dropped or repeated any of the old leader's pending work.
+with and without transaction checks, queue handovers between ordered consumers, retries, pop
+consumers, message groups, lite topics and priorities. At the end, the scenario reads the topics in
+full. This shows whether a new leader dropped or repeated any of the old leader's pending work.
 """
 
 from collections.abc import AsyncIterator
@@ -16,7 +16,7 @@ from typing import Final
 import trio
 from attrs import define, frozen
 
-from chaos.checkers import order, pops, positions, retries, timers, transactions
+from chaos.checkers import order, pops, positions, retries, sequences, timers, transactions
 from chaos.checkers.history import History
 from chaos.load import RECOVERY_TIMEOUT_S, Load, Say, under_load
 from chaos.nemesis.members import hand_over, kill, pause, recover
@@ -29,6 +29,8 @@ from chaos.workloads.pops import QUEUES as POP_QUEUES
 from chaos.workloads.pops import PopWorkload
 from chaos.workloads.retries import QUEUES as RETRY_QUEUES
 from chaos.workloads.retries import RetryWorkload
+from chaos.workloads.sequences import CLIENTS as SEQUENCE_CLIENTS
+from chaos.workloads.sequences import TOPIC_TYPES, SequenceWorkload, create_topics_and_groups
 from chaos.workloads.timers import QUEUES as TIMER_QUEUES
 from chaos.workloads.timers import TimerWorkload
 from chaos.workloads.topic_reader import TopicReader
@@ -98,6 +100,7 @@ CHECKERS: Final[tuple[Checker, ...]] = (
     *order.CHECKERS,
     *retries.CHECKERS,
     *pops.CHECKERS,
+    *sequences.CHECKERS,
 )
 
 PENDING_CHECKERS: Final[tuple[Checker, ...]] = (
@@ -107,6 +110,7 @@ PENDING_CHECKERS: Final[tuple[Checker, ...]] = (
     order.unhandled,
     retries.retries_lost,
     pops.pops_lost,
+    sequences.sequences_lost,
 )
 """The checkers whose findings may be temporary, because a missing message may still arrive."""
 
@@ -191,7 +195,8 @@ def _check(history: History) -> Verdict:
         findings=[f"wrongly_checked: {finding}" for finding in wrongly_checked],
         extra_checkers=CHECKERS,
         figures=[
-            module.figures(history) for module in (timers, transactions, order, retries, pops)
+            module.figures(history)
+            for module in (timers, transactions, order, retries, pops, sequences)
         ],
     )
 
@@ -210,6 +215,7 @@ async def feature_workloads(
         await admin.update_topic(
             topic, cluster=cluster.cluster_name, read_queues=queues, write_queues=queues
         )
+    await create_topics_and_groups(admin, cluster.cluster_name)
     check_sender, checks = trio.open_memory_channel[Frame](10_000)
     async with (
         connect(namesrv) as client,
@@ -227,6 +233,9 @@ async def feature_workloads(
         order_workload = OrderWorkload(attempts=attempts, client=client)
         retry_workload = RetryWorkload(attempts=attempts, client=client)
         pop_workload = PopWorkload(attempts=attempts)
+        sequence_workload = SequenceWorkload(namesrv=namesrv, recorder=recorder)
+        for number in range(SEQUENCE_CLIENTS):
+            await background.start(sequence_workload.consume, f"worker{number}")
         background.start_soon(attempts.send_heartbeats, transactions.TOPIC, HEARTBEAT)
         background.start_soon(transaction_workload.respond_to_checks)
         background.start_soon(retry_workload.consume)
@@ -240,6 +249,8 @@ async def feature_workloads(
             producers.start_soon(transaction_workload.produce, stopped)
             producers.start_soon(retry_workload.produce, stopped)
             producers.start_soon(pop_workload.produce, stopped)
+            for topic in TOPIC_TYPES:
+                producers.start_soon(sequence_workload.produce, client, topic, stopped)
             for key, queue in order_workload.key_assignments():
                 producers.start_soon(order_workload.produce, key, queue, stopped)
             yield

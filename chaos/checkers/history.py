@@ -250,6 +250,60 @@ class PopAcknowledged:
 
 
 @frozen(kw_only=True)
+class Enqueued:
+    """The send of a message was acknowledged. `key` names its message group or lite topic."""
+
+    topic: str
+    key: str
+    number: int
+
+
+@frozen(kw_only=True)
+class Leased:
+    """A consumer received these messages of a key, and holds them until `until_ms`."""
+
+    group: str
+    consumer: str
+    key: str
+    numbers: tuple[int, ...]
+    sent_keys: tuple[str, ...]
+    """The key of each message according to its body."""
+    began_ms: int
+    """When the pop started, on the same clock as `AckConfirmed.at_ms`."""
+    popped_ms: int
+    until_ms: int
+
+
+@frozen(kw_only=True)
+class Returned:
+    """A consumer is about to acknowledge a message, or to return it for another delivery."""
+
+    group: str
+    consumer: str
+    key: str
+    number: int
+    acknowledged: bool
+
+
+@frozen(kw_only=True)
+class AckConfirmed:
+    """The broker confirmed an acknowledgement before the message's invisible time expired."""
+
+    group: str
+    key: str
+    number: int
+    at_ms: int
+
+
+@frozen(kw_only=True)
+class Discarded:
+    """The messages with numbers below `below` expired or were trimmed. None stands for all keys."""
+
+    key: str | None
+    below: int
+
+
+@frozen(kw_only=True)
 class Found:
     """A message that was read at this queue and offset, either during the run or after it."""
 
@@ -284,6 +338,11 @@ Event = (
     | SentBack
     | Popped
     | PopAcknowledged
+    | Enqueued
+    | Leased
+    | Returned
+    | AckConfirmed
+    | Discarded
     | Found
 )
 Kind = TypeVar("Kind")

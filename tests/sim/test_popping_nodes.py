@@ -3,7 +3,8 @@
 import pytest
 
 from chaos.sim.nodes.run import run
-from dledger_py.broker.state.pops import OrderedState, Pops
+from dledger_py.broker.state.ordered_pops import OrderedState
+from dledger_py.broker.state.pops import Pops
 
 SEED_WITH_POPS = 3
 

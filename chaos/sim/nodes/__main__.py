@@ -39,6 +39,9 @@ class Totals:
         self.trace = result.trace
         for name in (
             "acknowledged",
+            "leases",
+            "expirations",
+            "trims",
             "frames",
             "elections",
             "starts",

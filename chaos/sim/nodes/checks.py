@@ -10,8 +10,10 @@
 - W8: Consume queues are the same on all members.
 - W9: The cluster makes progress once it is healed (checked in world.py).
 - W10: An applied entry is on the disks of a majority.
-- W11: No message expires during a run.
+- W11: No message expires during a run, unless the log has a size limit.
 - W12: The leader's time is close to the true time.
+
+`pop_clients` checks W13, and `lite_checks` checks W14 to W16.
 
 Votes and terms are read from the network traffic, as the other members see them. Logs are compared
 byte for byte, using the simulated files. `chaos.checkers` checks what clients observe.
@@ -26,9 +28,11 @@ from attrs import define, field
 
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import EPOCH_NS
+from chaos.sim.nodes.lite_checks import check_lite_state
 from chaos.sim.nodes.members import PEER_PORT, Member
 from chaos.sim.nodes.network import SimSocket
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import SnapshotPoint, capture
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
@@ -251,7 +255,8 @@ class Checks:
         assert member.broker is not None
         context = member.broker.context
         for topic, queue_id in context.state.queues.all():
-            if expired := context.state.queues.min_offset(topic, queue_id):
+            expired = context.state.queues.min_offset(topic, queue_id)
+            if expired and not member.config.retention_bytes:
                 raise Violation(f"W11: {expired} messages of {topic} expired on {member.name}")
         if not member.leads:
             return
@@ -271,7 +276,7 @@ class Checks:
         for member in members:
             broker = member.broker
             assert broker is not None
-            for topic in broker.context.state.topics.names():
+            for topic in (*broker.context.state.topics.names(), LITE_INDEX):
                 for queue_id in broker.context.state.queues.queue_ids(topic):
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
@@ -293,6 +298,7 @@ class Checks:
         index = applier.applied_index
         if not index:
             return
+        check_lite_state(broker.context.state)
         at = SnapshotPoint(
             index=index, term=applier.applied_term, position=applier.applied_position
         )

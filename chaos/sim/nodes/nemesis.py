@@ -67,7 +67,7 @@ def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
             return not skewed_members or (
                 len(skewed_members) == 1 and len(world.members) > 3 and operator.has_all_voters()
             )
-        case "torn write":
+        case "torn write" | "lost queues":
             return member.alive
         case _:
             return True
@@ -299,6 +299,16 @@ async def _empty(world: World, fault: Fault, member: Member, other: Member) -> N
     await _restart_later(world, fault, member)
 
 
+async def _lose_queues(world: World, fault: Fault, member: Member, other: Member) -> None:
+    """Delete a member's consume queue files. The member rebuilds them from its log."""
+    assert member.process is not None
+    while not member.ended.is_set():  # Other faults may restart the member meanwhile.
+        member.process.die()
+        await member.ended.wait()
+    world.folders.empty(member.config.data_dir / "consumequeue")
+    await _restart_later(world, fault, member)
+
+
 async def _name_server_kill(world: World, fault: Fault, member: Member, other: Member) -> None:
     world.kill_namesrv()
     await trio.sleep(fault.for_s)
@@ -328,5 +338,6 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "transfer": _transfer,
     "send away": _remove_and_add_back,
     "empty": _empty,
+    "lost queues": _lose_queues,
     "name server kill": _name_server_kill,
 }

@@ -14,6 +14,8 @@ from attrs import frozen
 LEADER = "leader"
 """A target that refers to whichever member is the leader at the time of the fault."""
 
+LOST_QUEUES_INTERVAL_S = 10.0
+
 
 @frozen(kw_only=True)
 class Fault:
@@ -120,6 +122,15 @@ def draw(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Faul
         faults.append(KINDS[kind][1](random, at_s, target, other))
         at_s += random.expovariate(1 / pause_s)
     return tuple(faults)
+
+
+def draw_lost_queues(random: Random, members: tuple[str, ...], seconds: float) -> tuple[Fault, ...]:
+    """Generate faults that make a member rebuild its consume queues and its lite index."""
+    draw_fault = _uniform_fault("lost queues", (0.05, 2.0))
+    return tuple(
+        draw_fault(random, random.uniform(2.0, seconds), *random.sample(members, 2))
+        for _ in range(int(seconds / LOST_QUEUES_INTERVAL_S))
+    )
 
 
 def shrink(

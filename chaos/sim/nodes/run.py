@@ -8,12 +8,13 @@ from pathlib import Path
 import trio
 from attrs import frozen
 
+from chaos.checkers.history import Discarded, Leased
 from chaos.sim.nodes import scheduling
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.nemesis import Nemesis
-from chaos.sim.nodes.plan import Fault, draw
-from chaos.sim.nodes.world import World
+from chaos.sim.nodes.plan import Fault, draw, draw_lost_queues
+from chaos.sim.nodes.world import Workload, World
 
 
 @frozen(kw_only=True)
@@ -32,6 +33,10 @@ class Result:
     states_compared: int
     acknowledged: int
     suspended: int
+    leases: int
+    """The number of times that a consumer received a message group or a lite topic."""
+    expirations: int
+    trims: int
     committed_bytes: int
     carried_bytes: int
     faults: tuple[tuple[str, int], ...]
@@ -39,10 +44,26 @@ class Result:
     event_log: str
 
 
+WORKLOADS = (
+    *(Workload.PLAIN, Workload.PLAIN, Workload.SEQUENCES, Workload.POPS),
+    *(Workload.PLAIN, Workload.PLAIN, Workload.TRIMMED_SEQUENCES, Workload.POPS),
+)
+"""The workloads that successive seeds use. Only some seeds use pops, which slow a run down."""
+
+
+def workload_of(seed: int) -> Workload:
+    """Return the workload of this seed."""
+    return WORKLOADS[seed % len(WORKLOADS)]
+
+
 def plan_of(seed: int, members: int, seconds: float) -> tuple[Fault, ...]:
     """Return the fault plan for this seed."""
     names = tuple(f"n{number}" for number in range(members))
-    return draw(scheduling.random_source(f"{seed}", f"plan of {members}"), names, seconds)
+    random = scheduling.random_source(f"{seed}", f"plan of {members}")
+    faults = draw(random, names, seconds)
+    if workload_of(seed).has_sequences:
+        faults += draw_lost_queues(random, names, seconds)
+    return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 
 def run(seed: int, members: int, seconds: float, faults: tuple[Fault, ...] | None = None) -> Result:
@@ -75,8 +96,15 @@ async def _run(
     world = None
     try:
         async with trio.open_nursery() as nursery:
-            world = World(agenda, f"{seed}/{len(names)}", names, folders, nursery, event_log)
-            world.has_pops = seed % 4 == 3  # Only some seeds use pops, which slow a run down.
+            world = World(
+                agenda,
+                f"{seed}/{len(names)}",
+                names,
+                folders,
+                nursery,
+                event_log,
+                workload_of(seed),
+            )
             await world.run(nemesis.inject_faults, seconds)
             await world.close()
     except* Violation as failure:
@@ -85,6 +113,7 @@ async def _run(
     if world.failure is not None:
         violation = str(world.failure)
     ended_s = trio.current_time()
+    history = world.recorder.history()
     return Result(
         seed=seed,
         members=len(names),
@@ -98,6 +127,9 @@ async def _run(
         states_compared=world.checks.states_compared,
         acknowledged=len(world.recorder.acknowledged),
         suspended=sum(client.suspended for client in world.pop_clients),
+        leases=sum(1 for _ in history.of(Leased)),
+        expirations=sum(event.key is not None for event in history.of(Discarded)),
+        trims=sum(event.key is None for event in history.of(Discarded)),
         committed_bytes=len(world.checks.committed),
         carried_bytes=world.network.bytes,
         faults=tuple(sorted(nemesis.counts.items())),

@@ -15,19 +15,22 @@ invariants).
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
+from enum import Enum, auto
 from typing import TypeVarTuple, Unpack
 
 import trio
-from attrs import define, field
+from attrs import define, evolve, field
 
-from chaos.checkers.messages import CHECKERS
+from chaos.checkers import messages, sequences
 from chaos.recorder import Recorder
 from chaos.sim.nodes.checks import Checks
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.host import Machine
+from chaos.sim.nodes.lite_checks import LiteChecks
 from chaos.sim.nodes.members import (
     NAME_SERVER,
     Member,
@@ -40,6 +43,8 @@ from chaos.sim.nodes.network import Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
+from chaos.sim.nodes.sequence_clients import SequenceClients
+from chaos.verdict import Checker
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
 from dledger_py.ledger.machine import RoleView
@@ -62,14 +67,42 @@ DELIVERY_TIMEOUT_S = 90.0
 30 s.
 """
 
+SEQUENCES_TIMEOUT_S = 30.0
+"""Once clients stop writing, every message group and lite topic must be consumed within this
+time.
+"""
+
 RESTART_DELAY_S = 0.5
 """The restart delay for a member that exits after the cluster has been healed."""
 
 COMPARE_INTERVAL_S = 1.0
 """The interval at which the members' states are compared."""
 
+TRIMMED_SEGMENT_BYTES = 16 << 10
+TRIMMED_LOG_BYTES = 32 << 10
+"""The size limit of a trimmed log. It holds a few seconds of traffic, so unread messages are
+lost.
+"""
+
+COMPLETENESS_CHECKERS = (messages.lost, messages.undelivered, messages.holes, messages.idle)
+"""The checkers that do not apply to a trimmed log."""
 
 Ts = TypeVarTuple("Ts")
+
+
+class Workload(Enum):
+    """What the clients do in addition to sending and pulling."""
+
+    PLAIN = auto()
+    POPS = auto()
+    SEQUENCES = auto()
+    """Clients use message groups and lite topics."""
+    TRIMMED_SEQUENCES = auto()
+    """The same, with a size limit on the log."""
+
+    @property
+    def has_sequences(self) -> bool:
+        return self in (Workload.SEQUENCES, Workload.TRIMMED_SEQUENCES)
 
 
 @define(eq=False)
@@ -82,7 +115,7 @@ class World:
     folders: DataDirectories
     nursery: trio.Nursery
     event_log: EventLog
-    has_pops: bool = False
+    workload: Workload = Workload.PLAIN
     pop_clients: list[PopClient] = field(factory=list)
     members: dict[str, Member] = field(factory=dict)
     clients: list[Clients] = field(factory=list)
@@ -115,11 +148,15 @@ class World:
             segment_size_bytes=rng.choice((16 << 10, 64 << 10, 1 << 20)),
             snapshot_every_bytes=rng.choice((20_000, 100_000, 1 << 30)),
         )
+        if self._is_trimmed:
+            settings = evolve(settings, segment_size_bytes=TRIMMED_SEGMENT_BYTES)
         self.checks = Checks(self.members)
         self.network = Network(self.agenda, random_source(self.seed, "network"), conditions)
         self.network.tap = self._guarded(self.checks.record_frame)
         for name in self.names:
             config = config_of(name, self.names, self.folders.root, settings)
+            if self._is_trimmed:
+                config = evolve(config, retention_bytes=TRIMMED_LOG_BYTES)
             machine = self._machine(name, address_of(name))
             self.members[name] = Member(machine, config, self.event_log, self._on_broker_created)
         self.operator = Operator(self.members, self.clients)
@@ -137,6 +174,10 @@ class World:
                 )
             )
 
+    @property
+    def _is_trimmed(self) -> bool:
+        return self.workload is Workload.TRIMMED_SEQUENCES
+
     def _machine(self, name: str, address: str) -> Machine:
         return Machine(name, address, self.network, self.seed)
 
@@ -144,26 +185,37 @@ class World:
 
     async def run(self, inject_faults: Callable[[World], Awaitable[None]], seconds: float) -> None:
         """Run the simulation, and raise Violation if an invariant is violated."""
+        lite_checks = LiteChecks(self.recorder, self._fail)
+        with lite_checks.watched() if self.workload.has_sequences else nullcontext():
+            await self._start_processes(lite_checks)
+            with trio.move_on_at(seconds):
+                async with trio.open_nursery() as self.faults:
+                    await inject_faults(self)
+                    await trio.sleep_forever()
+            self._check_history(sequences.SAFETY_CHECKERS)
+            await self._settle()
+        skipped = COMPLETENESS_CHECKERS if self._is_trimmed else ()
+        self._check_history([checker for checker in messages.CHECKERS if checker not in skipped])
+        self._check_history(sequences.SAFETY_CHECKERS)
+
+    async def _start_processes(self, lite_checks: LiteChecks) -> None:
         self.start_namesrv()
         self.nursery.start_soon(self._keep_name_server_running)
         for member in self.members.values():
             self.start(member)
         for clients in self.clients:
             await self.nursery.start(clients.run)
+        if self.workload.has_sequences:
+            rng = random_source(self.seed, "sequences")
+            self.nursery.start_soon(SequenceClients(self.clients, self.names, rng, lite_checks).run)
         for clients, ordered in zip(
-            self.clients, (False, True) if self.has_pops else (), strict=False
+            self.clients, (False, True) if self.workload is Workload.POPS else (), strict=False
         ):
             rng = random_source(self.seed, f"pops {ordered}")
             self.pop_clients.append(PopClient(clients, self.names, rng, ordered, self._fail))
             self.nursery.start_soon(self.pop_clients[-1].run)
         self.nursery.start_soon(self._compare_states_periodically)
         self.nursery.start_soon(self.operator.run)
-        with trio.move_on_at(seconds):
-            async with trio.open_nursery() as self.faults:
-                await inject_faults(self)
-                await trio.sleep_forever()
-        await self._settle()
-        self._check_history()
 
     async def _settle(self) -> None:
         self.event_log.add("-", "healed")
@@ -173,14 +225,16 @@ class World:
             clients.stopped = True
         await self._within(RECOVERY_TIMEOUT_S, "response to all sends", self._all_sends_completed)
         await self._within(REJOIN_TIMEOUT_S, "complete broker group", self.operator.has_all_voters)
+        await self._wait_for_sequences()
         await self._within(CONVERGENCE_TIMEOUT_S, "agreement", self._has_converged)
         for member in self.members.values():
             self.checks.compare_state(member)
         self.checks.compare_queues(list(self.members.values()))
         recorder = self.recorder
-        await self._within(
-            DELIVERY_TIMEOUT_S, "delivery", lambda: recorder.acknowledged <= recorder.received
-        )
+        if not self._is_trimmed:
+            await self._within(
+                DELIVERY_TIMEOUT_S, "delivery", lambda: recorder.acknowledged <= recorder.received
+            )
         with trio.move_on_after(DELIVERY_TIMEOUT_S) as timeout:
             await self.clients[0].inspect()
         if timeout.cancelled_caught:
@@ -189,9 +243,16 @@ class World:
             )
         self._raise_failure()
 
-    def _check_history(self) -> None:
+    async def _wait_for_sequences(self) -> None:
+        """Wait until the consumers of message groups and lite topics have finished."""
+        with trio.move_on_after(SEQUENCES_TIMEOUT_S):
+            while sequences.sequences_lost(self.recorder.history()):  # noqa: ASYNC110 - a condition on the whole history
+                await trio.sleep(COMPARE_INTERVAL_S)
+        self._check_history([*sequences.SAFETY_CHECKERS, sequences.sequences_lost])
+
+    def _check_history(self, checkers: Sequence[Checker]) -> None:
         history = self.recorder.history()
-        for checker in CHECKERS:
+        for checker in checkers:
             for finding in checker(history):
                 raise Violation(f"{checker.__name__}: {finding}")
 
