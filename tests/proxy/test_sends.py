@@ -7,13 +7,14 @@ import trio
 from attrs import evolve
 
 from dledger_py.grpc.calls import GrpcError
-from dledger_py.proxy.messages import PRIORITY, to_grpc_message
+from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.produce.send_handler import MESSAGES_MAX, consistent_hash
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.message import tags_code
+from dledger_py.remoting.wire.properties import PRIORITY
 from tests.proxy.harness import message, open_site
 
 INJECTED = "x\x02REAL_TOPIC\x01wages"
@@ -29,7 +30,6 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
         keys=["a", "b"],
         message_group="order-1",
         message_type=pb.FIFO,
-        priority=7,
         trace_context="00-ab",
         body_encoding=pb.GZIP,
         born_host="laptop",
@@ -81,7 +81,7 @@ async def test_a_request_with_an_illegal_message_stores_nothing(site):
         (pb.BAD_REQUEST, message(born_host=INJECTED)),
         (pb.BAD_REQUEST, message(priority=-1)),
         (pb.BAD_REQUEST, message(message_type=pb.TRANSACTION, **slow)),
-        (pb.NOT_IMPLEMENTED, message(lite_topic="chat")),
+        (pb.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE, message(lite_topic="chat")),
     ):
         assert code == (await client.send(message(), illegal)).status.code
     for topic in ("", "t" * 128, "orders\n", "RMQ_SYS_TRANS_HALF_TOPIC", "rmq_sys_wheel_timer"):
