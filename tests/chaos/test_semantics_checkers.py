@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from chaos.checkers import order, pops, positions, retries, timers, transactions
+from chaos.checkers import order, pops, positions, retries, sequences, timers, transactions
 from chaos.checkers.history import (
     Checked,
     Consumed,
@@ -17,6 +17,7 @@ from chaos.checkers.history import (
     QueueAcquired,
     QueueReleased,
     Recalled,
+    Returned,
     SentBack,
     Stored,
     Timed,
@@ -244,7 +245,13 @@ POPS: list[Event] = [
     to_pop("p4", REFUSED),
 ]
 
-GOOD = [*LATER, *TRANSACTIONS, *ORDER, *RETRIES, *POPS]
+SEQUENCES: list[Event] = [  # test_sequence_checkers.py tests these checkers in detail.
+    Returned(group=group, consumer=consumer, key="a", number=0, acknowledged=consumer == "c2")
+    for group in sequences.GROUP_TOPICS
+    for consumer in ("c1", "c2")
+]
+
+GOOD = [*LATER, *TRANSACTIONS, *ORDER, *RETRIES, *POPS, *SEQUENCES]
 
 
 @pytest.mark.parametrize("checker", CHECKERS, ids=lambda checker: checker.__name__)

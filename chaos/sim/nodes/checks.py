@@ -7,7 +7,7 @@
 - W5: A leader has all committed entries.
 - W6: Members have the same state at the same index.
 - W7: A follower acknowledges an entry only after it is on disk.
-- W8: Consume queues are the same on all members.
+- W8: Consume queues are the same on all members, and so are the messages of lite topics.
 - W9: The cluster makes progress once it is healed (checked in world.py).
 - W10: An applied entry is on the disks of a majority.
 - W11: No message expires during a run, unless the log has a size limit.
@@ -28,11 +28,10 @@ from attrs import define, field
 
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import EPOCH_NS
-from chaos.sim.nodes.lite_checks import check_lite_state
+from chaos.sim.nodes.lite_checks import check_lite_state, lite_index_checksum
 from chaos.sim.nodes.members import PEER_PORT, Member
 from chaos.sim.nodes.network import SimSocket
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
-from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import SnapshotPoint, capture
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
@@ -84,6 +83,7 @@ class Checks:
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
     """The index and term of the last entry that each member has acknowledged since it started."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
+    _lite_indexes: dict[int, tuple[str, int]] = field(factory=dict)
     _corruptions: list[tuple[str, int, int, int]] = field(factory=list)
     """For each corrupted byte: the member, the log position, the original value and the new value.
     """
@@ -276,7 +276,7 @@ class Checks:
         for member in members:
             broker = member.broker
             assert broker is not None
-            for topic in (*broker.context.state.topics.names(), LITE_INDEX):
+            for topic in broker.context.state.topics.names():
                 for queue_id in broker.context.state.queues.queue_ids(topic):
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
@@ -308,5 +308,11 @@ class Checks:
         name, expected = self._states.setdefault(index, (member.name, state))
         if expected != state:
             raise Violation(f"W6: the states of {member.name} and {name} differ at entry {index}")
+        checksum = lite_index_checksum(broker.context)
+        other, expected = self._lite_indexes.setdefault(index, (member.name, checksum))
+        if expected != checksum:
+            raise Violation(
+                f"W8: the lite topics of {member.name} and {other} differ at entry {index}"
+            )
         if name != member.name:
             self.states_compared += 1

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
+from zlib import crc32
 
 import trio
 from attrs import define, field
@@ -21,6 +22,8 @@ from chaos.checkers.sequences import EXCLUSIVE_GROUP, LITE_TOPIC
 from chaos.recorder import Recorder
 from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes.event_log import Violation
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.formats import UNIT
 from dledger_py.broker.pop import lite_cleanup
 from dledger_py.broker.pop.lite_cleanup import LiteCleanup
 from dledger_py.broker.retention import retention
@@ -30,7 +33,7 @@ from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
-from dledger_py.remoting.commands.lite import split_lite_queue_name
+from dledger_py.remoting.commands.lite import lite_queue_name, split_lite_queue_name
 
 EXPIRATION_S = 3
 """How long a lite topic may be idle. This is also the value of `lite.topic.expiration`."""
@@ -113,6 +116,21 @@ def check_lite_state(tables: Tables) -> None:
         for name in sorted(subscription.names) if group == EXCLUSIVE_GROUP else ():
             if owners.setdefault(name, client_id) != client_id:
                 raise Violation(f"W16: both {owners[name]} and {client_id} subscribe to {name}")
+
+
+def lite_index_checksum(broker: BrokerContext) -> int:
+    """Return a checksum of the offsets and log positions of every lite topic's stored messages.
+
+    The links are left out, because a rebuilt index has no links to trimmed messages.
+    """
+    checksum = 0
+    for name, row in sorted(dict(_lite_topics(broker.state)).items()):
+        topic = lite_queue_name(LITE_TOPIC, name)
+        first = broker.lite_index.min_offset(topic, row.queue_id)
+        units = broker.lite_index.range(topic, row.queue_id, first, row.next_offset - first)
+        positions = [position for position, _size, _link in UNIT.iter_unpack(units)]
+        checksum = crc32(f"{name} {first} {positions}".encode(), checksum)
+    return checksum
 
 
 def _lite_topics(tables: Tables) -> Iterator[tuple[str, LiteTopic]]:

@@ -1,0 +1,27 @@
+"""Tests the simulation of complete brokers with message groups and lite topics."""
+
+import pytest
+
+from chaos.sim.nodes.mutants import Mutant, hunt
+from chaos.sim.nodes.run import run, workload_of
+from chaos.sim.nodes.sequence_mutants import LOST_QUEUES, MUTANTS
+from chaos.sim.nodes.world import Workload
+
+TRIMMED_SEED = 6
+
+
+def test_sequences_survive_trimming_expiry_and_a_rebuilt_index() -> None:
+    assert workload_of(TRIMMED_SEED) is Workload.TRIMMED_SEQUENCES
+
+    result = run(TRIMMED_SEED, 3, 10.0, LOST_QUEUES)
+
+    assert not result.violation, result.event_log
+    assert result.leases > 50
+    assert result.expirations
+    assert result.trims
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_bug_in_message_groups_or_lite_topics_is_caught(mutant: Mutant) -> None:
+    assert hunt(mutant) is not None, f"{mutant.name} survived {mutant.seeds} seeds"
