@@ -70,7 +70,7 @@ RESTARTS = tuple(
 )
 """A plan that stops each member in turn, so that each one restarts from a snapshot."""
 
-LOST_QUEUES = (Fault(at_s=9, kind="lost queues", target="n1", other="n0", for_s=0.1),)
+LOST_QUEUES = (Fault(at_s=6.5, kind="lost queues", target="n1", other="n0", for_s=0.1),)
 
 SLOW_DISKS = tuple(
     Fault(at_s=3, kind="slow disk", target=f"n{number}", other="n0", for_s=99.0, size=0.05)
@@ -105,6 +105,7 @@ MUTANTS = (
         (rebuild, "_replay", replay_without_links),
         workload=Workload.TRIMMED_SEQUENCES,
         faults=LOST_QUEUES,
+        first_seed=14,
         seconds=10.0,
     ),
     _mutant(
