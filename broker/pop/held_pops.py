@@ -11,6 +11,7 @@ unsubscribed from the topic, even if the connection stays open.
 from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
+from zlib import crc32
 
 import trio
 from attrs import define, field
@@ -207,7 +208,8 @@ def _lite_wait_key(group: str, client_id: str | None) -> tuple[str, int]:
     Clients share a limited number of keys, because `LongPolls` remembers every key. A collision
     only causes an unnecessary search.
     """
-    return QUEUE_NAME_PREFIX + group, ANY_QUEUE if client_id is None else hash(client_id) % 16_384
+    number = ANY_QUEUE if client_id is None else crc32(client_id.encode(errors="replace")) % 16_384
+    return QUEUE_NAME_PREFIX + group, number
 
 
 def _retry_wait_key(group: str, topic: str) -> str:

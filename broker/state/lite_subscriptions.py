@@ -53,7 +53,7 @@ class LiteSubscriptions:
     count: int = 0
     """The number of (client, lite topic) pairs."""
     by_client: dict[LiteClient, Subscription] = field(factory=dict)
-    _by_topic: dict[tuple[str, str], set[LiteClient]] = field(factory=dict, eq=False)
+    _by_topic: dict[tuple[str, str], dict[LiteClient, None]] = field(factory=dict, eq=False)
 
     def names(self, client: LiteClient, parent: str) -> frozenset[str]:
         """Return the lite topics of this parent that the client subscribes to."""
@@ -61,7 +61,10 @@ class LiteSubscriptions:
         return subscription.names if subscription and subscription.parent == parent else frozenset()
 
     def subscribers(self, parent: str, name: str) -> Collection[LiteClient]:
-        """Return a lite topic's subscribers in all groups, as a live view in arbitrary order."""
+        """Return a lite topic's subscribers in all groups, as a live view.
+
+        The order may differ between members, but does not depend on Python's hash seed.
+        """
         return self._by_topic.get((parent, name), ())
 
     def clients_of_group(self, group: str) -> list[LiteClient]:
@@ -79,12 +82,12 @@ class LiteSubscriptions:
         kept_names = self.names(client, parent) & names
         if previous is not None:
             for name in previous.names - kept_names:
-                self._by_topic[previous.parent, name].remove(client)
+                self._by_topic[previous.parent, name].pop(client)
                 if not self._by_topic[previous.parent, name]:
                     del self._by_topic[previous.parent, name]
             self.count -= len(previous.names)
         for name in names - kept_names:
-            self._by_topic.setdefault((parent, name), set()).add(client)
+            self._by_topic.setdefault((parent, name), {})[client] = None
         self.count += len(names)
         if names:
             self.by_client[client] = subscription
