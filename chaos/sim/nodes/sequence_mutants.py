@@ -80,7 +80,7 @@ SLOW_DISKS = tuple(
 
 
 def _mutant(name: str, *patches: Any, **options: Any) -> Mutant:
-    defaults = {"workload": Workload.SEQUENCES, "seconds": 5.0, "faults": ()}
+    defaults: dict[str, Any] = {"workload": Workload.SEQUENCES, "seconds": 5.0, "faults": ()}
     return Mutant(name=name, patches=patches, **(defaults | options))
 
 
