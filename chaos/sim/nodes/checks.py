@@ -7,11 +7,13 @@
 - W5: A leader has all committed entries.
 - W6: Members have the same state at the same index.
 - W7: A follower acknowledges an entry only after it is on disk.
-- W8: Consume queues are the same on all members.
+- W8: Consume queues are the same on all members, and so are the messages of lite topics.
 - W9: The cluster makes progress once it is healed (checked in world.py).
 - W10: An applied entry is on the disks of a majority.
-- W11: No message expires during a run.
+- W11: No message expires during a run, unless the log has a size limit.
 - W12: The leader's time is close to the true time.
+
+`pop_clients` checks W13, and `lite_checks` checks W14 to W16.
 
 Votes and terms are read from the network traffic, as the other members see them. Logs are compared
 byte for byte, using the simulated files. `chaos.checkers` checks what clients observe.
@@ -26,6 +28,7 @@ from attrs import define, field
 
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import EPOCH_NS
+from chaos.sim.nodes.lite_checks import check_lite_state, lite_index_checksum
 from chaos.sim.nodes.members import PEER_PORT, Member
 from chaos.sim.nodes.network import SimSocket
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
@@ -80,6 +83,7 @@ class Checks:
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
     """The index and term of the last entry that each member has acknowledged since it started."""
     _states: dict[int, tuple[str, int]] = field(factory=dict)
+    _lite_indexes: dict[int, tuple[str, int]] = field(factory=dict)
     _corruptions: list[tuple[str, int, int, int]] = field(factory=list)
     """For each corrupted byte: the member, the log position, the original value and the new value.
     """
@@ -251,7 +255,8 @@ class Checks:
         assert member.broker is not None
         context = member.broker.context
         for topic, queue_id in context.state.queues.all():
-            if expired := context.state.queues.min_offset(topic, queue_id):
+            expired = context.state.queues.min_offset(topic, queue_id)
+            if expired and not member.config.retention_bytes:
                 raise Violation(f"W11: {expired} messages of {topic} expired on {member.name}")
         if not member.leads:
             return
@@ -293,6 +298,7 @@ class Checks:
         index = applier.applied_index
         if not index:
             return
+        check_lite_state(broker.context.state)
         at = SnapshotPoint(
             index=index, term=applier.applied_term, position=applier.applied_position
         )
@@ -302,5 +308,11 @@ class Checks:
         name, expected = self._states.setdefault(index, (member.name, state))
         if expected != state:
             raise Violation(f"W6: the states of {member.name} and {name} differ at entry {index}")
+        checksum = lite_index_checksum(broker.context)
+        other, expected = self._lite_indexes.setdefault(index, (member.name, checksum))
+        if expected != checksum:
+            raise Violation(
+                f"W8: the lite topics of {member.name} and {other} differ at entry {index}"
+            )
         if name != member.name:
             self.states_compared += 1
