@@ -117,7 +117,7 @@ LITE_INTENDED = (
     ),
     Intended(
         "SendMessage: batch (of lite messages|with priorities)",
-        r".0.entries.(0.message_id|1\..*)",
+        r".0.entries.(0.message_id|0.offset|1\..*)",
         r"ID\d{4}|1|OK",
         "we return one entry per message; Apache's joins the ids in one entry",
     ),

@@ -39,6 +39,9 @@ async def priority_sends(caller: Caller) -> None:
     }
     for case, message in cases.items():
         await caller.send(case, **{"message_type": "PRIORITY"} | message)
+
+
+async def priority_batch(caller: Caller) -> None:
     batch = [caller.message(message_type="PRIORITY", priority=level) for level in (1, 3)]
     await caller.call("SendMessage", "batch with priorities", messages=batch)
 
@@ -90,6 +93,9 @@ async def lite_sends(caller: Caller) -> None:
     }
     for case, message in cases.items():
         await _send(caller, case, "a", **message)
+
+
+async def lite_batch(caller: Caller) -> None:
     batch = [caller.message(message_type="LITE", lite_topic="batch") for _ in range(2)]
     await caller.call("SendMessage", "batch of lite messages", messages=batch)
 
@@ -308,6 +314,9 @@ SCRIPTS = {
     **dict.fromkeys(
         (priority_sends, priority_order, priority_retries), Resources("PRIORITY", queues=4)
     ),
+    # Apache's proxy sends a batch to any queue, so offsets are comparable only if there is one.
+    priority_batch: Resources("PRIORITY", queues=1),
+    lite_batch: Resources("LITE", queues=1),
     ordinary: Resources(queues=1),
     **dict.fromkeys(
         (lite_sends, lite_sessions, invalid_syncs, actions, offset_options, shared),
