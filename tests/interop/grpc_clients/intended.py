@@ -57,6 +57,12 @@ INTENDED = (
         "Apache's does not implement these calls",
     ),
     Intended(
+        "Telemetry: .*",
+        ".0.settings.subscription.(lite_subscription_quota|max_lite_topic_size)",
+        "2000|64",
+        "we send the lite limits to every consumer, as Apache's proxy 5.5.0 does",
+    ),
+    Intended(
         "QueryRoute: no endpoints",
         r".*\.broker.endpoints(.scheme)?",
         r"\{\}|absent",
