@@ -192,7 +192,8 @@ MUTANTS = (
         patches=((checkpoints, "_sync_file", skip_file_sync),),
         faults=POWER_CUTS,
         seeds=60,  # About one seed in fifteen catches it.
-        first_seed=9,
+        first_seed=29,
+        workload=Workload.PLAIN,
     ),
     Mutant(
         name="messages from before a member was replaced still count",
