@@ -380,6 +380,7 @@ OTHERS: Final[tuple[tuple[int, Row], ...]] = (
 
 
 VALID: Final[Mapping[int, dict[str, str]]] = {
+    222: {"liteTopic": None},
     11: {"sysFlag": "4", "subscription": "*", "maxMsgNums": "32"},
     17: {"perm": "6", "readQueueNums": "4", "writeQueueNums": "4"},
 }

@@ -346,7 +346,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         LiteTopics: {"count", "parents", "rows", "marks"},
         Parent: {"id", "topics", "messages", "next_group_id", "groups"},
         GroupProgress: {"id", "consumed"},
-        PackedTable: {"_decoder", "_buckets"},
+        PackedTable: {"_decoder", "_buckets", "_cached"},
         LiteSubscriptions: {"count", "by_client", "_by_topic"},
         RequestModes: {"_modes"},
         RequestMode: {"mode", "pop_share_queues"},
