@@ -4,7 +4,7 @@ import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Final, Self, TypeVar
 
 import anyio
 from attrs import evolve, field, frozen
@@ -28,6 +28,10 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+
+FEATURE_LEVEL_RETRIES: Final = 8
+FEATURE_LEVEL_PAUSE_S: Final = 0.25
+"""The retries cover two of the intervals at which a leader tries to raise the feature level."""
 
 PARALLEL_REQUESTS_MAX = 16
 """The maximum number of parallel requests, so that a command cannot overload a large cluster."""
@@ -287,7 +291,23 @@ class Requester:
     async def ask(
         self, address: str, request: Request[HeaderT], body: bytes = b""
     ) -> Reply[HeaderT]:
-        """Send one request to one server over a new connection, and return the response."""
+        """Send one request to one server over a new connection, and return the response.
+
+        A request that needs a higher feature level is repeated for a short time, because a new
+        broker group raises its level only after it has elected a leader.
+        """
+        for _ in range(FEATURE_LEVEL_RETRIES):
+            try:
+                return await self._ask_once(address, request, body)
+            except ResponseError as error:
+                if error.code != ResponseCode.VERSION_NOT_SUPPORTED:
+                    raise
+            await anyio.sleep(FEATURE_LEVEL_PAUSE_S)
+        return await self._ask_once(address, request, body)
+
+    async def _ask_once(
+        self, address: str, request: Request[HeaderT], body: bytes
+    ) -> Reply[HeaderT]:
         host, port = parse_address(address)
         async with open_connection(
             host,
