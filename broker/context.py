@@ -30,6 +30,7 @@ from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
 from dledger_py.broker.produce.put_batch import PutBatch
+from dledger_py.broker.proposing.pacing import Pacer
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
@@ -150,8 +151,10 @@ class BrokerContext:
         )
         self.disk = DiskMonitor(settings, environment.files, ledger)
 
-        # Proposals. Commands from one event loop iteration are batched and proposed together.
-        self.proposer = proposer = Proposer(ledger, self.registrar)
+        # Proposals. Frequent commands are batched, and all batches share each replication round.
+        self.proposer = proposer = Proposer(
+            ledger, self.registrar, Pacer(environment.host.monotonic_ns)
+        )
         self.put_batch = PutBatch(proposer, now_ms, deduplication_cache, self.put_durations)
         proposer.messages = self.put_batch
         self.pop_batch = PopBatch(proposer, now_ms)
@@ -159,6 +162,7 @@ class BrokerContext:
         self.half_messages = HalfMessages(
             pending=state.transactions, proposer=proposer, rates=self.rates, now_ms=now_ms
         )
+        proposer.batches += (self.put_batch, self.pop_batch, self.offset_commits)
 
     def _make_guard(self) -> Guard:
         config = self.config
@@ -224,14 +228,9 @@ class BrokerContext:
         """Return the index of the last applied entry and the log position where that entry ends."""
         return self.ledger.applied_index, self.ledger.committed_position
 
-    def propose_batched(self) -> None:
-        """Propose the commands that were batched during this event loop iteration."""
-        if self.put_batch.messages:
-            self.put_batch.propose_if_due()
-        if self.pop_batch.is_due:
-            self.pop_batch.propose_if_due()
-        if self.offset_commits.gathered:
-            self.offset_commits.propose_if_due()
+    def propose_batched(self) -> bool:
+        """Propose the batched commands if they are due. Return whether any are left waiting."""
+        return self.proposer.propose_batches()
 
     def flush(self) -> None:
         """Propose batched commands and send pending responses.

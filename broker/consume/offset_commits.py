@@ -10,7 +10,6 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.proposing.pipeline import Pipeline
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
@@ -34,14 +33,11 @@ class OffsetCommits:
     _proposer: Proposer
     _now_ms: Callable[[], int]
     _monotonic_ms: Callable[[], int]
-    _pipeline: Pipeline = field(init=False)
+    _entries_in_flight: int = field(default=0, init=False)
     gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """The offsets in the current batch, keyed by consumer group, topic and queue id."""
     _callbacks: list[CommitCallback] = field(factory=list, init=False)
     _batch_started_ms: int = field(default=0, init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self._pipeline = Pipeline(self._proposer)
 
     def add(
         self,
@@ -53,7 +49,7 @@ class OffsetCommits:
     ) -> None:
         """Commit the offset at which the consumer group should resume.
 
-        If `on_committed` is given, the commit is proposed at the end of this event-loop iteration,
+        If `on_committed` is given, the commit is proposed with the next replication round,
         and the callback runs once the commit is durable on a quorum and has been applied.
         """
         if not self.gathered:
@@ -80,17 +76,15 @@ class OffsetCommits:
     @property
     def pending(self) -> bool:
         """Whether any commits are still waiting to be applied to the replicated state."""
-        return bool(self.gathered) or self._pipeline.in_flight > 0
+        return bool(self.gathered) or self._entries_in_flight > 0
 
-    def propose_if_due(self) -> None:
-        """Propose the batch if it has reached its maximum age or if a client is waiting.
-
-        This is called at the end of each event-loop iteration.
-        """
-        if self._callbacks or (
-            self.gathered and self._monotonic_ms() - self._batch_started_ms >= BATCH_DELAY_MS
-        ):
-            self.propose()
+    @property
+    def waiting(self) -> int:
+        """The number of waiting clients, or one if the batch has reached its maximum age."""
+        if not self.gathered:
+            return 0
+        is_old = self._monotonic_ms() - self._batch_started_ms >= BATCH_DELAY_MS
+        return len(self._callbacks) or int(is_old)
 
     def propose(self, on_committed: CommitCallback | None = None) -> None:
         """Propose the current batch, even if it is empty.
@@ -105,10 +99,12 @@ class OffsetCommits:
         self.gathered, self._callbacks = {}, []
 
         def complete_all(error: Exception | None) -> None:
+            self._entries_in_flight -= 1
             for callback in callbacks:
                 callback(error)
 
         command = CommitOffsets(stamped_ms=self._now_ms(), commits=commits)
-        self._pipeline.propose(
+        self._entries_in_flight += 1
+        self._proposer.submit(
             encode_command(command), lambda _reply: complete_all(None), complete_all
         )

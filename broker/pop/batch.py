@@ -1,8 +1,8 @@
-"""Batches each event-loop iteration's pops and acknowledgements, with one log entry for each type.
+"""Batches each replication round's pops and acknowledgements, with one log entry for each type.
 
 One log entry per request would cost more than storing the messages themselves.
 
-See also: `proposing.pipeline` explains how many entries can be in flight, and why.
+See also: `proposing.pacing` decides when a round starts.
 """
 
 from collections.abc import Callable
@@ -10,7 +10,6 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.proposing.pipeline import Pipeline
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import (
@@ -48,9 +47,6 @@ class PopBatch:
 
     _proposer: Proposer
     _now_ms: Callable[[], int]
-    is_due: bool = field(default=False, init=False)
-    """Whether any requests have been added since `propose_if_due` last proposed a batch."""
-    _pipeline: Pipeline = field(init=False)
     _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
     """The total number of claims and admitted messages in the batched pops."""
@@ -63,13 +59,15 @@ class PopBatch:
         factory=list, init=False
     )
 
-    def __attrs_post_init__(self) -> None:
-        self._pipeline = Pipeline(self._proposer)
+    @property
+    def waiting(self) -> int:
+        """The number of requests in the batch."""
+        changes = len(self._changes) + len(self._suspensions)
+        return len(self._pops) + len(self._ack_callbacks) + changes
 
     def pop(self, pop: Pop, on_popped: PopCallback, on_error: ErrorCallback) -> None:
         """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
         self._pops.append((pop, on_popped, on_error))
-        self.is_due = True
         self._claims += len(pop.claims)
         if isinstance(pop, KeyedPop):
             self._claims += sum(len(claim.admitted) for claim in pop.claims)
@@ -83,7 +81,6 @@ class PopBatch:
         """
         self._acks += acks
         self._ack_callbacks.append((on_done, on_error))
-        self.is_due = True
         self._propose_acks_if_full()
 
     def change(
@@ -91,7 +88,6 @@ class PopBatch:
     ) -> None:
         """Add an invisible time change to the batch."""
         self._changes.append((change, on_changed, on_error))
-        self.is_due = True
         self._propose_acks_if_full()
 
     def suspend(
@@ -102,18 +98,11 @@ class PopBatch:
         This requires feature level 3.
         """
         self._suspensions.append((change, on_changed, on_error))
-        self.is_due = True
         if len(self._suspensions) >= ACKS_MAX:
             self._propose_suspensions()
 
-    def propose_if_due(self) -> None:
-        """Propose the batched requests, unless the pipeline is full.
-
-        This is called at the end of each event-loop iteration and after an entry is applied.
-        """
-        if self._pipeline.is_full:
-            return
-        self.is_due = False
+    def propose(self) -> None:
+        """Propose the batched requests, if there are any."""
         if self._ack_callbacks or self._changes:
             self._propose_acks()
         if self._suspensions:
@@ -148,7 +137,7 @@ class PopBatch:
             for _pop, _on_popped, on_pop_error in pops:
                 on_pop_error(error)
 
-        self._pipeline.propose(encode_command(command), on_applied, on_error)
+        self._proposer.submit(encode_command(command), on_applied, on_error)
 
     def _propose_acks(self) -> None:
         acks, self._acks = self._acks, []
@@ -188,4 +177,4 @@ class PopBatch:
             for _change, _on_changed, on_change_error in changes:
                 on_change_error(error)
 
-        self._pipeline.propose(encode_command(command), on_applied, on_error)
+        self._proposer.submit(encode_command(command), on_applied, on_error)

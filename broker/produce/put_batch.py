@@ -1,13 +1,13 @@
-"""The put batch, which combines the messages from one event-loop iteration into one log entry.
+"""The put batch, which combines the messages of one replication round into one log entry.
 
-Handlers add messages to the batch, which is proposed as one `PutMessages` command at the end of the
-iteration. Once the entry has been applied, each send receives the offsets and log positions of its
+Handlers add messages to the batch, which is proposed as one `PutMessages` command when the next round
+starts. Once the entry has been applied, each send receives the offsets and log positions of its
 messages.
 
 Pending messages can be looked up by identity, so that a duplicate can share the original's reply
 instead of being stored (see `duplicate_lookup`).
 
-See also: `proposing.pipeline` explains how many entries can be in flight, and why.
+See also: `proposing.pacing` decides when a round starts.
 """
 
 from collections.abc import Callable, Sequence
@@ -16,7 +16,6 @@ from typing import Any, Final, Protocol
 from attrs import define, field
 
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
-from dledger_py.broker.proposing.pipeline import Pipeline
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.replies import MessageReply
@@ -55,7 +54,6 @@ class PutBatch:
     """Records how long messages take to be stored."""
     pending: dict[int, list[Message] | Message] = field(factory=dict, init=False)
     """The messages that are batched or in flight, keyed by identity."""
-    _pipeline: Pipeline = field(init=False)
     _fast_responder: FastResponder = field(init=False)
 
     # The following fields contain the batch for the next entry.
@@ -74,8 +72,10 @@ class PutBatch:
     _duplicates: dict[int, list[tuple[Completed, Failed]]] = field(factory=dict, init=False)
     """The duplicate sends that are waiting for pending messages, keyed by identity."""
 
-    def __attrs_post_init__(self) -> None:
-        self._pipeline = Pipeline(self._proposer)
+    @property
+    def waiting(self) -> int:
+        """The number of messages in the batch."""
+        return len(self.messages)
 
     def set_fast_responder(self, responder: FastResponder) -> None:
         """Set the responder for the messages that are added with `add_fast`."""
@@ -153,14 +153,6 @@ class PutBatch:
         """Register callbacks to run when the pending send with this identity completes."""
         self._duplicates.setdefault(identity, []).append((completed, failed))
 
-    def propose_if_due(self) -> None:
-        """Propose the batch, unless the pipeline is full.
-
-        This is called at the end of each event-loop iteration and after an entry is applied.
-        """
-        if not self._pipeline.is_full:
-            self.propose()
-
     def propose(self) -> None:
         """Propose the batch, unless it is empty."""
         if not self.messages:
@@ -195,7 +187,7 @@ class PutBatch:
             for _index, _messages, _completed, failed_send in sends:
                 failed_send(error)
 
-        self._pipeline.propose(payload, applied, failed)
+        self._proposer.submit(payload, applied, failed)
 
     def _remove_pending(
         self, identities: dict[int, int]

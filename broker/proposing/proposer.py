@@ -1,13 +1,18 @@
 """The proposer, through which the broker adds all its entries to the replicated log.
 
-Frequent operations are batched first (see `pipeline`), and their batches call `Proposer.submit`.
-Rare operations, such as an operator's changes, pass a single command to `Proposer.propose`. The
-ledger writes all entries of one event-loop iteration with one system call and one sync.
+Frequent operations are collected in batches. When the pacer starts a replication round, each batch
+turns its requests into entries, and all those entries share one append and one sync. Rare
+operations, such as an operator's changes, pass a single command to `Proposer.propose`, which does
+not wait for a round.
+
+See also: `pacing` decides when a round starts.
 """
 
 from collections.abc import Callable, Sequence
+from math import inf
 from typing import Any, Final, Protocol
 
+import trio
 from attrs import define, field
 
 from dledger_py.broker.errors import (
@@ -20,6 +25,7 @@ from dledger_py.broker.errors import (
     TooManySubscriptions,
     TopicNotFound,
 )
+from dledger_py.broker.proposing.pacing import Pacer
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
@@ -35,12 +41,19 @@ TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
 with the name servers, because the client's next step is to request the route.
 """
 
+Proposal = tuple[bytes, Callable[[object], None]]
+"""An entry's payload, and the callback for its outcome."""
 
-class MessageBatch(Protocol):
-    """Messages that were accepted but not yet proposed."""
+
+class Batch(Protocol):
+    """Requests that were accepted but not yet proposed."""
+
+    @property
+    def waiting(self) -> int:
+        """The number of requests that are waiting for the next round."""
 
     def propose(self) -> None:
-        """Propose the messages, if there are any."""
+        """Pass the batch's entries to `Proposer.submit`. A full batch may call this itself."""
 
 
 def _ignore(_outcome: object) -> None:
@@ -53,10 +66,68 @@ class Proposer:
 
     _ledger: Ledger
     _registrar: Registrar
-    messages: MessageBatch = field(init=False)
+    _pacer: Pacer
+    messages: Batch = field(init=False)
     """The batch of messages from producers. This field is set after construction, because the batch
     depends on the proposer.
     """
+    batches: list[Batch] = field(factory=list, init=False)
+    """All batches, in the order in which their entries appear in a round."""
+    _round: list[Proposal] | None = field(default=None, init=False)
+    """The entries of the round that is being assembled."""
+    _timer: trio.CancelScope = field(factory=trio.CancelScope, init=False)
+    _timer_due_ns: int = field(default=0, init=False)
+
+    def propose_batches(self) -> bool:
+        """Start a round if one is due, and return whether requests are left waiting.
+
+        Call this at the end of each event-loop iteration.
+        """
+        waiting = self._waiting()
+        if not waiting:
+            self._pacer.due_ns = 0
+            return False
+        if self._pacer.is_due(waiting):
+            self._start_round(waiting)
+            return False
+        if self._pacer.due_ns != self._timer_due_ns:
+            self._timer_due_ns = self._pacer.due_ns
+            self._timer.deadline = trio.current_time() + self._pacer.remaining_s()
+        return True
+
+    async def run_timer(self, flush: Callable[[], None]) -> None:
+        """Call `flush` whenever batched requests have waited long enough, until cancelled."""
+        while True:
+            with trio.CancelScope() as self._timer:
+                self._timer_due_ns = 0
+                flush()
+                await trio.sleep_forever()
+
+    def _waiting(self) -> int:
+        waiting = 0
+        for batch in self.batches:
+            waiting += batch.waiting
+        return waiting
+
+    def _start_round(self, requests: int) -> None:
+        self._round = proposals = []
+        try:
+            for batch in self.batches:
+                if batch.waiting:
+                    batch.propose()
+        finally:
+            self._round = None
+        last_payload, complete_last = proposals[-1]
+
+        def complete_round(outcome: object) -> None:
+            self._pacer.completed(requests, self._waiting())
+            complete_last(outcome)
+
+        proposals[-1] = last_payload, complete_round
+        self._pacer.started()
+        if self._timer_due_ns:
+            self._timer_due_ns, self._timer.deadline = 0, inf
+        self._ledger.propose_all(proposals)
 
     def submit(
         self,
@@ -77,7 +148,10 @@ class Proposer:
             else:
                 applied(outcome)
 
-        self._ledger.propose(payload, complete)
+        if self._round is None:
+            self._ledger.propose(payload, complete)
+        else:
+            self._round.append((payload, complete))
 
     async def commit(self, command: Command) -> None:
         """Propose a command for a background task, and wait until it is applied.

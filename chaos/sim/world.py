@@ -52,6 +52,7 @@ from dledger_py.raft.types import (
     Persist,
     Persisted,
     Propose,
+    ProposeAll,
     Proposed,
     ReadBarrier,
     ReadEntries,
@@ -370,12 +371,18 @@ class World:
         knobs = self.knobs
         batch_size = 1 + self.clients.randrange(knobs.proposal_batch_max)
         node = self._leader_or_any()
+        proposals = []
         for _ in range(batch_size if self.is_responsive(node) else 0):
             self._tickets += 1
             value = self._tickets.to_bytes(4, "big")
             value += bytes(self.clients.randrange(knobs.payload_bytes_max))
             self._values[self._tickets] = value
-            self.post(node, Propose(ticket=self._tickets, payload=value))
+            proposals.append(Propose(ticket=self._tickets, payload=value))
+        if len(proposals) > 1 and self._tickets % 2:
+            self.post(node, ProposeAll(proposals=tuple(proposals)))
+        else:
+            for proposal in proposals:
+                self.post(node, proposal)
         self._schedule_again(
             self.clients.expovariate(knobs.propose_rate / batch_size), self._propose_some
         )

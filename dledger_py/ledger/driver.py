@@ -214,13 +214,16 @@ class Driver:
         if not self._processing:
             self._process_events()
 
-    def propose(self, payload: bytes, complete: Callable[[Any], None]) -> None:
-        if self._failure is not None:
-            self._pending_proposals.refuse(complete, errors.NotLeader(None))
-            return
-        ticket = self._pending_proposals.admit(len(payload), complete)
-        if ticket is not None:
-            self._post_for_caller(raft.Propose(ticket=ticket, payload=payload))
+    def propose_all(self, proposals: Sequence[tuple[bytes, Callable[[Any], None]]]) -> None:
+        """Propose each payload, and register the callback for its outcome."""
+        pending, admitted = self._pending_proposals, []
+        for payload, complete in proposals:
+            if self._failure is not None:
+                pending.refuse(complete, errors.NotLeader(None))
+            elif (ticket := pending.admit(len(payload), complete)) is not None:
+                admitted.append(raft.Propose(ticket=ticket, payload=payload))
+        if admitted:
+            self._post_for_caller(raft.ProposeAll(proposals=tuple(admitted)))
 
     def read_barrier(self, complete: Callable[[Any], None]) -> None:
         if self._failure is not None:

@@ -16,7 +16,7 @@ algorithm.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, Never
 
@@ -214,7 +214,20 @@ class Ledger:
         elif self._parts is None:
             self._pending_proposals.refuse(on_complete, NotLeader(None))
         else:
-            self._parts.driver.propose(payload, on_complete)
+            self._parts.driver.propose_all(((payload, on_complete),))
+
+    def propose_all(self, proposals: Sequence[tuple[bytes, Callable[[Any], None]]]) -> None:
+        """Propose several payloads in order, so that they share one append and one sync.
+
+        Each item is a payload and its callback, which work as in `propose`. The payloads become
+        separate entries, so some may be committed while others fail.
+        """
+        size_max = self.config.payload_max_bytes
+        if self._parts is not None and all(len(payload) <= size_max for payload, _ in proposals):
+            self._parts.driver.propose_all(proposals)
+        else:
+            for payload, on_complete in proposals:
+                self.propose(payload, on_complete=on_complete)
 
     async def commit(self, payload: bytes) -> Any:
         """Propose `payload`, wait until it has been applied, and return the state machine's reply.

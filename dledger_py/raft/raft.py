@@ -60,6 +60,7 @@ from dledger_py.raft.types import (
     Persisted,
     PreVote,
     Propose,
+    ProposeAll,
     Proposed,
     ProtocolViolation,
     ReadBarrier,
@@ -168,6 +169,7 @@ class Raft:
             Tick: self._on_tick,
             Received: self._on_received,
             Propose: self._on_propose,
+            ProposeAll: self._on_propose_all,
             Persisted: self._on_persisted,
             ReadBarrier: self._on_read_barrier,
             PeerUnreachable: self._on_peer_unreachable,
@@ -234,24 +236,31 @@ class Raft:
         RULES[type(self.role), type(message)](self, sender, message)
 
     def _on_propose(self, event: Propose) -> None:
+        self._on_propose_all(ProposeAll(proposals=(event,)))
+
+    def _on_propose_all(self, event: ProposeAll) -> None:
         role = self.role
-        if type(role) is not Leader:
-            self.emit(Complete(ticket=event.ticket, outcome=NotLeader(leader=self.leader)))
+        if type(role) is not Leader or self.transfer is not None:
+            to = self.transfer.to if self.transfer is not None and type(role) is Leader else None
+            outcome = NotLeader(leader=self.leader) if to is None else Transferring(to=to)
+            for proposal in event.proposals:
+                self.emit(Complete(ticket=proposal.ticket, outcome=outcome))
             return
-        if self.transfer is not None:
-            self.emit(Complete(ticket=event.ticket, outcome=Transferring(to=self.transfer.to)))
-            return
-        size = len(event.payload) + ENTRY_OVERHEAD_BYTES
-        uncommitted_bytes = role.uncommitted_bytes
-        if uncommitted_bytes and uncommitted_bytes + size > self.config.uncommitted_bytes_max:
-            self.emit(Complete(ticket=event.ticket, outcome=Busy()))
-            return
-        index = self.log.last_index + 1
-        role.proposals.append((index, event.ticket, size))
-        role.uncommitted_bytes = uncommitted_bytes + size
-        entry = Entry(index=index, term=self.term, kind=Kind.COMMAND, payload=event.payload)
-        self._effects.append(Proposed(ticket=event.ticket, index=index, term=self.term))
-        self.append_and_replicate(role, entry)
+        index, term, entries = self.log.last_index, self.term, []
+        for proposal in event.proposals:
+            ticket, payload = proposal.ticket, proposal.payload
+            size = len(payload) + ENTRY_OVERHEAD_BYTES
+            uncommitted_bytes = role.uncommitted_bytes
+            if uncommitted_bytes and uncommitted_bytes + size > self.config.uncommitted_bytes_max:
+                self.emit(Complete(ticket=ticket, outcome=Busy()))
+                continue
+            index += 1
+            role.proposals.append((index, ticket, size))
+            role.uncommitted_bytes = uncommitted_bytes + size
+            entries.append(Entry(index=index, term=term, kind=Kind.COMMAND, payload=payload))
+            self._effects.append(Proposed(ticket=ticket, index=index, term=term))
+        if entries:
+            self.append_and_replicate(role, *entries)
 
     def _on_persisted(self, event: Persisted) -> None:
         self._writes.finish(event.write)
@@ -517,14 +526,15 @@ class Raft:
 
     # -------------------------------------------------------------------------------------- leading
 
-    def append_and_replicate(self, leader: Leader, entry: Entry) -> None:
-        """Append one entry, then persist and replicate it concurrently (§5.3)."""
-        self.log.append(entry)
+    def append_and_replicate(self, leader: Leader, *entries: Entry) -> None:
+        """Append entries, then persist and replicate them concurrently (§5.3)."""
+        for entry in entries:
+            self.log.append(entry)
         if self.log.configuration is not self.configuration:
             self._use_configuration()
             changes.update_followers(self, leader)
-        self._persist(entry.index, (entry,))
-        replication.send_new(self, leader, entry)
+        self._persist(entries[0].index, entries)
+        replication.send_new(self, leader, entries)
 
     def _tick_leader(self, leader: Leader) -> None:
         """Send heartbeats, or step down if the quorum is lost or the disk has stalled."""

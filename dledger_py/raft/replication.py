@@ -31,17 +31,25 @@ if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
 
-def send_new(raft: "Raft", leader: Leader, entry: Entry) -> None:
-    """Send a new entry to each follower that is otherwise up to date and has room in its window."""
-    index = entry.index
-    size = len(entry.payload)
+def send_new(raft: "Raft", leader: Leader, entries: tuple[Entry, ...]) -> None:
+    """Send new entries to each follower that is otherwise up to date and has room in its window."""
+    first, size = entries[0].index, 0
+    for entry in entries:
+        size += len(entry.payload)
+    config = raft.config
+    fit_one_append = len(entries) == 1 or (
+        len(entries) <= config.append_entries_max and size <= config.append_bytes_max
+    )
     append: AppendEntries | None = None
     for progress in leader.followers.values():
-        if progress.next != index or not has_room(raft, progress):
+        if progress.next != first or not has_room(raft, progress):
+            continue
+        if not fit_one_append:
+            send_more(raft, leader, progress)
             continue
         if append is None:
-            append = new_append(raft, leader, index - 1, (entry,))
-        progress.sent(index, size)
+            append = new_append(raft, leader, first - 1, entries)
+        progress.sent(entries[-1].index, size)
         send(raft, progress, append)
 
 

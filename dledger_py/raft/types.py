@@ -271,6 +271,15 @@ class Propose(Struct, frozen=True, kw_only=True):
     payload: bytes | memoryview
 
 
+class ProposeAll(Struct, frozen=True, kw_only=True):
+    """Requests several entries, which share one write and one append to each follower.
+
+    The core responds to each of the proposals as it would to a separate `Propose`.
+    """
+
+    proposals: tuple[Propose, ...]
+
+
 class Persisted(Struct, frozen=True, kw_only=True):
     """All `Persist` effects *up to and including* number `write` are durable.
 
@@ -397,6 +406,7 @@ Event: TypeAlias = (
     Tick
     | Received
     | Propose
+    | ProposeAll
     | Persisted
     | ReadBarrier
     | PeerUnreachable

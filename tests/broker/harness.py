@@ -175,6 +175,9 @@ class FakeLedger:
     def propose(self, payload: bytes, complete: Callable[[Any], None]) -> None:
         self.proposed.append((payload, complete))
 
+    def propose_all(self, proposals: list[tuple[bytes, Callable[[Any], None]]]) -> None:
+        self.proposed += proposals
+
     def read_barrier_nowait(self, complete: Callable[[Any], None]) -> None:
         self.barriers.append(complete)
 
@@ -436,7 +439,8 @@ class BrokerHarness:
     def end_iteration(self) -> None:
         """End the event-loop iteration, then commit and apply its proposals."""
         self.batch.propose()
-        self.commits.propose_if_due()
+        if self.commits.waiting:
+            self.commits.propose()
         self.ledger.complete()
 
     def ask(self, request: Request[Any], body: bytes = b"", **how: Any) -> Frame | None:

@@ -56,11 +56,11 @@ class PopHarness(BrokerHarness):
 
     def end_iteration(self) -> None:
         self.batch.propose()
-        self.pop_batch.propose_if_due()
+        self.pop_batch.propose()
         # Applying an entry can wake held pops, which then propose more entries.
         while self.ledger.proposed:
             super().end_iteration()
-            self.pop_batch.propose_if_due()
+            self.pop_batch.propose()
         super().end_iteration()
 
     def advance(self, ms: int) -> None:

@@ -165,7 +165,7 @@ def test_an_offset_query_sees_pending_one_way_commits(harness) -> None:
 )
 def test_a_failed_commit_is_reported(harness, error, code) -> None:
     harness.put(commit(1))
-    harness.commits.propose_if_due()
+    harness.commits.propose()
     harness.ledger.refuse(error)
 
     assert code == harness.client.answers[-1].code

@@ -110,7 +110,7 @@ def test_an_acknowledgement_succeeds_once_it_is_applied(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     harness.put(ack(handle))
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     assert 1 == len(harness.ledger.proposed)
     before = len(harness.client.answers)
     harness.ledger.complete()
@@ -180,7 +180,7 @@ def test_an_acknowledgement_with_unknown_outcome_is_reported(harness, error, cod
     client = harness.connect()
     harness.put(ack(handle), by=client)
     harness.put(AckMessages(), batch(row([handle])), by=client)
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     harness.ledger.refuse(error)
 
     assert [code, code] == [answer.code for answer in client.answers]
@@ -238,7 +238,7 @@ def test_acknowledgements_for_missing_groups_are_dropped(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     harness.put(AckMessages(), batch(row([handle], group="g" * 9_000), row([handle])))
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     (entry,) = harness.ledger.proposed
 
     assert 200 > len(entry[0])
@@ -546,7 +546,7 @@ def test_a_change_with_unknown_outcome_is_reported(harness) -> None:
     harness.send(b"0")
     handle = harness.pop().handles[0]
     harness.put(_change(handle, 5))
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     harness.ledger.refuse(Indefinite("lost"))
 
     assert 1 == harness.client.answers[-1].code
@@ -778,7 +778,7 @@ def test_a_renewable_handle_survives_a_change_that_is_in_flight(harness, acknowl
     harness.send(b"0")
     (handle,) = harness.pop().handles
     harness.put(ChangeInvisibleTime(**asdict(ack(handle)), invisible_time=INVISIBLE_MS))
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
 
     renewable = evolve(handle, revive_qid=RENEWABLE)
     assert 0 == (harness.ack(renewable) if acknowledges else harness.change(renewable, 0).code)

@@ -390,7 +390,7 @@ def test_messages_popped_from_another_leader_are_not_popped_again(harness) -> No
     harness.send(b"0", b"1", b"2")
     client = harness.connect()
     harness.put(pop(max_msg_nums=2), by=client)
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     held_back, harness.ledger.proposed = harness.ledger.proposed, []
     harness.pop_queues.selection.forget()
     other = harness.pop(max_msg_nums=1)
@@ -406,7 +406,7 @@ def test_a_pop_that_always_loses_the_race_eventually_gets_a_response(harness, mo
     harness.send(b"0", b"1")
     client = harness.connect()
     harness.put(pop(max_msg_nums=1), by=client)
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     held_back, harness.ledger.proposed = harness.ledger.proposed, []
     harness.pop_queues.selection.forget()
     harness.pop(max_msg_nums=1)
@@ -421,7 +421,7 @@ def test_a_pop_with_unknown_outcome_is_reported(harness, error, code) -> None:
     harness.send(b"0")
     client = harness.connect()
     harness.put(pop(), by=client)
-    harness.pop_batch.propose_if_due()
+    harness.pop_batch.propose()
     harness.ledger.refuse(error)
 
     assert code == client.answers[0].code

@@ -4,7 +4,6 @@ import pytest
 
 from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.produce.message_encoding import BATCH_MESSAGES_MAX
-from dledger_py.broker.proposing.pipeline import ENTRIES_IN_FLIGHT_MAX
 from dledger_py.broker.state.locks import LEASE_MS
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
@@ -358,23 +357,6 @@ def test_every_send_in_an_entry_shares_the_outcome_of_that_entry(harness, error,
 
     assert [code] * 3 == [answer.code for answer in harness.client.answers[-3:]]
     assert ("may have" in harness.client.answers[-1].remark) == (code == 1)
-
-
-def test_sends_are_batched_into_the_next_entry_while_the_pipeline_is_full(harness) -> None:
-    for _ in range(ENTRIES_IN_FLIGHT_MAX + 3):
-        harness.put(send(), b"x")
-        harness.batch.propose_if_due()
-    in_flight = len(harness.ledger.proposed)
-    payload, complete = harness.ledger.proposed.pop(0)
-    complete(harness.ledger.apply(payload))
-    harness.batch.propose_if_due()
-
-    assert (ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX) == (
-        in_flight,
-        len(harness.ledger.proposed),
-    )
-    harness.end_iteration()
-    assert ENTRIES_IN_FLIGHT_MAX + 3 == harness.machine.queues.next_offset("orders", 0)
 
 
 def test_one_way_sends_are_stored_without_a_response(harness) -> None:

@@ -42,9 +42,9 @@ def send_before_durable(*kinds: type[Message]) -> Any:
 original_append_and_replicate = Raft.append_and_replicate
 
 
-def lead_counting_unsynced(self: Raft, leader: Leader, entry: Entry) -> None:
-    original_append_and_replicate(self, leader, entry)
-    leader.match[self.node] = entry.index
+def lead_counting_unsynced(self: Raft, leader: Leader, *entries: Entry) -> None:
+    original_append_and_replicate(self, leader, *entries)
+    leader.match[self.node] = entries[-1].index
     self.commit_if_agreed(leader)
 
 
