@@ -66,7 +66,6 @@ ITERATIONS_MAX: Final = 16
 ITERATION_NS: Final = 16_000_000  # the maximum time before other tasks get to run
 QUEUED_ITERATION_NS: Final = 4_000_000  # the limit for an iteration that serves the fair queue
 SLICE_NS: Final = 250_000  # the time slice of one connection while others are waiting
-GATHER_S: Final = float(__import__("os").environ.get("X_GATHER", 0.001))
 LARGE_RESPONSE_BYTES: Final = 64 * 1024  # Responses above this size may be sent after smaller ones.
 LARGE_FLUSH_NS: Final = 3_000_000  # the time that one flush may spend on those large responses
 
@@ -82,7 +81,7 @@ class Server(ConnectionTable):
         routes: Routes,
         listen: Sequence[tuple[str, int]],
         *,
-        on_iteration_end: Callable[[], bool | None] | None = None,
+        on_iteration_end: Callable[[], None] | None = None,
         limits: ServerLimits | None = None,
         host: Host | None = None,
         budget: MemoryBudget | None = None,
@@ -120,7 +119,6 @@ class Server(ConnectionTable):
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
         self._yield_ns = 0  # the deadline for yielding to other tasks
         self._in_iteration = False
-        self._is_gathering: bool | None = False
         self._flushing = False
         self._wakeups = trio.lowlevel.ParkingLot()
         self._requests = self._received_bytes = self._sent_bytes = 0
@@ -239,10 +237,7 @@ class Server(ConnectionTable):
                 self._yield_ns = self._clock() + ITERATION_NS
             self._iterate(ready_sockets)
             iterations += 1
-            if self._is_gathering and GATHER_S:
-                iterations = 0
-                await trio.sleep(GATHER_S)
-            elif (
+            if (
                 iterations >= ITERATIONS_MAX
                 or self._clock() >= self._yield_ns
                 or self._queue.waiting
@@ -304,7 +299,7 @@ class Server(ConnectionTable):
                 self._serve_ready(ready)
             else:
                 self._serve_queued()
-            self._is_gathering = self._on_iteration_end()
+            self._on_iteration_end()
         finally:
             self._in_iteration = False
         self.flush()

@@ -25,6 +25,7 @@ See also: `pool` reopens connections, and `retry` decides which requests to repe
 """
 
 import logging
+import math
 import os
 import re
 import socket
@@ -101,7 +102,7 @@ hangs.
 """
 
 SWEEP_INTERVAL_S = 0.05
-"""How often deadlines are checked. This costs 20 wake-ups per second while calls are pending."""
+"""The shortest interval between two checks of the deadlines, which limits their cost."""
 
 READ_BYTES = 256 * 1024
 """The maximum size of one read. It is about the size of a large pull response."""
@@ -175,6 +176,7 @@ class Connection:
         self._out_bytes = 0
         self._write_needed = anyio.Event()
         self._sweep_needed = anyio.Event()
+        self._sweep_due = -math.inf  # A call with an earlier deadline must set `_sweep_needed`.
         self._capacity_freed = anyio.Event()
         self._idle = anyio.Event()
         self._ended = anyio.Event()
@@ -263,7 +265,8 @@ class Connection:
         now = self._now()
         call = self._make_call(now, now + timeout_s)
         self._write_nowait(data)
-        if not self._pending:
+        if call.due < self._sweep_due:
+            self._sweep_due = -math.inf
             self._sweep_needed.set()
         self._pending[opaque] = call
         try:
@@ -467,9 +470,11 @@ class Connection:
 
     async def _sweep(self, tasks_scope: anyio.CancelScope) -> None:
         while True:
-            if not self._pending:
-                self._sweep_needed = anyio.Event()
+            self._sweep_needed = anyio.Event()
+            self._sweep_due = min((call.due for call in self._pending.values()), default=math.inf)
+            with anyio.move_on_after(self._sweep_due - self._now() - SWEEP_INTERVAL_S):
                 await self._sweep_needed.wait()
+            self._sweep_due = -math.inf
             await anyio.sleep(SWEEP_INTERVAL_S)
             now = self._now()
             expired_ids = [opaque for opaque, call in self._pending.items() if call.due <= now]
