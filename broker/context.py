@@ -103,6 +103,7 @@ class BrokerContext:
         # The address that this member advertises, in the encoding that stored messages use.
         self.store_host = store_host
         self.stopping = False  # Whether a graceful shutdown has started.
+        self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
 
         # The replicated log and the state derived from it.
         self.ledger = ledger
@@ -186,7 +187,7 @@ class BrokerContext:
         self.server = Server(
             self.routes,
             self.config.listen_addresses(),
-            on_iteration_end=self.propose_batched,
+            on_iteration_end=self.end_iteration,
             host=self.environment.host,
             budget=self.environment.memory,
             tls=self.tls,
@@ -228,16 +229,22 @@ class BrokerContext:
         """Return the index of the last applied entry and the log position where that entry ends."""
         return self.ledger.applied_index, self.ledger.committed_position
 
-    def propose_batched(self) -> bool:
-        """Propose the batched commands if they are due. Return whether any are left waiting."""
-        return self.proposer.propose_batches()
+    def end_iteration(self) -> None:
+        """Propose the batched commands if they are due, and wake the ticker if it has work."""
+        self.proposer.propose_batches()
+        if self.on_timed_work is not None and self.has_timed_work():
+            self.on_timed_work()
+
+    def has_timed_work(self) -> bool:
+        """Check whether any long polls or offset commits are waiting for a deadline."""
+        return self.long_polls.busy or self.held_pops.busy or bool(self.offset_commits.gathered)
 
     def flush(self) -> None:
         """Propose batched commands and send pending responses.
 
         Call this after doing any work outside the server's request loop.
         """
-        self.propose_batched()
+        self.end_iteration()
         self.server.flush()
         if self.deduplication_cache is not None:
             self.deduplication_cache.read_entry()  # Done last so that it delays no response.

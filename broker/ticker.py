@@ -1,7 +1,8 @@
 """Runs the periodic work that does not affect the replicated state.
 
 The ticker expires long polls and inactive clients, flushes batched offset commits, samples rates,
-and checks the free disk space.
+and checks the free disk space. Every wake-up costs CPU time, so the ticker wakes only once per
+second unless something is waiting for a deadline.
 """
 
 import time
@@ -13,6 +14,7 @@ from attrs import define
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
+from dledger_py.runtime.alarm import Alarm
 
 TICK_S: Final = 0.025  # The maximum delay of an offset commit or a long poll timeout.
 # The number of meters to sample before yielding to the event loop. One batch takes up to 2 ms.
@@ -40,7 +42,10 @@ class Ticker(SupervisedTask):
     async def _tick(self) -> None:
         broker, last_s = self.broker, 0
         while True:
-            await trio.sleep(TICK_S)
+            if broker.has_timed_work():
+                await trio.sleep(TICK_S)
+            else:
+                await self._wait_idle(last_s + 1)
             broker.long_polls.expire(broker.monotonic_ms())
             broker.held_pops.polls.expire(broker.monotonic_ms())
             now_s = int(trio.current_time())
@@ -48,6 +53,21 @@ class Ticker(SupervisedTask):
                 last_s = now_s
                 await self._run_maintenance(now_s)
             broker.flush()
+
+    async def _wait_idle(self, until_s: float) -> None:
+        """Wait until `until_s`, but for at most `TICK_S` once there is timed work."""
+        broker, alarm = self.broker, Alarm()
+
+        def wake_soon() -> None:
+            broker.on_timed_work = None
+            alarm.set(min(until_s, trio.current_time() + TICK_S))
+
+        alarm.set(until_s)
+        broker.on_timed_work = wake_soon
+        try:
+            await alarm.wait()
+        finally:
+            broker.on_timed_work = None
 
     async def _run_maintenance(self, now_s: int) -> None:
         """Sample the rates, check the disk and expire clients. This runs once per second."""

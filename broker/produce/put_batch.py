@@ -1,8 +1,8 @@
 """The put batch, which combines the messages of one replication round into one log entry.
 
-Handlers add messages to the batch, which is proposed as one `PutMessages` command when the next round
-starts. Once the entry has been applied, each send receives the offsets and log positions of its
-messages.
+Handlers add messages to the batch, which is proposed as one `PutMessages` command when the next
+round starts. Once the entry has been applied, each send receives the offsets and log positions of
+its messages.
 
 Pending messages can be looked up by identity, so that a duplicate can share the original's reply
 instead of being stored (see `duplicate_lookup`).

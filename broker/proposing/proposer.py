@@ -35,6 +35,7 @@ from dledger_py.ledger import Ledger
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.runtime.alarm import Alarm
 
 TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
 """The commands that may create topics. The broker responds only after it has registered the topics
@@ -75,33 +76,27 @@ class Proposer:
     """All batches, in the order in which their entries appear in a round."""
     _round: list[Proposal] | None = field(default=None, init=False)
     """The entries of the round that is being assembled."""
-    _timer: trio.CancelScope = field(factory=trio.CancelScope, init=False)
-    _timer_due_ns: int = field(default=0, init=False)
+    _alarm: Alarm = field(factory=Alarm, init=False)
+    _alarm_due_ns: int = field(default=0, init=False)
+    """The pacer's `due_ns` for which the alarm is set, or 0."""
 
-    def propose_batches(self) -> bool:
-        """Start a round if one is due, and return whether requests are left waiting.
-
-        Call this at the end of each event-loop iteration.
-        """
-        waiting = self._waiting()
+    def propose_batches(self) -> None:
+        """Start a round if one is due. Call this at the end of each event-loop iteration."""
+        pacer, waiting = self._pacer, self._waiting()
         if not waiting:
-            self._pacer.due_ns = 0
-            return False
-        if self._pacer.is_due(waiting):
+            pacer.due_ns = 0
+        elif pacer.is_due(waiting):
             self._start_round(waiting)
-            return False
-        if self._pacer.due_ns != self._timer_due_ns:
-            self._timer_due_ns = self._pacer.due_ns
-            self._timer.deadline = trio.current_time() + self._pacer.remaining_s()
-        return True
+        elif pacer.due_ns != self._alarm_due_ns:
+            self._alarm_due_ns = pacer.due_ns
+            self._alarm.set(trio.current_time() + pacer.remaining_s())
 
     async def run_timer(self, flush: Callable[[], None]) -> None:
         """Call `flush` whenever batched requests have waited long enough, until cancelled."""
         while True:
-            with trio.CancelScope() as self._timer:
-                self._timer_due_ns = 0
-                flush()
-                await trio.sleep_forever()
+            await self._alarm.wait()
+            self._alarm_due_ns = 0
+            flush()
 
     def _waiting(self) -> int:
         waiting = 0
@@ -118,15 +113,16 @@ class Proposer:
         finally:
             self._round = None
         last_payload, complete_last = proposals[-1]
+        started_ns = self._pacer.start()
 
         def complete_round(outcome: object) -> None:
-            self._pacer.completed(requests, self._waiting())
+            self._pacer.complete(started_ns, requests, self._waiting())
             complete_last(outcome)
 
         proposals[-1] = last_payload, complete_round
-        self._pacer.started()
-        if self._timer_due_ns:
-            self._timer_due_ns, self._timer.deadline = 0, inf
+        if self._alarm_due_ns:
+            self._alarm_due_ns = 0
+            self._alarm.set(inf)
         self._ledger.propose_all(proposals)
 
     def submit(

@@ -141,6 +141,7 @@ class FakeLedger:
     view: RoleView = RoleView(role="leader", term=7, leader="n0", ready=True)
     proposed: list[tuple[bytes, Callable[[Any], None]]] = field(factory=list)
     barriers: list[Callable[[Any], None]] = field(factory=list)
+    round_sizes: list[int] = field(factory=list)
     entries: int = 0
     data: bytearray = field(factory=bytearray)
     cached: bool = True
@@ -177,6 +178,7 @@ class FakeLedger:
 
     def propose_all(self, proposals: list[tuple[bytes, Callable[[Any], None]]]) -> None:
         self.proposed += proposals
+        self.round_sizes.append(len(proposals))
 
     def read_barrier_nowait(self, complete: Callable[[Any], None]) -> None:
         self.barriers.append(complete)

@@ -34,6 +34,7 @@ from dledger_py.raft.types import (
     Persisted,
     PreVote,
     Propose,
+    ProposeAll,
     Proposed,
     ProtocolViolation,
     ReadBarrier,
@@ -467,6 +468,41 @@ def test_proposal_outcomes(led: Build) -> None:
     assert Proposed(ticket=2, index=2, term=1) == taken[0]
     assert [Complete(ticket=3, outcome=Busy())] == busy
     assert Complete(ticket=2, outcome=Lost(index=2, term=1)) in lost
+
+
+def propose_all(*sizes: int) -> ProposeAll:
+    return ProposeAll(
+        proposals=tuple(Propose(ticket=n, payload=bytes(size)) for n, size in enumerate(sizes))
+    )
+
+
+def appended_indices(effects: list, to: NodeId) -> list[list[int]]:
+    appends = [effect.message for effect in effects if type(effect) is Send and effect.to == to]
+    return [[entry.index for entry in append.entries] for append in appends]
+
+
+def test_proposals_made_together_share_one_write_and_one_append(led: Build) -> None:
+    effects = led(uncommitted_bytes_max=500).cores["n1"].step(propose_all(1, 600, 1))
+
+    assert [
+        Proposed(ticket=0, index=2, term=1),
+        Complete(ticket=1, outcome=Busy()),
+        Proposed(ticket=2, index=3, term=1),
+    ] == effects[:3]
+    assert [2] == [len(effect.entries) for effect in effects if type(effect) is Persist]
+    assert [[2, 3]] == appended_indices(effects, N2) == appended_indices(effects, N3)
+
+
+def test_proposals_made_together_respect_the_size_limit_of_an_append(led: Build) -> None:
+    effects = led(append_bytes_max=1000).cores["n1"].step(propose_all(600, 600))
+
+    assert [[2], [3]] == appended_indices(effects, N2)
+
+
+def test_a_follower_rejects_each_of_several_proposals(led: Build) -> None:
+    effects = led().cores["n2"].step(propose_all(1, 1))
+
+    assert [Complete(ticket=n, outcome=NotLeader(leader=N1)) for n in (0, 1)] == effects
 
 
 def test_proposal_known_to_be_committed_is_not_reported_as_lost(led: Build) -> None:
