@@ -12,10 +12,7 @@ from typing import Protocol
 
 from attrs import define
 
-from dledger_py import native
 from dledger_py.broker.state.codec import decode_command
-from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -43,16 +40,9 @@ class ReplicatedState(Tables):
         **Raises** `CannotApply` if this build cannot apply the entry. The state is then unchanged,
         and the member must stop.
         """
-        payload, position, queues = committed.payload, committed.position, self.queues
-        if native.compiled and (
-            result := native.compiled.apply_put_messages(
-                payload, position, self.topics.by_name, queues.by_topic, HALF_TOPIC, IndexMessages
-            )
-        ):
-            replies, effects, stored_bytes = result
-            queues.messages_total += len(replies)
-            queues.bytes_total += stored_bytes
-            return Applied(replies, effects)
+        payload, position = committed.payload, committed.position
+        if (applied := self.try_put_compiled(payload, position)) is not None:
+            return applied
         command = decode_command(payload)
         if isinstance(command, PutMessages):
             return self.put_messages(command, position)

@@ -58,7 +58,7 @@ class PutMessages(Struct, frozen=True, kw_only=True):
     """One `MESSAGE` struct per message."""
     records_at: int
     """The offset of the first record within the payload."""
-    payload_bytes: int
+    payload: memoryview
     lite_records: memoryview | None = None
     """The records, if the command has `LITE_VERSION`."""
 
@@ -131,6 +131,6 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
         queues=tuple(queues),
         table=view[offset:records_at],
         records_at=records_at,
-        payload_bytes=len(view),
+        payload=view,
         lite_records=view[records_at:] if version == LITE_VERSION else None,
     )

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 
 from attrs import define, field, frozen
 
+from dledger_py import native
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.effects import Effect, IndexMessages
@@ -127,6 +128,24 @@ class Queues:
                 new_starts.append((topic, queue_id, queue.min_offset))
         return tuple(new_starts)
 
+    def try_put_compiled(
+        self, payload: bytes | memoryview, topics: Topics, position: int
+    ) -> Applied | None:
+        """Apply an encoded `PutMessages` like `put`, without decoding it in Python.
+
+        Return None, without changing any state, if the compiled code is missing or declines it.
+        """
+        compiled = native.compiled
+        result = compiled and compiled.apply_put_messages(
+            payload, position, topics.by_name, self.by_topic, IndexMessages
+        )
+        if not result:
+            return None
+        replies, effects, stored_bytes = result
+        self.messages_total += len(replies)
+        self.bytes_total += stored_bytes
+        return Applied(replies, effects)
+
     def put(self, command: PutMessages, topics: Topics, position: int) -> Applied:
         """Assign each message the next offset of its queue.
 
@@ -136,6 +155,8 @@ class Queues:
         **Raises** `MalformedCommand`, before changing any state, if the record sizes do not match
         the size of the payload.
         """
+        if (applied := self.try_put_compiled(command.payload, topics, position)) is not None:
+            return applied
         targets = [
             self._target(topics.get(name), name, queue_id) for name, queue_id in command.queues
         ]
@@ -144,10 +165,10 @@ class Queues:
         ]
         start = position + command.records_at
         replies, units, stored_bytes, end = _assign_offsets(command.table, first_offsets, start)
-        if end != position + command.payload_bytes:
+        if end != position + len(command.payload):
             raise MalformedCommand(
                 f"malformed PutMessages: the records end at byte {end - position}, but the "
-                f"payload has {command.payload_bytes} bytes"
+                f"payload has {len(command.payload)} bytes"
             )
         effects: list[Effect] = []
         stamped_ms = command.stamped_ms

@@ -25,7 +25,7 @@ from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.pops import PopKey, Pops
-from dledger_py.broker.state.put_messages import PutMessages
+from dledger_py.broker.state.put_messages import HEAD, PutMessages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
@@ -65,14 +65,28 @@ class Tables:
         """Store messages. `position` is the log position of the command's payload."""
         for_lite_topics = lite_messages(command, position)
         applied = self.queues.put(command, self.topics, position)
-        for effect in applied.effects:  # There is one effect per queue that received messages.
-            if type(effect) is IndexMessages and effect.topic == names.HALF_TOPIC:
-                self.transactions.begin(effect.first_offset, effect.units, command.stamped_ms)
+        self._begin_transactions(applied, command.stamped_ms)
         if not for_lite_topics:
             return applied
         first = self.queues.extend(names.LITE_INDEX, len(for_lite_topics), command.stamped_ms)
         indexed = self.lite_topics.add(for_lite_topics, applied.reply, first, command.stamped_ms)
         return Applied(applied.reply, [*applied.effects, indexed])
+
+    def try_put_compiled(self, payload: bytes | memoryview, position: int) -> Applied | None:
+        """Store messages like `put_messages`, without decoding the command in Python.
+
+        Return None, without changing any state, if the payload is not a `PutMessages` that the
+        compiled code can apply.
+        """
+        applied = self.queues.try_put_compiled(payload, self.topics, position)
+        if applied is not None and names.HALF_TOPIC in self.queues.by_topic:
+            self._begin_transactions(applied, HEAD.unpack_from(payload)[2])
+        return applied
+
+    def _begin_transactions(self, applied: Applied, stamped_ms: int) -> None:
+        for effect in applied.effects:  # There is one effect per queue that received messages.
+            if type(effect) is IndexMessages and effect.topic == names.HALF_TOPIC:
+                self.transactions.begin(effect.first_offset, effect.units, stamped_ms)
 
     def progress(self, key: PopKey) -> int | None:
         """Return a consumer group's offset in a queue or a lite topic, or None if it has none."""

@@ -72,7 +72,6 @@ class HotPath(Protocol):
         position: int,
         configs: dict[str, Any],
         queues: dict[str, dict[int, Any]],
-        declined_topic: str,
         effect: Callable[[str, int, int, bytes], object],
         /,
     ) -> tuple[list[Any], list[Any], int] | None:

@@ -15,7 +15,6 @@ typedef struct {
 
 typedef struct {
     PyObject *configs, *queues, *effect;
-    Span declined_topic;
     Span rest; /* The unread payload, which ends with the records. It may come from a peer. */
     Span rows;
     long long stamped_ms, end_position;
@@ -52,7 +51,7 @@ static Outcome read_target(Put *put, Target *target) {
         return DECLINED;
     int32_t queue_id = (int32_t)get_number(head, 4);
     Span topic = {take(put, (uint8_t)head[4]), (uint8_t)head[4]};
-    if (!topic.at || queue_id < 0 || equals(topic, put->declined_topic))
+    if (!topic.at || queue_id < 0)
         return DECLINED;
     if (!(target->topic = PyUnicode_FromStringAndSize(topic.at, topic.size))) {
         PyErr_Clear();
@@ -158,9 +157,8 @@ PyObject *apply_put_messages(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Put put = {0};
     Py_buffer payload;
     long long position;
-    if (!PyArg_ParseTuple(arguments, "y*LO!O!s#O", &payload, &position, &PyDict_Type, &put.configs,
-                          &PyDict_Type, &put.queues, &put.declined_topic.at,
-                          &put.declined_topic.size, &put.effect))
+    if (!PyArg_ParseTuple(arguments, "y*LO!O!O", &payload, &position, &PyDict_Type, &put.configs,
+                          &PyDict_Type, &put.queues, &put.effect))
         return NULL;
     Outcome outcome = read_put(&put, (Span){payload.buf, payload.len}, position);
     PyObject *effects = outcome == DONE ? advance_queues(&put) : NULL;

@@ -5,9 +5,11 @@ from random import Random
 import pytest
 
 from dledger_py.broker.formats import UNIT
+from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.state.errors import CannotApply
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import HEAD, MESSAGE, QUEUE, encode_put_messages
 from dledger_py.broker.state.topics import TopicConfig
@@ -53,6 +55,31 @@ def test_c_and_python_agree_on_replies_effects_and_state(both, seed) -> None:
             both.agree(applied, variant)
 
     assert ROUNDS / 2 < both.taken["apply_put_messages"]
+
+
+def test_half_messages_are_applied_in_c(both) -> None:
+    payload = encode_put_messages(7, [(*HALF, 0, b"one"), ("a", 0, 0, b"x"), (*HALF, 0, b"two")])
+
+    _outcome, _queues, pending = both.agree(applied, payload)
+
+    assert (1, 2) == (both.taken["apply_put_messages"], len(pending))
+
+
+def test_the_messages_of_a_move_are_applied_in_c(both) -> None:
+    move = Move(
+        stamped_ms=7,
+        topic="a",
+        queue_id=1,
+        first_offset=0,
+        next_offset=2,
+        soonest_ms=0,
+        latest_ms=0,
+        recalls_seen=0,
+    )
+
+    outcome, *_ = both.agree(applied, encode_move(move, [("a", 0, 0, b"x"), ("a", 1, 5, b"y")]))
+
+    assert (1, 2) == (both.taken["apply_put_messages"], len(outcome.effects))
 
 
 @pytest.mark.parametrize(

@@ -257,9 +257,7 @@ def test_sends_do_not_leak_objects(pair) -> None:
             payload = compiled.encode_put_messages(1, messages)
             topic, queue_id, *_ = messages[0]
             tables = ({topic: TopicConfig(name=topic)}, {topic: {queue_id: QueueRange(0, 1000)}})
-            replies, effects, _ = compiled.apply_put_messages(
-                payload, 9, *tables, "", IndexMessages
-            )
+            replies, effects, _ = compiled.apply_put_messages(payload, 9, *tables, IndexMessages)
             tails = {topic: {queue_id: ConsumeQueue(0, 1000, bytearray(20))}}
             assert (effects, 2000) == compiled.append_units(2 * effects, tails, 1 << 20)
             assert compiled.render_answers(sends, replies, (bytes(16),) * 6)

@@ -161,7 +161,7 @@ def test_messages_round_trip(stamped_ms: int, sent: list[Message]) -> None:
         found.append((*command.queues[number], tags_code, payload[at : at + size]))
         at += size
     assert sent == found
-    assert len(payload) == command.payload_bytes == at
+    assert len(payload) == len(command.payload) == at
 
 
 def test_a_queue_is_written_once_however_many_messages_it_gets() -> None:
