@@ -62,6 +62,10 @@ class HalfMessages:
         if len(self.pending) + self._unstored_count >= self.half_messages_max:
             raise TooManyHalfMessages(self.half_messages_max)
 
+    def count_unstored(self, change: int) -> None:
+        """Adjust the number of half messages that are being stored by the fast path."""
+        self._unstored_count += change
+
     def count_until_stored(self, completed: Completed, failed: Failed) -> tuple[Completed, Failed]:
         """Count a new half message towards the limit while it is being stored.
 
