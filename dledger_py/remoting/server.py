@@ -393,8 +393,8 @@ class Server(ConnectionTable):
     ) -> None:
         """Pass frames to the bulk handler, and dispatch any declined frame individually.
 
-        If a call to the bulk handler consumes no frames, dispatch all the remaining frames
-        normally.
+        Clients mix sends with other requests, so the frame after a declined one is offered again.
+        Once the connection has a backlog or is out of time, all remaining frames are dispatched.
         """
         framer = connection.framer
         if framer.pending_bytes:
@@ -408,11 +408,9 @@ class Server(ConnectionTable):
             if consumed_bytes == len(received):
                 return
             received = received[consumed_bytes:]
-            frame_bytes = (
-                framer.first_frame_bytes(received)
-                if consumed_bytes and not is_over()
-                else len(received)
-            )
+            frame_bytes = framer.first_frame_bytes(received)
+            if frame_bytes < len(received) and (connection.backlog or is_over()):
+                frame_bytes = len(received)
             self._frame_and_dispatch(connection, received[:frame_bytes], is_over)
             received = received[frame_bytes:]
 

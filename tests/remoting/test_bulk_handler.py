@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from dledger_py.remoting.router import fast_path
-from dledger_py.remoting.server import ServerLimits
+from dledger_py.remoting.server import Server, ServerLimits
 from dledger_py.remoting.wire.frame import Framer, encode_request
 from tests.remoting.test_server import MAX_OFFSET, serving, until
 
@@ -55,6 +55,19 @@ async def test_order_is_preserved_however_the_reads_are_split() -> None:
     assert list(range(1, 201)) == collector.seen
     assert 50 < collector.in_bulk
     assert 200 == served.server.statistics().requests
+
+
+async def test_frames_after_several_declined_frames_are_offered_again(monkeypatch) -> None:
+    monkeypatch.setattr(Server, "_iteration_is_over", lambda self: False)
+    collector, numbers = Collector(), [7, 14, 21, 2, 28, 35, 3, 4]
+    async with serving(None, LOOPBACK, collector) as served:
+        client = await served.connect()
+        await client.send(requests(1))
+        await until(lambda: collector.seen)
+        await client.send(b"".join(encode_request(MAX_OFFSET, number) for number in numbers))
+        await until(lambda: len(collector.seen) == 9)
+
+    assert ([1, *numbers], 3) == (collector.seen, collector.in_bulk)
 
 
 @pytest.mark.parametrize(
