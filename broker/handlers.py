@@ -77,7 +77,7 @@ def request_handlers(
     all_routes = with_unsupported_routes(
         routes(
             (
-                FastSends(broker, duplicates),
+                FastSends(broker, duplicates, encoder),
                 SendHandler(broker, topic_checks, duplicates, encoder),
                 SendBackHandler(broker, topic_checks),
                 EndTransactionHandler(broker),

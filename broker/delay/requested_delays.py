@@ -20,7 +20,7 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from attrs import frozen
+from msgspec import Struct
 
 from dledger_py.broker.errors import IllegalMessage, IllegalOperation
 from dledger_py.broker.state import names
@@ -47,8 +47,7 @@ HANDLE_VERSION: Final = "v1"
 HANDLE_CHARACTERS_MAX: Final = 2048
 
 
-@frozen(kw_only=True)
-class Delay:
+class Delay(Struct, frozen=True, kw_only=True):
     """Describes where and how long a delayed message waits."""
 
     waiting: DelayQueue
@@ -146,12 +145,11 @@ def convert_start_deliver_time(properties: dict[str, str]) -> bool:
 
 def parse_delay_level(properties: Mapping[str, str]) -> int:
     """Return the requested delay level, or 0 if the property is missing or is not a number."""
-    text = properties.get(props.DELAY, "")
-    return int(text) if _LEVEL_PATTERN.fullmatch(text) else 0
+    text = properties.get(props.DELAY)
+    return int(text) if text and _LEVEL_PATTERN.fullmatch(text) else 0
 
 
-@frozen(kw_only=True)
-class RecallHandle:
+class RecallHandle(Struct, frozen=True, kw_only=True):
     """The token that a producer uses to recall a timed message."""
 
     topic: str
@@ -161,14 +159,8 @@ class RecallHandle:
 
     def encode(self) -> str:
         """Encode the handle as five space-separated fields in Base64."""
-        words = (
-            HANDLE_VERSION,
-            self.topic,
-            self.broker_name,
-            str(self.deliver_ms),
-            self.unique_id,
-        )
-        return base64.urlsafe_b64encode(" ".join(words).encode()).decode()
+        message = f"{self.topic} {self.broker_name} {self.deliver_ms} {self.unique_id}"
+        return base64.urlsafe_b64encode(f"{HANDLE_VERSION} {message}".encode()).decode()
 
 
 def decode_handle(text: str) -> RecallHandle:

@@ -10,7 +10,8 @@ AbstractSendMessageProcessor.java.
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
-from attrs import define, field, frozen
+from attrs import define, field
+from msgspec import Struct
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.delayed_records import (
@@ -80,8 +81,7 @@ def encode_broker_properties(cluster_name: str) -> str:
     )
 
 
-@frozen
-class EncodedMessages:
+class EncodedMessages(Struct, frozen=True):
     """The messages of one send, ready to be stored."""
 
     unique_id: str
@@ -92,6 +92,22 @@ class EncodedMessages:
     is_lite: bool = False
     queue_id: int | None = None
     """The destination queue, if it may differ from the one that the producer requested."""
+
+
+class Placement(Struct, frozen=True, gc=False):
+    """Where and with which content a single message is stored."""
+
+    topic: str
+    """The destination topic, a delay topic or the half topic."""
+    queue_id: int
+    code: int
+    """The tag hash, or the due time of a delayed message."""
+    properties: bytes
+    body: bytes
+    unique_id: str
+    destination_queue_id: int
+    recall_handle: str | None = None
+    is_lite: bool = False
 
 
 @define(eq=False)
@@ -138,28 +154,72 @@ class MessageEncoder:
     def _encode_single(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
-        broker, config = self.broker, self.broker.config
-        topic, queue_id = target.topic, target.queue_id
-        text = request.properties
+        topic = target.topic
+        placement = self.place(
+            topic,
+            target.queue_id,
+            request.properties,
+            body,
+            request.sys_flag,
+            request.reconsume_times,
+            self.broker.now_ms(),
+            is_retry=names.is_retry_topic(request.topic),
+        )
+        if placement.topic == names.HALF_TOPIC:
+            topic = half_records.HALF_TOPIC
+        queue = (placement.topic, placement.queue_id)
+        record = self._record(
+            request, topic, queue, request.flag, born_host, placement.body, placement.properties
+        )
+        return EncodedMessages(
+            placement.unique_id,
+            ((*queue, placement.code, record),),
+            placement.recall_handle,
+            placement.is_lite,
+            placement.destination_queue_id,
+        )
+
+    def place(
+        self,
+        topic: TopicConfig,
+        queue_id: int,
+        text: str,
+        body: bytes,
+        sys_flag: int,
+        reconsume_times: int,
+        now_ms: int,
+        *,
+        is_retry: bool = False,
+    ) -> Placement:
+        """Interpret the properties (`text`) of a single message, and decide how to store it.
+
+        `is_retry` means that the message was sent to a retry topic. This method has no side effects
+        if the message has a unique id. **Raises** the same errors as `encode`.
+        """
+        config, name = self.broker.config, topic.name
         properties = props.decode(text)
-        is_resent = _is_resent(topic.name, properties)
+        is_returned = names.is_retry_topic(name) or names.is_dead_letter_topic(name)
+        is_resent = is_returned or _is_forwarded(properties)
         if self._normalise_delivery_time(properties, is_resent=is_resent):
             text = props.encode(properties)
         is_lite = False
-        if not (names.is_retry_topic(topic.name) or names.is_dead_letter_topic(topic.name)):
+        if not is_returned:
             check_supported(properties)
             if is_lite := props.LITE_TOPIC in properties:
-                check_lite_message(broker, topic, properties)
-            elif message_type(properties) == PRIORITY:
-                queue_id = priority_queue_id(topic, properties[props.PRIORITY])
-            elif props.PRIORITY in properties:  # As in RocketMQ, the other types take precedence.
-                text = _without_keys(text, {props.PRIORITY})
+                check_lite_message(self.broker, topic, properties)
+            elif props.PRIORITY in properties:
+                if message_type(properties) == PRIORITY:
+                    queue_id = priority_queue_id(topic, properties[props.PRIORITY])
+                else:  # As in RocketMQ, the other types take precedence.
+                    text = _without_keys(text, {props.PRIORITY})
         if checks_types(config, topic):
             check_type(topic, properties)
-        is_half = self._is_half(request, properties)
-        delay = parse_delay_for_topic(
-            topic.name, properties, broker.now_ms(), config.delay_levels_ms
-        )
+        is_retry = is_retry or (reconsume_times > 0 and parse_delay_level(properties) > 0)
+        is_half = self._is_half(sys_flag, properties, is_retry=is_retry)
+        if is_returned:
+            delay = parse_delay_for_topic(name, properties, now_ms, config.delay_levels_ms)
+        else:
+            delay = parse_delay(properties, now_ms, config.delay_levels_ms)
         spare_bytes = LITE_BYTES_MAX if is_lite else 0
         if is_half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.
@@ -177,12 +237,10 @@ class MessageEncoder:
             unique_id = self.new_unique_id()
             text += f"{props.UNIQ_KEY}\x01{unique_id}\x02"
         if is_half:
-            text += half_records.added_properties(topic.name, queue_id, unique_id)
-            topic, queue_id = half_records.HALF_TOPIC, 0
+            text += half_records.added_properties(name, queue_id, unique_id)
         if delay is not None:
-            text += props.encode(
-                {props.REAL_TOPIC: topic.name, props.REAL_QUEUE_ID: str(queue_id), **delay.added}
-            )
+            text += f"{props.REAL_TOPIC}\x01{name}\x02{props.REAL_QUEUE_ID}\x01{queue_id}\x02"
+            text += props.encode(delay.added)
         encoded_properties = text.encode()
         if len(encoded_properties) + spare_bytes > props.PROPERTIES_SIZE_MAX:
             fitted_content = (
@@ -197,26 +255,16 @@ class MessageEncoder:
                     f"{props.PROPERTIES_SIZE_MAX - spare_bytes})"
                 )
             (encoded_properties, body), delay = fitted_content
-        if delay is not None:
-            delay_queue = delay.waiting
-            queue = (delay_queue.topic, delay_queue.queue_id)
-            record = self._record(
-                request, topic, queue, request.flag, born_host, body, encoded_properties
-            )
-            handle = None
-            if delay.deliver_ms is not None:
-                handle = self.recall_handle(topic.name, delay.deliver_ms, unique_id)
-            return EncodedMessages(unique_id, ((*queue, delay_queue.due_ms, record),), handle)
-        queue = (topic.name, queue_id)
-        record = self._record(
-            request, topic, queue, request.flag, born_host, body, encoded_properties
-        )
-        return EncodedMessages(
-            unique_id,
-            ((*queue, _tag_code(properties), record),),
-            is_lite=is_lite,
-            queue_id=None if is_half else queue_id,
-        )
+        content = (encoded_properties, body, unique_id, queue_id)
+        if is_half:
+            return Placement(names.HALF_TOPIC, 0, _tag_code(properties), *content)
+        if delay is None:
+            return Placement(name, queue_id, _tag_code(properties), *content, None, is_lite)
+        handle = None
+        if delay.deliver_ms is not None:
+            handle = self.recall_handle(name, delay.deliver_ms, unique_id)
+        delay_topic, delay_queue_id, due_ms = delay.waiting
+        return Placement(delay_topic, delay_queue_id, due_ms, *content, handle)
 
     def _shrink_to_fit(
         self, text: str, body: bytes, topic: TopicConfig, delay: Delay | None
@@ -237,19 +285,16 @@ class MessageEncoder:
         )  # Dropping the delay is better than losing the retry.
         return None if encoded_properties is None else (Content(encoded_properties, body), None)
 
-    def _is_half(self, request: SendMessage, properties: dict[str, str]) -> bool:
+    def _is_half(self, sys_flag: int, properties: dict[str, str], *, is_retry: bool) -> bool:
         """Check whether the message should be stored as a half message.
 
         **Raises** `IllegalMessage` if its transaction fields are invalid, or `TooManyHalfMessages`
         if there is no room for another half message.
         """
-        is_retry = names.is_retry_topic(request.topic) or (
-            request.reconsume_times > 0 and parse_delay_level(properties) > 0
-        )
         is_half = half_records.is_half(properties, is_retry=is_retry)
         if is_half:
             self.broker.half_messages.admit()
-        elif request.sys_flag & records.TRANSACTION_MASK and not is_retry:
+        elif sys_flag & records.TRANSACTION_MASK and not is_retry:
             raise IllegalMessage(
                 "sysFlag marks the message as transactional, but property "
                 f"{props.TRANSACTION_PREPARED} is not true"
@@ -364,18 +409,13 @@ class MessageEncoder:
         )
 
 
-def _is_resent(topic: str, properties: Mapping[str, str]) -> bool:
+def _is_forwarded(properties: Mapping[str, str]) -> bool:
     """Check whether a consumer or an operator is resending a stored message.
 
     The broker has already accepted such a message once, so it does not reject the message for
     oversized properties.
     """
-    return (
-        names.is_retry_topic(topic)
-        or names.is_dead_letter_topic(topic)
-        or props.RETRY_TOPIC in properties
-        or props.ORIGIN_MESSAGE_ID in properties
-    )
+    return props.RETRY_TOPIC in properties or props.ORIGIN_MESSAGE_ID in properties
 
 
 def _items(body: bytes) -> list[records.BatchItem]:
@@ -398,6 +438,8 @@ def _tag_code(properties: dict[str, str]) -> int:
 
 
 def _without_keys(text: str, keys: Collection[str]) -> str:
-    """Remove `keys` from the encoded properties, and return the result."""
+    """Remove `keys` and empty pairs from the encoded properties, and return the result."""
+    if text[:1] != "\x02" and "\x02\x02" not in text and not any(map(text.__contains__, keys)):
+        return text
     pairs = (piece for piece in text.split("\x02") if piece)
     return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)

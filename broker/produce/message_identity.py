@@ -40,7 +40,7 @@ _Bytes = TypeVar("_Bytes", bytes, bytearray)
 def identity_of(data: bytes, start: int, end: int, topic: str) -> int:
     """Return the identity of the record at `data[start:end]`, or 0 if it has no unique id.
 
-    `topic` is the record's destination topic. `FastSends` computes the same value inline.
+    `topic` is the record's destination topic. `native/sends.c` computes the same value.
     """
     unique_id = unique_id_in(data, start, end)
     if not unique_id:

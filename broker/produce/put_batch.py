@@ -78,7 +78,7 @@ class PutBatch:
         return len(self.messages)
 
     def set_fast_responder(self, responder: FastResponder) -> None:
-        """Set the responder for the messages that are added with `add_fast`."""
+        """Set the responder for the messages that are added through `native_view`."""
         self._fast_responder = responder
 
     def add(
@@ -114,26 +114,8 @@ class PutBatch:
         self._has_lite_messages |= is_lite
         self.record_bytes += size
 
-    def add_fast(self, message: Message, identity: int, *response_fields: object) -> None:
-        """Store a message from the fast path.
-
-        The `FastResponder` receives `response_fields` after the message's index and count.
-        `identity` has the same meaning as in `add`.
-        """
-        size = len(message[3])
-        batch = self.messages
-        if batch and (len(batch) == MESSAGES_MAX or self.record_bytes + size > BYTES_MAX):
-            self.propose()
-            batch = self.messages
-        if identity:
-            self.pending[identity] = message
-            self._identities[identity] = len(batch)
-        self._fast_sends.append((len(batch), 1, *response_fields))
-        batch.append(message)
-        self.record_bytes += size
-
     def native_view(self) -> tuple[Any, ...]:
-        """Return the batch's containers and limits, for the compiled equivalent of `add_fast`.
+        """Return the batch's containers and limits, for the compiled equivalent of `add`.
 
         The limits are the maximum number of messages and the number of bytes that still fit in the
         entry. The caller must update `record_bytes`.

@@ -29,7 +29,6 @@ from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.remoting.commands.send import (
     SendMessage,
-    SendReply,
     render_send_reply,
     send_reply_template,
 )
@@ -214,18 +213,8 @@ def _success_response(
     locations = cast("Sequence[tuple[int, int]]", replies)  # All were stored in the same queue.
     ids = records.offset_message_ids(store_host, [position for _offset, position in locations])
     offset = locations[0][0]
-    if recall_handle is not None:
-        return Response(
-            SendReply(
-                msg_id=ids,
-                queue_id=queue_id,
-                queue_offset=offset,
-                transaction_id=unique_id,
-                recall_handle=recall_handle,
-                msg_region=REGION,
-                trace_on=True,
-            )
-        )
     return Response(
-        rendered=render_send_reply(_REPLY_TEMPLATE, ids.encode(), queue_id, offset, unique_id)
+        rendered=render_send_reply(
+            _REPLY_TEMPLATE, ids.encode(), queue_id, offset, unique_id, recall_handle
+        )
     )

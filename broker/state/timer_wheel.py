@@ -21,7 +21,7 @@ revolution.
 docs/development/protocol/transactions-delays-pop.md.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import frozen
 
@@ -62,8 +62,7 @@ DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The maximum delay, which is one century. Anything longer suggests a wrong time unit."""
 
 
-@frozen
-class DelayQueue:
+class DelayQueue(NamedTuple):
     """A message's delay queue and its due time in that queue."""
 
     topic: str

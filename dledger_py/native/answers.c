@@ -12,10 +12,11 @@ enum {
 
 /* A `FastSend` and its reply. */
 typedef struct {
-    PyObject *connection, *topic, *replies;
+    PyObject *connection, *replies;
+    PyObject *topic; /* the name of the topic that stores the messages */
     long long opaque, queue_id, offset, position;
     Py_ssize_t place, messages, request_bytes, body_bytes;
-    Span unique_id;
+    Span unique_id; /* followed by the recall handle's field, if there is one */
 } Send;
 
 /* Unpack the reply for the message at index `number` of the send. */
@@ -28,9 +29,11 @@ static Outcome unpack_reply(const Send *send, Py_ssize_t number, long long *offs
 }
 
 static Outcome unpack_send(PyObject *tuple, PyObject *replies, Send *send) {
-    if (!PyArg_ParseTuple(tuple, "nnOLnOLs#n", &send->place, &send->messages, &send->connection,
-                          &send->opaque, &send->request_bytes, &send->topic, &send->queue_id,
-                          &send->unique_id.at, &send->unique_id.size, &send->body_bytes))
+    PyObject *config;
+    if (!PyArg_ParseTuple(tuple, "nnOLnOLs#nO", &send->place, &send->messages, &send->connection,
+                          &send->opaque, &send->request_bytes, &config, &send->queue_id,
+                          &send->unique_id.at, &send->unique_id.size, &send->body_bytes,
+                          &send->topic))
         return FAILED;
     send->replies = replies;
     Outcome outcome = send->messages > 0 ? DONE : DECLINED;

@@ -21,16 +21,9 @@ static bool take_item(Span *rest, Record *record) {
     return ITEM_OVERHEAD + body_size + record->properties.size == size;
 }
 
-static bool is_ascii(Span text) {
-    uint8_t all = 0;
-    for (Py_ssize_t i = 0; i < text.size; i++)
-        all |= (uint8_t)text.at[i];
-    return all < 0x80;
-}
-
 bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code) {
     return take_item(rest, record) && record->properties.size <= PROPERTIES_BYTES_MAX &&
-           is_ascii(record->properties) && !contains_any(record->properties, slow_words) &&
+           is_utf8(record->properties) && !contains_any(record->properties, slow_words) &&
            find_tags_code(record->properties, tags_code);
 }
 

@@ -29,11 +29,10 @@ class HotPath(Protocol):
     ) -> tuple[int, int, int]:
         """Parse send requests and add them to the put batch, stopping at the first declined frame.
 
-        This is equivalent to `Framer.feed` followed by `FastSends.try_handle`, or by
-        `SendHandler.send` for a batch. Return the number of frames handled, their total size, and
-        the total size of their records. If the `publisher_secret` callback is given, each request
-        must be signed with the secret that the callback returns. Other requests are declined.
-        (sends.c, signatures.c)
+        This is equivalent to `Framer.feed` followed by `SendHandler.send`. Return the number of
+        frames handled, their total size, and the total size of their records. If the
+        `publisher_secret` callback is given, each request must be signed with the secret that the
+        callback returns. Other requests are declined. (sends.c, signatures.c)
         """
 
     def render_answers(
@@ -61,7 +60,7 @@ class HotPath(Protocol):
         bytes_max: int,
         /,
     ) -> list[Message] | None:
-        """Encode the messages of a batch, like `fast_batches.fast_batch`. (batches.c)"""
+        """Encode the messages of a batch, like `MessageEncoder._encode_batch`. (batches.c)"""
 
     def encode_put_messages(self, stamped_ms: int, messages: Sequence[Message], /) -> bytes | None:
         """Encode a `PutMessages` command, like `put_messages.encode_put_messages`. (puts.c)"""

@@ -41,6 +41,9 @@ enum {
     PROPERTIES_BYTES_MAX = 32767,
 };
 
+/* The bits of sysFlag that the C code accepts in a send. */
+enum { COMPRESSION_BITS = 0x701, TRANSACTION_PREPARED = 4 };
+
 /* Larger positions and offsets are declined, so that adding a size to them cannot overflow. */
 #define POSITION_MAX (1LL << 62)
 
@@ -82,6 +85,17 @@ static inline PyObject *result_of(Outcome outcome, PyObject *result) {
     Py_XDECREF(result);
     return outcome == DECLINED ? Py_NewRef(Py_None) : NULL;
 }
+
+/* text.c */
+enum { HIGH_SURROGATE = 0xD800, LOW_SURROGATE = 0xDC00, SURROGATE_COUNT = 0x400 };
+
+static inline bool is_surrogate(int32_t point) {
+    return point >= HIGH_SURROGATE && point < LOW_SURROGATE + SURROGATE_COUNT;
+}
+
+int32_t take_code_point(Span *rest);
+char *put_code_point(char *to, int32_t point);
+bool is_utf8(Span text);
 
 /* send_header.c */
 enum { LETTERS = 'z' - 'a' + 1, ACCESS_KEY = LETTERS, SIGNATURE, FIELD_COUNT };

@@ -1,4 +1,4 @@
-/* Searches the ASCII properties of a message. Each property is encoded as the key, byte 0x01, the
+/* Searches the UTF-8 properties of a message. Each property is encoded as the key, byte 0x01, the
  * value, and byte 0x02. */
 
 #include "native.h"
@@ -43,8 +43,16 @@ bool find_tags_code(Span properties, int *code) {
     if (!find_property(properties, LITERAL("TAGS\1"), &tag))
         return false;
     uint32_t hash = 0;
-    for (Py_ssize_t i = 0; i < tag.size; i++)
-        hash = 31 * hash + (uint8_t)tag.at[i];
+    while (tag.size) {
+        int32_t point = take_code_point(&tag);
+        if (point < 0)
+            return false;
+        if (point >= 0x10000) { /* Java hashes the two UTF-16 units separately. */
+            hash = 31 * hash + HIGH_SURROGATE + (point - 0x10000) / SURROGATE_COUNT;
+            point = LOW_SURROGATE + point % SURROGATE_COUNT;
+        }
+        hash = 31 * hash + point;
+    }
     *code = (int32_t)hash;
     return true;
 }

@@ -1,5 +1,5 @@
-/* Parses the JSON header of a send (codes 10, 310 and 320) in the form that clients write: ASCII
- * only, no whitespace, only known keys, and the code before the fields. All other JSON is declined.
+/* Parses the JSON header of a send (codes 10, 310 and 320) in the form that clients write: no
+ * whitespace, only known keys, and the code before the fields. All other JSON is declined.
  *
  * The input is untrusted network data. Each `take` function stays within the bounds of `rest`, and
  * advances `rest` past the bytes that it has read. */
@@ -7,7 +7,7 @@
 #include "native.h"
 
 enum { SEND_MESSAGE = 10, SEND_MESSAGE_V2 = 310, SEND_BATCH_MESSAGE = 320 };
-enum { SMALL_MAX = 255, DIGITS_MAX = 18 /* the most digits that always fit in 63 bits */ };
+enum { DIGITS_MAX = 18 /* the most digits that always fit in 63 bits */ };
 
 #define FIELD(letter) fields[(letter) - 'a']
 
@@ -23,15 +23,43 @@ static bool take(Span *rest, char wanted) {
     return true;
 }
 
-/* Read the escape after a backslash: a quote, a slash, or one of the two property separators. */
-static inline bool take_escape(Span *rest, char *meant) {
-    if (rest->size >= 5 && memcmp(rest->at, "u000", 4) == 0) {
-        skip(rest, 4);
-        *meant = (char)(*rest->at - '0');
-        return take(rest, '1') || take(rest, '2');
+/* Read a `u` and four hexadecimal digits. Return -1 if they are missing. */
+static int32_t take_utf16_unit(Span *rest) {
+    if (rest->size < 5 || *rest->at != 'u')
+        return -1;
+    int32_t unit = 0;
+    for (int i = 1; i < 5; i++) {
+        int byte = rest->at[i], lower = byte | 0x20;
+        if (byte >= '0' && byte <= '9')
+            unit = unit << 4 | (byte - '0');
+        else if (lower >= 'a' && lower <= 'f')
+            unit = unit << 4 | (lower - 'a' + 10);
+        else
+            return -1;
     }
-    *meant = rest->size ? *rest->at : 0;
-    return take(rest, '"') || take(rest, '\\') || take(rest, '/');
+    skip(rest, 5);
+    return unit;
+}
+
+/* Read the escape after a backslash. Return its code point, or -1 if it is invalid or is half of a
+ * surrogate pair. */
+static inline int32_t take_escape(Span *rest) {
+    static const char LETTERS_OF_ESCAPES[] = "\"\\/bfnrt", MEANINGS[] = "\"\\/\b\f\n\r\t";
+    if (rest->size >= 5 && memcmp(rest->at, "u000", 4) == 0 &&
+        (rest->at[4] == '1' || rest->at[4] == '2')) { /* the common case: a property separator */
+        skip(rest, 5);
+        return rest->at[-1] - '0';
+    }
+    for (int i = 0; LETTERS_OF_ESCAPES[i]; i++)
+        if (take(rest, LETTERS_OF_ESCAPES[i]))
+            return MEANINGS[i];
+    int32_t high = take_utf16_unit(rest);
+    if (!is_surrogate(high))
+        return high;
+    int32_t low = high < LOW_SURROGATE && take(rest, '\\') ? take_utf16_unit(rest) : -1;
+    if (!is_surrogate(low) || low < LOW_SURROGATE)
+        return -1;
+    return 0x10000 + (high - HIGH_SURROGATE) * SURROGATE_COUNT + (low - LOW_SURROGATE);
 }
 
 static inline bool take_string(Span *rest, Span *text) {
@@ -39,19 +67,20 @@ static inline bool take_string(Span *rest, Span *text) {
     if (!take(&left, '"'))
         return false;
     const char *start = left.at;
+    bool is_ascii = true;
     while (left.size) {
         uint8_t byte = *left.at;
-        char meant;
         skip(&left, 1);
         if (byte > '"' && byte <= '~' && byte != '\\') /* the common case */
             continue;
         if (byte == '"') {
             *text = (Span){start, left.at - 1 - start};
             *rest = left;
-            return true;
+            return is_ascii || is_utf8(*text);
         }
-        if (byte < ' ' || byte > '~' || (byte == '\\' && !take_escape(&left, &meant)))
+        if (byte < ' ' || (byte == '\\' && take_escape(&left) < 0))
             return false;
+        is_ascii &= byte < 0x80;
     }
     return false;
 }
@@ -173,27 +202,29 @@ bool read_send_header(Span json, SendHeader *header) {
                      (!FIELD('m').at || equals(FIELD('m'), LITERAL("false")));
     return FIELD('a').at && FIELD('b').at && FIELD('e').at && FIELD('i').at &&
            !memchr(header->topic.at, '\\', header->topic.size) &&
-           read_number(FIELD('d'), SMALL_MAX, &unused) &&
-           read_number(FIELD('e'), SMALL_MAX, &header->queue_id) &&
-           read_number(FIELD('f'), 1, &header->sys_flag) && /* plain or compressed */
+           read_number(FIELD('d'), INT32_MAX, &unused) &&
+           read_number(FIELD('e'), INT32_MAX, &header->queue_id) &&
+           read_number(FIELD('f'), INT32_MAX, &header->sys_flag) &&
+           !(header->sys_flag & ~(COMPRESSION_BITS | TRANSACTION_PREPARED)) &&
            read_number(FIELD('g'), INT64_MAX, &header->born_ms) &&
-           read_number(FIELD('h'), SMALL_MAX, &header->flag) &&
-           read_number(FIELD('j'), SMALL_MAX, &header->reconsume_times) &&
-           read_number(FIELD('l'), SMALL_MAX, &unused) && (is_single || header->is_batch);
+           read_number(FIELD('h'), INT32_MAX, &header->flag) &&
+           read_number(FIELD('j'), INT32_MAX, &header->reconsume_times) &&
+           read_number(FIELD('l'), INT32_MAX, &unused) && (is_single || header->is_batch);
 }
 
 /* Unescape a string that was parsed above. Return the number of bytes written, which is at most
  * `text.size`. */
 Py_ssize_t unescape(Span text, char *to) {
-    Py_ssize_t size = 0;
+    char *end = to;
     while (text.size) {
         char byte = *text.at;
         skip(&text, 1);
         if (byte == '\\')
-            take_escape(&text, &byte);
-        to[size++] = byte;
+            end = put_code_point(end, take_escape(&text));
+        else
+            *end++ = byte;
     }
-    return size;
+    return end - to;
 }
 
 /* Write the values that a signature covers, sorted by field name. Return the number of bytes

@@ -1,10 +1,11 @@
 /* Parses received bytes into messages for the put batch. One call does the work of `Framer.feed`,
- * `FastSends.try_handle` and `PutBatch.add_fast` for many frames. Each send is fully checked before
- * any part of it is stored. */
+ * `SendHandler.send` and `PutBatch.add` for many frames. Each send is fully checked before any part
+ * of it is stored. */
 
 #include "native.h"
 
 enum { PREFIX_BYTES = 8, JSON_HEADER_MAX = 0xFFFFFF, PROPERTIES_BYTES = 4096 /* on the stack */ };
+enum { ACCEPTS_NORMAL = 1, ACCEPTS_FIFO = 2 }; /* `_FastTopic.accepted_types` */
 
 typedef struct {
     PyObject *connection;
@@ -13,30 +14,40 @@ typedef struct {
     /* These fields come from `_Rules`. */
     Span added_properties;
     Py_ssize_t body_bytes_max;
-    PyObject *slow_words, *find_topic, *is_cached;
+    PyObject *special_words, *find_topic, *place, *is_cached;
     /* These fields come from `PutBatch.native_view`. */
     PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
     /* These fields come from `DeduplicationCache.filter`. */
     PyObject *slots;
     int generation;
-    /* `topic` is the last send's `_FastTopic`. It owns the next four fields and `record.topic`. */
+    /* `topic` is the last send's `_FastTopic`. It owns the next fields. */
     PyObject *topic, *topic_config, *topic_name, *topic_hash;
+    Span topic_text;
     Py_ssize_t queues;
+    int accepted_types;
 } Reader;
 
+/* Where a send is stored, and how it is answered. The objects are borrowed. */
+typedef struct {
+    PyObject *topic_name; /* the send's own topic, a delay topic or the half topic */
+    long long code;       /* the tag hash, or the due time of a delayed message */
+    long long response_queue_id;
+    PyObject *response_id;
+    PyObject *on_gathered; /* a function to call once the send is in the put batch, or None */
+} Placement;
+
 static Outcome look_up_topic(Reader *reader, Span name) {
-    Span *known = &reader->record.topic;
+    Span *known = &reader->topic_text;
     if (reader->topic && equals(name, *known))
         return DONE;
     Py_XDECREF(reader->topic);
     reader->topic = PyObject_CallFunction(reader->find_topic, "s#", name.at, name.size);
     if (reader->topic == Py_None)
         return DECLINED;
-    PyObject *stored_name;
     if (!reader->topic ||
-        !PyArg_ParseTuple(reader->topic, "OUnOO", &reader->topic_config, &reader->topic_name,
-                          &reader->queues, &stored_name, &reader->topic_hash))
+        !PyArg_ParseTuple(reader->topic, "OUniO", &reader->topic_config, &reader->topic_name,
+                          &reader->queues, &reader->accepted_types, &reader->topic_hash))
         return FAILED;
     known->at = PyUnicode_AsUTF8AndSize(reader->topic_name, &known->size);
     return known->at ? DONE : FAILED;
@@ -53,6 +64,14 @@ static bool find_unique_id(Span properties, Span *id) {
             return false;
     }
     return id->size > 0;
+}
+
+/* Check the type of a message that has no special properties, like `message_types.check_type`. */
+static bool accepts_type(const Reader *reader, Span properties) {
+    Span group;
+    return reader->accepted_types == (ACCEPTS_NORMAL | ACCEPTS_FIFO) ||
+           (find_property(properties, LITERAL("__SHARDINGKEY\1"), &group) &&
+            reader->accepted_types & (group.size ? ACCEPTS_FIFO : ACCEPTS_NORMAL));
 }
 
 /* Compute the identity of the current record, like `message_identity.identity_of`. */
@@ -84,7 +103,8 @@ typedef struct {
 } Encoded;
 
 /* Encode the current record as a message, unless that would make the entry too large. */
-static Outcome encode_message(Reader *reader, int tags_code, Encoded *encoded, PyObject **message) {
+static Outcome encode_message(Reader *reader, PyObject *topic_name, long long code,
+                              Encoded *encoded, PyObject **message) {
     Record *r = &reader->record;
     encoded->count++;
     encoded->bytes += RECORD_OVERHEAD + r->body.size + r->topic.size + r->properties.size;
@@ -93,12 +113,14 @@ static Outcome encode_message(Reader *reader, int tags_code, Encoded *encoded, P
         return DECLINED;
     if ((r->body_crc = body_crc(r->body)) < 0)
         return FAILED;
-    *message = Py_BuildValue("OLiN", reader->topic_name, r->queue_id, tags_code, encode_record(r));
+    *message = Py_BuildValue("OLLN", topic_name, r->queue_id, code, encode_record(r));
     return *message ? DONE : FAILED;
 }
 
-static Outcome encode_single(Reader *reader, int tags_code, PyObject *unique_id, Encoded *encoded) {
-    Outcome outcome = encode_message(reader, tags_code, encoded, &encoded->messages);
+static Outcome encode_single(Reader *reader, const Placement *placement, PyObject *unique_id,
+                             Encoded *encoded) {
+    Outcome outcome =
+        encode_message(reader, placement->topic_name, placement->code, encoded, &encoded->messages);
     if (outcome != DONE || reader->topic_hash == Py_None)
         return outcome;
     return (encoded->identity = new_identity(reader, unique_id)) ? DONE : FAILED;
@@ -111,10 +133,11 @@ static Outcome encode_items(Reader *reader, Span rest, Encoded *encoded) {
         PyObject *message;
         Span id;
         int tags_code;
-        if (!take_plain_item(&rest, reader->slow_words, &reader->record, &tags_code) ||
+        if (!take_plain_item(&rest, reader->special_words, &reader->record, &tags_code) ||
+            !accepts_type(reader, reader->record.properties) ||
             !find_unique_id(reader->record.properties, &id))
             return DECLINED;
-        Outcome outcome = encode_message(reader, tags_code, encoded, &message);
+        Outcome outcome = encode_message(reader, reader->topic_name, tags_code, encoded, &message);
         if (outcome != DONE)
             return outcome;
         if (!append_new(encoded->messages, message))
@@ -153,66 +176,118 @@ static Outcome gather(Reader *reader, const Encoded *encoded, PyObject *send) {
     return added ? DONE : FAILED;
 }
 
-/* Write the properties in their stored form, with the broker's after the producer's. */
-static bool read_properties(Reader *reader, Span escaped, char *buffer, Span *id, int *tags_code) {
-    if (escaped.size + 1 + reader->added_properties.size > PROPERTIES_BYTES)
-        return false;
-    Span sent = {buffer, unescape(escaped, buffer)};
-    if (contains_any(sent, reader->slow_words) || !find_unique_id(sent, id) ||
-        !find_tags_code(sent, tags_code))
-        return false;
-    char *end = buffer + sent.size;
+/* Encode the current record as a single message or as a batch, and add it to the put batch. */
+static Outcome store_send(Reader *reader, const SendHeader *header, const Placement *placement,
+                          PyObject *unique_id) {
+    Span body = reader->record.body;
+    Encoded encoded = {0};
+    Outcome outcome = header->is_batch ? encode_items(reader, body, &encoded)
+                                       : encode_single(reader, placement, unique_id, &encoded);
+    if (outcome == DONE && encoded.identity)
+        outcome = check_is_new(reader, encoded.identity);
+    if (outcome == DONE) {
+        PyObject *send = Py_BuildValue(
+            "nnOinOLOnO", PyList_Size(reader->messages), encoded.count, reader->connection,
+            (int)header->opaque, PREFIX_BYTES + header->size + body.size, reader->topic_config,
+            placement->response_queue_id, placement->response_id, body.size, placement->topic_name);
+        outcome = gather(reader, &encoded, send);
+    }
+    if (outcome == DONE && placement->on_gathered != Py_None) {
+        PyObject *none = PyObject_CallNoArgs(placement->on_gathered);
+        outcome = none ? DONE : FAILED;
+        Py_XDECREF(none);
+    }
+    Py_XDECREF(encoded.messages);
+    Py_XDECREF(encoded.identity);
+    Py_XDECREF(encoded.other_identities);
+    return outcome;
+}
+
+/* Store a send without special properties. `buffer` holds the `size` bytes of the producer's
+ * properties, and has room for the broker's. */
+static Outcome store_plain(Reader *reader, const SendHeader *header, char *buffer, Py_ssize_t size,
+                           PyObject *unique_id) {
+    Span sent = {buffer, size};
+    int tags_code;
+    if (header->sys_flag & TRANSACTION_PREPARED || !find_tags_code(sent, &tags_code) ||
+        (!header->is_batch && !accepts_type(reader, sent)))
+        return DECLINED;
+    char *end = buffer + size;
     if (end[-1] != '\2')
         *end++ = '\2';
-    reader->record.properties = (Span){buffer, put_span(end, reader->added_properties) - buffer};
-    return true;
+    Record *record = &reader->record;
+    record->properties = (Span){buffer, put_span(end, reader->added_properties) - buffer};
+    record->topic = reader->topic_text;
+    record->queue_id = header->queue_id;
+    Placement placement = {reader->topic_name, tags_code, header->queue_id, unique_id, Py_None};
+    return store_send(reader, header, &placement, unique_id);
+}
+
+/* Read the result of `FastSends._place` into `placement` and the current record. */
+static Outcome unpack_placement(PyObject *result, Placement *placement, Record *record) {
+    if (result == Py_None)
+        return DECLINED;
+    if (!result ||
+        !PyArg_ParseTuple(result, "ULLy#LUO", &placement->topic_name, &record->queue_id,
+                          &placement->code, &record->properties.at, &record->properties.size,
+                          &placement->response_queue_id, &placement->response_id,
+                          &placement->on_gathered))
+        return FAILED;
+    record->topic.at = PyUnicode_AsUTF8AndSize(placement->topic_name, &record->topic.size);
+    return record->topic.at ? DONE : FAILED;
+}
+
+/* Store a message with special properties, such as a delay. The Python code interprets them. */
+static Outcome store_special(Reader *reader, const SendHeader *header, Span sent, Span id,
+                             PyObject *unique_id) {
+    if (header->is_batch)
+        return DECLINED;
+    Record *record = &reader->record;
+    PyObject *result = PyObject_CallFunction(
+        reader->place, "OLs#LLL", reader->topic_config, (long long)header->queue_id, sent.at,
+        sent.size, (long long)header->sys_flag, record->reconsume_times, record->stored_ms);
+    Placement placement;
+    Span stored_id; /* The identity depends on the id that is found in the stored properties. */
+    Outcome outcome = unpack_placement(result, &placement, record);
+    if (outcome == DONE)
+        outcome = find_unique_id(record->properties, &stored_id) && equals(id, stored_id)
+                      ? store_send(reader, header, &placement, unique_id)
+                      : DECLINED;
+    Py_XDECREF(result);
+    return outcome;
 }
 
 static Outcome read_send(Reader *reader, Span json, Span body) {
     SendHeader header;
     char properties[PROPERTIES_BYTES];
-    Span id;
-    int tags_code;
     if (!body.size || body.size > reader->body_bytes_max || !read_send_header(json, &header) ||
-        !read_properties(reader, header.properties, properties, &id, &tags_code))
+        header.properties.size + 1 + reader->added_properties.size > PROPERTIES_BYTES)
+        return DECLINED;
+    Span sent = {properties, unescape(header.properties, properties)}, id;
+    if (!find_unique_id(sent, &id))
         return DECLINED;
     Outcome outcome = look_up_topic(reader, header.topic);
     if (outcome != DONE)
         return outcome;
-
-    Record *record = &reader->record;
     if (header.queue_id >= reader->queues)
         return DECLINED;
     if (reader->verifier.publisher_secret != Py_None &&
         (outcome = verify_send(&reader->verifier, reader->connection, &header, body)) != DONE)
         return outcome;
-    record->queue_id = header.queue_id;
+
+    Record *record = &reader->record;
     record->flag = header.flag;
-    record->sys_flag = header.sys_flag;
+    record->sys_flag = header.sys_flag & COMPRESSION_BITS;
     record->born_ms = header.born_ms;
     record->reconsume_times = header.reconsume_times;
     record->body = body;
-
     PyObject *unique_id = PyUnicode_FromStringAndSize(id.at, id.size);
     if (!unique_id)
         return FAILED;
-    Encoded encoded = {0};
-    outcome = header.is_batch ? encode_items(reader, body, &encoded)
-                              : encode_single(reader, tags_code, unique_id, &encoded);
-    if (outcome == DONE && encoded.identity)
-        outcome = check_is_new(reader, encoded.identity);
-    if (outcome == DONE) {
-        PyObject *send =
-            Py_BuildValue("nnOinOLOn", PyList_Size(reader->messages), encoded.count,
-                          reader->connection, (int)header.opaque,
-                          PREFIX_BYTES + json.size + body.size, reader->topic_config,
-                          record->queue_id, unique_id, body.size);
-        outcome = gather(reader, &encoded, send);
-    }
+    outcome = contains_any(sent, reader->special_words)
+                  ? store_special(reader, &header, sent, id, unique_id)
+                  : store_plain(reader, &header, properties, sent.size, unique_id);
     Py_DECREF(unique_id);
-    Py_XDECREF(encoded.messages);
-    Py_XDECREF(encoded.identity);
-    Py_XDECREF(encoded.other_identities);
     return outcome;
 }
 
@@ -232,13 +307,13 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Reader r = {0};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
-    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!OOO)(O!O!O!O!O!nn)(Yi)O", &received,
+    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!OOOO)(O!O!O!O!O!nn)(Yi)O", &received,
                           &r.connection, &r.record.born_host.at, &r.record.born_host.size,
                           &r.record.stored_ms, &requests_max,
                           /* rules */
                           &r.record.store_host.at, &r.record.store_host.size,
                           &r.added_properties.at, &r.added_properties.size, &r.body_bytes_max,
-                          &PyTuple_Type, &r.slow_words, &r.find_topic, &r.is_cached,
+                          &PyTuple_Type, &r.special_words, &r.find_topic, &r.place, &r.is_cached,
                           &r.verifier.hmac_states,
                           /* gathered */
                           &PyList_Type, &r.messages, &PyList_Type, &r.sends, &PyDict_Type,

@@ -43,7 +43,7 @@ from dledger_py.remoting.commands.heartbeats import (
 from dledger_py.remoting.commands.relays import SendReplyMessage
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response
-from dledger_py.remoting.wire.codes import OUR_VERSION, RequestCode
+from dledger_py.remoting.wire.codes import OUR_VERSION
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host
 from dledger_py.remoting.wire.schema import Request, decode, encode, reply_type
@@ -346,8 +346,7 @@ class BrokerHarness:
         self.sending.encoder.new_unique_id = lambda: (
             "0A000001FFFF"
         )  # This makes the responses of two brokers identical.
-        take: Any = self.routes.fast_path[RequestCode.SEND_MESSAGE_V2]
-        self.fast_sends = take.__self__
+        self.fast_sends: Any = self.routes.bulk
         ledger.apply(
             encode_command(
                 Initialise(

@@ -368,7 +368,6 @@ def test_a_message_whose_identity_collides_is_stored(harness, monkeypatch) -> No
     harness.deduplication_cache.read_entry()
     place = harness.deduplication_cache.find(*harness.deduplication_cache._newest_table)
     monkeypatch.setattr(DeduplicationCache, "find", lambda self, identity: place)
-    harness.fast_sends._is_cached = lambda identity: True
     assert 0 == send_header(harness, send()).queue_offset
     monkeypatch.setattr(
         duplicate_lookup, "identified_records", lambda payload, containing: [(IDENTITY, 40)]

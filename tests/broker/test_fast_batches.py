@@ -1,11 +1,13 @@
 """Tests that the batch fast path produces the same log and responses as `MessageEncoder`."""
 
 import struct
+from importlib import import_module
 
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from dledger_py import native
 from dledger_py.broker.produce import message_encoding, send_handler
 from dledger_py.broker.produce.fast_batches import fast_batch
 from dledger_py.remoting.commands.send import SendMessage
@@ -77,12 +79,14 @@ def ask(harness, body, **fields):
 
 @pytest.fixture
 def pair(tmp_path, monkeypatch) -> Pair:
+    monkeypatch.setattr(native, "compiled", import_module("dledger_py.native._hot_path"))
     return Pair(tmp_path, monkeypatch)
 
 
 TAKEN = {
     "one": [COMMON],
     "several": [COMMON, BatchItem(0, b"", b""), BatchItem(-1, bytes(70_000), b"k\x01v\x02")],
+    "not ASCII": [BatchItem(0, b"b", "k\x01ä\x02TAGS\x01已支付𝄞".encode())],
     "tag without an end": [BatchItem(0, b"b", b"TAGS\x01t")],
     "two tags, the last wins": [BatchItem(0, b"b", b"TAGS\x01a\x02TAGS\x01b\x02")],
     "tag behind another": [BatchItem(0, b"b", b"k\x01v\x02TAGS\x01a\x02k2\x01v\x02")],
@@ -94,7 +98,10 @@ LEFT = {
     "timed by its hour": [BatchItem(0, b"b", b"TIMER_DELIVER_MS\x013\x02")],
     "half": [BatchItem(0, b"b", b"TRAN_MSG\x01true\x02")],
     "not half": [BatchItem(0, b"b", b"TRAN_MSG\x01false\x02")],
-    "not ASCII": [BatchItem(0, b"b", "k\x01ä\x02".encode())],
+    "overlong UTF-8": [BatchItem(0, b"b", b"k\x01\xe0\x80\x80\x02")],
+    "a surrogate in UTF-8": [BatchItem(0, b"b", b"k\x01\xed\xa0\x80\x02")],
+    "beyond Unicode": [BatchItem(0, b"b", b"k\x01\xf4\x90\x80\x80\x02")],
+    "truncated UTF-8": [BatchItem(0, b"b", b"k\x01\xe5\xb7")],
     "not UTF-8": [BatchItem(0, b"b", b"k\x01\xff\x02")],
     "empty tag": [BatchItem(0, b"b", b"TAGS\x01\x02")],
     "a key that ends like the tag": [BatchItem(0, b"b", b"TAGS\x01a\x02MYTAGS\x01b\x02")],

@@ -1,6 +1,7 @@
-"""Tests that the send fast path produces the same log and responses as `SendMessageHandler`."""
+"""Tests that the send fast path produces the same log and responses as `SendHandler`."""
 
 from collections.abc import Callable
+from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -9,11 +10,11 @@ from attrs import evolve
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from dledger_py import native
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
-from dledger_py.remoting.router import Routes
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request
 from dledger_py.remoting.wire.properties import encode as properties_text
 from dledger_py.remoting.wire.schema import encode
@@ -24,24 +25,29 @@ OPAQUE = 1_000_000
 PROPERTIES = properties_text({"UNIQ_KEY": "0A0B0C", "TAGS": "TagA", "KEYS": "k1 k2"})
 
 
+@pytest.fixture(autouse=True)
+def _extension(monkeypatch) -> None:
+    monkeypatch.setattr(native, "compiled", import_module("dledger_py.native._hot_path"))
+
+
 class Pair:
     """Two brokers that get the same requests: one with the fast path, one without."""
 
-    def __init__(self, folder: Path, deduplication_messages: int = 0) -> None:
+    def __init__(self, folder: Path, deduplication_messages: int = 0, **how) -> None:
         self.fast_path, self.plain = (
-            BrokerHarness(folder / name, deduplication_messages=deduplication_messages)
+            BrokerHarness(folder / name, deduplication_messages=deduplication_messages, **how)
             for name in ("fast", "plain")
         )
-        self.plain.routes = Routes(self.plain.routes.by_code)
         self.taken = 0
-        take = self.fast_path.fast_sends.try_handle
 
-        def counted(connection, frame) -> bool:
-            took = take(connection, frame)
-            self.taken += took
-            return took
-
-        self.fast_path.routes = Routes(self.fast_path.routes.by_code, {V2: counted})
+    def deliver(self, harness: BrokerHarness, data: bytes, connection=None) -> None:
+        """Offer a frame to the fast path if the broker has one, and otherwise to the handler."""
+        connection = connection or harness.client
+        offer = harness.fast_sends.try_handle_bulk
+        if harness is self.fast_path and offer(connection, memoryview(data), 1)[0]:
+            self.taken += 1
+        else:
+            assert harness.routes.respond(connection, Framer().feed(data)[0]) is None
 
     def both(self, action: Callable[[BrokerHarness], object]) -> None:
         action(self.fast_path)
@@ -50,7 +56,7 @@ class Pair:
     def send(self, fields: dict[str, str], body: bytes = b"body", **how) -> Frame | None:
         """Send to both brokers and assert that their responses and logs are identical."""
         answers = [
-            ask_raw(harness, fields, body, **how) for harness in (self.fast_path, self.plain)
+            self.ask(harness, fields, body, **how) for harness in (self.fast_path, self.plain)
         ]
         assert answers[0] == answers[1]
         assert self.fast_path.ledger.data == self.plain.ledger.data
@@ -58,17 +64,15 @@ class Pair:
         assert self.fast_path.client.completed_bytes == self.plain.client.completed_bytes
         return answers[0]
 
-
-def ask_raw(harness: BrokerHarness, fields: dict[str, str], body: bytes, *, one_way: bool = False):
-    connection = harness.client
-    data = encode_request(V2, OPAQUE, fields, body, one_way=one_way)
-    before = connection.completed
-    assert harness.routes.respond(connection, Framer().feed(data)[0]) is None
-    harness.end_iteration()
-    assert connection.completed == before + 1
-    matching = [answer for answer in connection.answers if answer.opaque == OPAQUE]
-    connection.answers.clear()
-    return matching[0] if matching else None
+    def ask(self, harness: BrokerHarness, fields: dict[str, str], body: bytes, one_way=False):
+        connection = harness.client
+        before = connection.completed
+        self.deliver(harness, encode_request(V2, OPAQUE, fields, body, one_way=one_way))
+        harness.end_iteration()
+        assert connection.completed == before + 1
+        matching = [answer for answer in connection.answers if answer.opaque == OPAQUE]
+        connection.answers.clear()
+        return matching[0] if matching else None
 
 
 def totals(harness: BrokerHarness) -> tuple[object, ...]:
@@ -112,6 +116,8 @@ def test_both_paths_store_and_respond_to_a_common_send_identically(pair) -> None
     assert (3, 100_002) == (pair.fast_path.rates.put.total, pair.fast_path.rates.put_bytes.total)
 
 
+HALF = "TRAN_MSG\x01true\x02PGROUP\x01pg\x02UNIQ_KEY\x01U1\x02TAGS\x01a\x02"
+
 COMMON = {
     "no tag": {"i": "UNIQ_KEY\x01U1\x02"},
     "properties without their last separator": {"i": "TAGS\x01a\x02UNIQ_KEY\x01U1"},
@@ -120,8 +126,22 @@ COMMON = {
     "compressed": {"f": "1"},
     "flag": {"h": "9"},
     "sent again by its consumer": {"j": "3", "l": "16"},
-    "time in other digits": {"g": "\u0661\u0662"},
     "text that is not ASCII": {"i": "UNIQ_KEY\x01U1\x02k\x01äß€𝄞\x02"},
+    "tag that is not ASCII": {"i": "UNIQ_KEY\x01U1\x02TAGS\x01已支付ä𝄞\x02"},
+    "control characters": {"i": "UNIQ_KEY\x01U1\x02TAGS\x01\x00\b\f\n\r\t\x1f\x7f\x02"},
+    "compressed with a named algorithm": {"f": "769"},
+    "large flag": {"h": "2147483647"},
+    "message group": {"i": "__SHARDINGKEY\x01g\x02UNIQ_KEY\x01U1\x02"},
+    "delayed": {"i": "UNIQ_KEY\x01U1\x02DELAY\x013\x02"},
+    "delayed beyond the last level": {"i": "UNIQ_KEY\x01U1\x02DELAY\x0199\x02"},
+    "timed": {"i": "UNIQ_KEY\x01U1\x02TIMER_DELAY_SEC\x013\x02"},
+    "timed for the past": {"i": "UNIQ_KEY\x01U1\x02TIMER_DELIVER_MS\x013\x02TAGS\x01a"},
+    "timed, with a destination": {"i": "REAL_TOPIC\x01x\x02UNIQ_KEY\x01U1\x02TIMER_DELAY_MS\x015"},
+    "timed by Alibaba's clients": {"i": "UNIQ_KEY\x01U1\x02__STARTDELIVERTIME\x011800000000000"},
+    "half message": {"f": "4", "i": HALF},
+    "delayed half message": {"f": "5", "i": HALF + "DELAY\x011"},
+    "priority": {"i": "UNIQ_KEY\x01U1\x02_SYS_MSG_PRIORITY_\x013\x02"},
+    "popped before": {"i": "UNIQ_KEY\x01U1\x02POP_CK\x01receipt\x02"},
 }
 
 SPECIAL = {
@@ -130,7 +150,7 @@ SPECIAL = {
     "reserved topic": {"b": "SCHEDULE_TOPIC_XXXX"},
     "queue behind the last": {"e": "4"},
     "queue that is no number": {"e": "first"},
-    "half message": {"f": "4"},
+    "half message by flag": {"f": "4"},
     "hosts of version 6, it says": {"f": "48"},
     "time that is no number": {"g": "noon"},
     "time before 1970": {"g": "-5"},
@@ -149,11 +169,15 @@ SPECIAL = {
     "a value like the unique id": {"i": "UNIQ_KEY\x01U1\x02k\x01UNIQ_KEY\x01U2\x02"},
     "empty tag": {"i": "UNIQ_KEY\x01U1\x02TAGS\x01\x02"},
     "a key that ends like the tag": {"i": "UNIQ_KEY\x01U1\x02TAGS\x01a\x02MYTAGS\x01b\x02"},
-    "delayed": {"i": "UNIQ_KEY\x01U1\x02DELAY\x013\x02"},
-    "timed": {"i": "UNIQ_KEY\x01U1\x02TIMER_DELAY_SEC\x013\x02"},
+    "time in other digits": {"g": "\u0661\u0662"},
+    "delay that is no number": {"i": "UNIQ_KEY\x01U1\x02TIMER_DELAY_MS\x01soon\x02"},
+    "committed, it says": {"f": "8", "i": HALF},
+    "lite": {"i": "UNIQ_KEY\x01U1\x02__LITE_TOPIC\x01a\x02"},
+    "unique id that moves": {
+        "i": "UNIQ_KEY\x01A\x02XUNIQ_KEY\x01B\x02UNIQ_KEY\x01C\x02__STARTDELIVERTIME\x015"
+    },
     "half message by property": {"i": "UNIQ_KEY\x01U1\x02TRAN_MSG\x01true\x02"},
     "from another region": {"i": "UNIQ_KEY\x01U1\x02MSG_REGION\x01far\x02"},
-    "popped before": {"i": "UNIQ_KEY\x01U1\x02POP_CK\x01receipt\x02"},
     "properties too long": {"i": "UNIQ_KEY\x01U1\x02k\x01" + "v" * 32_700 + "\x02"},
     "forwarded": {BORN_HOST: "10.0.0.7:4444"},
 }
@@ -204,7 +228,7 @@ def test_the_fast_path_leaves_one_way_sends_to_the_handler(pair) -> None:
 def test_the_fast_path_is_off_on_followers_and_on_full_disks(pair) -> None:
     pair.fast_path.leadership.leads = False
     data = encode_request(V2, OPAQUE, common_send(), b"body")
-    pair.fast_path.routes.respond(pair.fast_path.client, Framer().feed(data)[0])
+    pair.deliver(pair.fast_path, data)
     assert 1 == len(pair.fast_path.leadership.relayed)
 
     pair.fast_path.leadership.leads = True
@@ -247,7 +271,7 @@ def test_sends_to_a_concurrently_deleted_topic_are_rejected_on_both_paths(pair) 
     def action(harness: BrokerHarness) -> None:
         harness.put(DeleteTopic(topic="orders"))
         data = encode_request(V2, 70, common_send(), b"late")
-        harness.routes.respond(harness.client, Framer().feed(data)[0])
+        pair.deliver(harness, data)
         harness.end_iteration()
 
     pair.both(action)
@@ -266,7 +290,7 @@ def test_failed_proposals_get_the_same_response_on_both_paths(pair, error) -> No
     for harness in (pair.fast_path, pair.plain):
         for opaque in (1, 2):
             data = encode_request(V2, opaque, common_send(), b"body")
-            harness.routes.respond(harness.client, Framer().feed(data)[0])
+            pair.deliver(harness, data)
         harness.batch.propose()
         harness.ledger.refuse(error)
     assert pair.fast_path.client.answers[-2:] == pair.plain.client.answers[-2:]
@@ -279,7 +303,7 @@ def test_each_connection_gets_the_responses_to_its_own_sends(pair) -> None:
     clients = [harness.connect() for _ in range(3)]
     for opaque, number in enumerate((0, 0, 1, 2, 0, 2), 1):
         data = encode_request(V2, opaque, common_send(), b"body")
-        harness.routes.respond(clients[number], Framer().feed(data)[0])
+        pair.deliver(harness, data, clients[number])
     clients[1].close()
     harness.end_iteration()
     assert [[1, 2, 5], [], [4, 6]] == [[a.opaque for a in c.answers] for c in clients]
@@ -287,8 +311,49 @@ def test_each_connection_gets_the_responses_to_its_own_sends(pair) -> None:
     assert 6 == pair.taken
 
 
+@pytest.mark.parametrize("topic_type", ["NORMAL", "FIFO", "DELAY", "TRANSACTION", "LITE", "MIXED"])
+def test_the_fast_path_handles_exactly_the_types_that_a_topic_accepts(tmp_path, topic_type) -> None:
+    pair = Pair(tmp_path, checks_types=True, mixed=True)
+    topic = CreateTopic(
+        topic="orders",
+        read_queue_nums=4,
+        write_queue_nums=4,
+        perm=6,
+        attributes=f"+message.type={topic_type}",
+    )
+    pair.both(lambda harness: harness.ask(topic))
+    kinds = ("no tag", "message group", "timed", "half message")
+
+    codes = [pair.send(common_send() | COMMON[kind]).code for kind in kinds]
+
+    assert {"LITE": 0, "MIXED": 4}.get(topic_type, 1) == codes.count(0) == pair.taken
+
+
+@pytest.mark.parametrize("outcome", ["stored", "failed", "stored next to a rejected send"])
+def test_half_messages_count_towards_the_limit_once(pair, outcome) -> None:
+    harness = pair.fast_path
+    harness.halves.half_messages_max = 2
+    data = encode_request(V2, 1, common_send() | COMMON["half message"], b"body")
+    if "rejected" in outcome:
+        harness.put(DeleteTopic(topic="orders"))
+        pair.deliver(harness, encode_request(V2, 1, common_send(), b"body"))
+    before = pair.taken
+    for _ in range(3):
+        pair.deliver(harness, data)
+    assert 2 == pair.taken - before
+
+    harness.batch.propose()
+    harness.ledger.refuse(Busy("full")) if outcome == "failed" else harness.end_iteration()
+
+    assert 0 == harness.halves._unstored_count
+    assert (0 if outcome == "failed" else 2) == len(harness.machine.transactions)
+
+
 WORDS = st.sampled_from(
-    ["UNIQ_KEY", "TAGS", "KEYS", "WAIT", "true", "U1", "", "a", "ä", "\x01", "\x02", "DELAY", "0"]
+    [
+        *("UNIQ_KEY", "TAGS", "KEYS", "WAIT", "true", "U1", "", "a", "ä", "𝄞", "\x01", "\x02", "0"),
+        *("DELAY", "DELAY\x012\x02", "TIMER_DELAY_MS\x01", "70", "REAL_TOPIC", HALF),
+    ]
 )
 TEXTS = st.lists(WORDS | st.sampled_from(["\x01", "\x02"]), max_size=14).map("".join)
 
@@ -318,10 +383,11 @@ def test_both_paths_detect_duplicates(tmp_path, texts) -> None:
     assert rates[0].put_duplicates.total == rates[1].put_duplicates.total
 
 
-def test_the_fast_path_leaves_duplicates_to_the_handler(tmp_path) -> None:
+@pytest.mark.parametrize("kind", ["no tag", "delayed", "timed", "half message"])
+def test_the_fast_path_leaves_duplicates_to_the_handler(tmp_path, kind) -> None:
     pair = opened(Pair(tmp_path, 1000))
-    first = pair.send(common_send())
-    assert first == pair.send(common_send())
+    first = pair.send(common_send() | COMMON[kind])
+    assert first == pair.send(common_send() | COMMON[kind])
     assert (1, 1, 1) == (
         pair.taken,
         pair.fast_path.rates.put.total,

@@ -19,7 +19,7 @@ def harness(tmp_path) -> PopHarness:
 
 
 def send(harness, properties, *, in_batch=False, topic="orders"):
-    """Offer the send to the compiled path, to the fast path, and then to the handler."""
+    """Offer the send to the fast path, and to the handler if the fast path declines it."""
     text, body = props.encode({"UNIQ_KEY": "U1"} | properties), b"body"
     if in_batch:
         text, body = "UNIQ_KEY\x01B1\x02", encode_batch_body([BatchItem(0, body, text.encode())])
@@ -32,8 +32,10 @@ def send(harness, properties, *, in_batch=False, topic="orders"):
     )
     code = 320 if in_batch else 310
     frame = memoryview(encode_request(code, 1, encode(request, code), body))
-    assert (0, 0) == harness.fast_sends.try_handle_bulk(harness.client, frame, 1)
-    return harness.ask(request, body, code=code)
+    if harness.fast_sends.try_handle_bulk(harness.client, frame, 1) == (0, 0):
+        return harness.ask(request, body, code=code)
+    harness.end_iteration()
+    return harness.client.answers[-1]
 
 
 @pytest.mark.parametrize("in_batch", [False, True])

@@ -27,6 +27,8 @@ from tests.remoting.test_captured_frames import FOLDER, read
 GUIDED_BY = ("dledger_py.native", "dledger_py.broker.produce")
 WORDS = [inputs.SEPARATOR, *rb'\u0001 \u0002 \u0000 \" \\ \/ "m":"true", 2147483648 other'.split()]
 WORDS += [b"UNIQ_KEY\1", b"TAGS\1", b"DELAY", b"TIMER_DELAY_MS", b"TRAN_MSG", 18 * b"9"]
+WORDS += [*rb"\ud834\udd1e \ud834 \u5df2 \n".split(), "已".encode(), "𝄞".encode(), b"\xed\xa0\x80"]
+WORDS += [b"PGROUP", b"REAL_TOPIC", b"__SHARDINGKEY", b"__STARTDELIVERTIME", b"_SYS_MSG_PRIORITY_"]
 
 # These are the options. Without RAW, the pieces are headers and bodies. SIGNED corrects the
 # signatures, and ITEMS builds a batch from the lines of a body. The upper four bits set the limit
@@ -39,22 +41,6 @@ ENTRIES_MAX = 2000
 QUEUE_ID = 1  # The seeds send to this queue.
 
 _pairs: dict[bool, tuple[Pair, TemporaryDirectory]] = {}
-
-
-class Unordered(Recording):
-    """A connection that sorts its responses.
-
-    The protocol does not order responses, and fast paths respond first.
-    """
-
-    def respond_all(self, requests: int, request_bytes: int, answers: bytes) -> None:
-        super().respond_all(requests, request_bytes, answers)
-        rest, frames = self.sent, []
-        while rest:
-            size = 4 + int.from_bytes(rest[:4])
-            frames.append(rest[:size])
-            rest = rest[size:]
-        self.sent = b"".join(sorted(frames))
 
 
 def check(data: bytes) -> None:
@@ -119,7 +105,7 @@ def start_brokers(folder: Path, both: ExtensionComparer, *, guarded: bool) -> Pa
         pair.add(ALICE, "Topic:orders")
     else:
         pair = Pair(folder, both, deduplication_messages=1000, auto_create=False)
-    pair.connect = lambda harness, number: Unordered(number, attributes=harness.client.attributes)
+    pair.connect = lambda harness, number: Recording(number, attributes=harness.client.attributes)
     return pair
 
 

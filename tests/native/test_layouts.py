@@ -7,18 +7,30 @@ import pytest
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
-from dledger_py.broker.state.put_messages import encode_put_messages
+from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.store.message_reader import _extract_records, _plan_reads
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peer_frames import PeerFrameError, _decode_integers, encode_array
-from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
+from dledger_py.remoting.wire.message import (
+    BatchItem,
+    encode_batch_body,
+    encode_record,
+    split_batch_body,
+    tags_code,
+)
+from dledger_py.remoting.wire.properties import decode
 from tests.native.mutations import mutated, seeds
 
 pytestmark = [seeds, pytest.mark.sampled(2)]
 
 ROUNDS = 300
 SHARED = SharedFields("orders", 3, 1, -5, b"bornhost", 1_700_000_000_000, b"storhost", 2)
-PROPERTIES = [b"", b"TAGS\x01a long tag", b"UNIQ_KEY\x01U\x02TAGS\x01a\x02TAGS\x01b\x02"]
+PROPERTIES = [
+    b"",
+    b"TAGS\x01a long tag",
+    "TAGS\x01ä已𝄞".encode(),
+    b"UNIQ_KEY\x01U\x02TAGS\x01a\x02TAGS\x01b\x02",
+]
 UNUSUAL = [b"TAGS\x01\x02", b"MYTAGS\x01a", b"DELAY\x013", b"k\x01\xc3\xa4", b"v" * 32_768]
 
 
@@ -33,12 +45,37 @@ def batch(random: Random, properties: list[bytes]) -> bytes:
     )
 
 
+def encoded_in_python(body: bytes) -> list[Message]:
+    messages = []
+    for item in split_batch_body(body):
+        tag = decode(item.properties.decode()).get("TAGS", "")
+        record = encode_record(
+            queue_id=SHARED.queue_id,
+            flag=item.flag,
+            sys_flag=SHARED.sys_flag,
+            born_timestamp_ms=SHARED.born_ms,
+            born_host=SHARED.born_host,
+            store_timestamp_ms=SHARED.stored_ms,
+            store_host=SHARED.store_host,
+            reconsume_times=SHARED.reconsume_times,
+            body=item.body,
+            topic=SHARED.topic,
+            properties=item.properties,
+        )
+        messages.append((SHARED.topic, SHARED.queue_id, tags_code(tag), record))
+    return messages
+
+
 def test_c_and_python_agree_on_batches(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         whole = batch(random, 9 * PROPERTIES + UNUSUAL)
         for body in (whole, mutated(whole, random)):
-            both.agree(fast_batch, body, SHARED, 5, random.randrange(2000))
+            bytes_max = random.randrange(2000)
+            if messages := both.run(True, fast_batch, body, SHARED, 5, bytes_max):
+                assert encoded_in_python(body) == messages
+                assert len(messages) <= 5
+                assert sum(len(record) for *_, record in messages) <= bytes_max
 
     assert ROUNDS / 5 < both.taken["encode_batch"]
 
@@ -84,7 +121,7 @@ def test_c_and_python_agree_on_pulled_records(both, seed) -> None:
     random = Random(seed)
     for _ in range(ROUNDS):
         log = units = b""
-        for *_, record in fast_batch(batch(random, PROPERTIES), SHARED, 9, 9999):
+        for *_, record in encoded_in_python(batch(random, PROPERTIES)):
             units += UNIT.pack(2**40 + len(log), len(record), 7) + bytes(UNIT.size)
             log += record + bytes(random.choice([0, 0, 40]))
         every_other = range(0, len(units) // UNIT.size, 2)

@@ -22,16 +22,24 @@ from tests.remoting.test_captured_frames import FOLDER, read
 
 
 class Recording(Connection):
-    """A connection that records the bytes of its responses."""
+    """A connection that records the bytes of its responses.
 
-    sent = b""
+    They are sorted, because the protocol does not order responses and the fast path responds first.
+    """
+
+    sent = ()
 
     def respond(self, request_size, head, body) -> None:
         self.respond_all(1, request_size, head + body)
 
     def respond_all(self, requests, request_bytes, answers) -> None:
-        self.sent += answers
         super().respond_all(requests, request_bytes, answers)
+        frames = list(self.sent)
+        while answers:
+            size = 4 + int.from_bytes(answers[:4])
+            frames.append(answers[:size])
+            answers = answers[size:]
+        self.sent = sorted(frames)
 
 
 def receive(harness: BrokerHarness, connection: Connection, data: bytes) -> None:
@@ -117,11 +125,11 @@ def framed(header: bytes, body: bytes) -> bytes:
     return struct.pack(">II", 4 + len(header) + len(body), len(header)) + header + body
 
 
-def test_captured_java_send_is_handled_in_c_if_it_is_ascii(pair) -> None:
+def test_captured_java_send_is_handled_in_c(pair) -> None:
     data = read((FOLDER / "java-310.txt").read_text()).data
     pair.create(Framer().feed(data)[0].fields["b"])
 
-    assert 1 == pair.receive(data.replace("ü".encode(), b"ue"))
+    assert 1 == pair.receive(data)
     assert 1 == pair.both.taken["render_answers"]
 
 
@@ -145,12 +153,44 @@ def test_c_and_python_agree_on_all_captured_sends(pair) -> None:
 
 
 def test_common_sends_are_handled_in_c_and_special_sends_in_python(pair) -> None:
-    assert 6 < sum(
+    assert len(COMMON) == sum(
         pair.receive(send(1, name.encode(), **fields)) for name, fields in COMMON.items()
     )
     assert 0 == sum(
         pair.receive(send(1, name.encode(), **fields)) for name, fields in SPECIAL.items()
     )
+
+
+TEXTS = {
+    True: [*rb"\u5df2\u652F \ud834\udd1e \udbff\udfff \u007f\u0080\u07ff\u0800\uffff".split()],
+    False: [
+        *rb"\ud834 \udd1e \ud834\u0041 \udd1e\ud834 \ud834\ud834 \u12 \u12g4 \x".split(),
+        *b"\xc0\x80 \x80 \xe5\xb7 \xed\xa0\x80 \xf4\x90\x80\x80 \xf8\x88\x80\x80".split(),
+    ],
+}
+
+
+@pytest.mark.parametrize("is_valid", TEXTS)
+def test_c_code_handles_exactly_the_valid_escapes_and_encodings(pair, is_valid) -> None:
+    for number, text in enumerate(TEXTS[is_valid]):
+        header = send(number, b"")[8:].replace(b"a long tag", text)
+
+        assert is_valid == pair.receive(framed(header, b"body")), text
+
+
+@pytest.mark.sampled(2)
+@seeds
+def test_c_and_python_agree_on_mutated_delayed_half_and_chinese_sends(pair, seed) -> None:
+    random, taken = Random(seed), 0
+    kinds = ("tag that is not ASCII", "delayed", "timed", "half message", "delayed half message")
+    for number in range(600):
+        header = send(number, b"", **COMMON[random.choice(kinds)])[8:]
+        header = header.replace("𝄞".encode(), random.choice(["𝄞".encode(), rb"\ud834\udd1e"]))
+        start = header.index(b'"i":"')
+        header = header[:start] + mutated(header[start:], random)
+        taken += pair.receive(2 * framed(header, b"%d" % number))
+
+    assert 60 < taken < 600
 
 
 def test_one_entry_can_combine_several_connections_topics_and_queues(pair) -> None:
@@ -244,7 +284,8 @@ def test_c_and_python_agree_on_mutated_frames(pair, seed) -> None:
 
 def test_sends_do_not_leak_objects(pair) -> None:
     harness = pair.brokers[1]
-    data = memoryview(b"".join(map(send, range(300, 398))) + batch(items(1, 2)) * 2)
+    special = send(1, b"1", **COMMON["timed"]) + send(2, b"2", **COMMON["half message"])
+    data = memoryview(special + b"".join(map(send, range(300, 398))) + batch(items(1, 2)) * 2)
 
     def blocks_after(rounds: int) -> int:
         for _ in range(rounds):
@@ -253,14 +294,16 @@ def test_sends_do_not_leak_objects(pair) -> None:
             gathered = (messages, sends, {}, [], {}, 512, 1 << 20)
             cached = (bytearray(1), -1)
             compiled.read_sends(data, None, bytes(8), 1, 512, rules, gathered, cached, None)
-            assert 100 == len(messages)
+            assert 102 == len(messages)
+            assert compiled.render_answers(sends[:2], [(0, 0)] * 2, (bytes(16),) * 6)
+            messages = messages[2:]
             payload = compiled.encode_put_messages(1, messages)
             topic, queue_id, *_ = messages[0]
             tables = ({topic: TopicConfig(name=topic)}, {topic: {queue_id: QueueRange(0, 1000)}})
             replies, effects, _ = compiled.apply_put_messages(payload, 9, *tables, IndexMessages)
             tails = {topic: {queue_id: ConsumeQueue(0, 1000, bytearray(20))}}
             assert (effects, 2000) == compiled.append_units(2 * effects, tails, 1 << 20)
-            assert compiled.render_answers(sends, replies, (bytes(16),) * 6)
+            assert compiled.render_answers(sends, replies + replies[:2], (bytes(16),) * 6)
         gc.collect()
         return sys.getallocatedblocks()
 

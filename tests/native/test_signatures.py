@@ -15,7 +15,7 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame, encode_request
-from tests.broker.test_fast_sends import V2, common_send
+from tests.broker.test_fast_sends import COMMON, V2, common_send
 from tests.native.mutations import mutated, seeds
 from tests.native.test_sends import Pair, Recording, framed, items, send
 from tests.remoting.test_captured_frames import FOLDER, read
@@ -99,6 +99,14 @@ def test_c_and_python_agree_on_captured_signed_sends_and_their_mutations(pair, s
 
         assert 1 == pair.receive(data)
         assert 0 < sum(pair.receive(framed(variant, b"hello")) for variant in headers) < 100
+
+
+@pytest.mark.parametrize("kind", ["tag that is not ASCII", "control characters", "half message"])
+def test_special_sends_need_a_valid_signature_and_permission(pair, kind) -> None:
+    assert 0 == pair.receive(signed(**COMMON[kind]).replace(b"U1", b"U2"))
+    assert 0 == pair.receive(signed(b="other", **COMMON[kind]))
+    assert 1 == pair.receive(signed(**COMMON[kind]))
+    assert 1 == pair.stored
 
 
 def test_batch_needs_a_valid_signature_and_permission(pair) -> None:

@@ -110,14 +110,29 @@ def send_reply_template(region: str, trace_on: bool) -> bytes:
 
 
 def render_send_reply(
-    template: bytes, msg_id: bytes, queue_id: int, queue_offset: int, transaction_id: str
+    template: bytes,
+    msg_id: bytes,
+    queue_id: int,
+    queue_offset: int,
+    transaction_id: str,
+    recall_handle: str | None = None,
 ) -> bytes:
     """Render the fields of a `SendReply` as JSON, for `Response(rendered=…)`.
 
     This takes 0.4 µs, compared with 2 µs for the generic encoder. The transaction id comes from the
     client and is escaped. `msg_id` needs no escaping, because the broker generates it as ASCII.
     """
-    return template % (msg_id, queue_id, queue_offset, json_encode(transaction_id))
+    last_values = json_encode(transaction_id)
+    if recall_handle is not None:
+        last_values += b',"recallHandle":' + json_encode(recall_handle)
+    return template % (msg_id, queue_id, queue_offset, last_values)
+
+
+def with_recall_handle(unique_id: str, recall_handle: str) -> str:
+    """Return the text that fills the unique id's place in `send_response_template`, if the response
+    also has a recall handle. Neither value is escaped.
+    """
+    return f'{unique_id}","recallHandle":"{recall_handle}'
 
 
 def send_response_template(region: str, trace_on: bool, store_host: bytes) -> bytes:
