@@ -29,7 +29,8 @@ from typing import Final
 import structlog
 from attrs import define, field, frozen
 
-from dledger_py.broker.delay.delayed_records import unpack_record
+from dledger_py import native
+from dledger_py.broker.delay.delayed_records import PACKED_SIZE_PROPERTY, unpack_record
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.leadership.scheduler import Scheduler
@@ -46,7 +47,7 @@ from dledger_py.broker.state.timer_wheel import (
     queue_for_time,
 )
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import Record, decode_records, tags_code
+from dledger_py.remoting.wire.message import Record, decode_record, tags_code
 
 log = structlog.get_logger()
 
@@ -59,6 +60,9 @@ PAUSE_MS: Final = 100
 """How long to pause all moves after a rejection, since other moves would be rejected for the same
 reason.
 """
+
+_SLOW_PATH_MARKERS: Final = (props.RETRY_TOPIC.encode(), PACKED_SIZE_PROPERTY.encode())
+"""The compiled code declines a record if any of these strings appears in its properties."""
 
 Queue = tuple[str, int]
 
@@ -195,7 +199,7 @@ class Deliveries(Scheduler[Queue]):
             lambda _error: self._finish(queue, pause=True),
         )
 
-    def _read(self, due_range: _DueRange, *, nowait: bool) -> list[Record]:
+    def _read(self, due_range: _DueRange, *, nowait: bool) -> bytes:
         """Read the records of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
@@ -214,18 +218,17 @@ class Deliveries(Scheduler[Queue]):
             )
         except MessagesTrimmed:
             log.exception("deliveries.gone", queue=due_range.queue, offset=due_range.first_offset)
-            return []
-        return decode_records(result.body)
+            return b""
+        return result.body
 
-    def _propose(self, due_range: _DueRange, records: list[Record]) -> None:
+    def _propose(self, due_range: _DueRange, records: bytes) -> None:
         broker = self.broker
         if not broker.leadership.leads:
             self._finish(due_range.queue)
             return
         now_ms = broker.now_ms()
         copies = _MoveBuilder(machine=broker.state, now_ms=now_ms)
-        for record in records:
-            copies.add(record)
+        copies.add_all(records)
         topic, queue_id = due_range.queue
         move = Move(
             stamped_ms=now_ms,
@@ -269,6 +272,29 @@ class _MoveBuilder:
     rescheduled: int = 0
     times_ms: list[int] = field(factory=list)
     """The explicit delivery times of the messages that this move delivers."""
+
+    def add_all(self, records: bytes) -> None:
+        """Add copies of these concatenated records, whose bodies must be intact."""
+        compiled, rest = native.compiled, memoryview(records)
+        rules = (_SLOW_PATH_MARKERS, self._destination, self.machine.moves.recalled, queue_for_time)
+        while rest:
+            if compiled:
+                size, rescheduled = compiled.copy_due_records(
+                    rest, self.now_ms, rules, self.messages, self.times_ms
+                )
+                self.rescheduled += rescheduled
+                rest = rest[size:]
+            if rest:
+                record = decode_record(rest)
+                self.add(record)
+                rest = rest[record.size :]
+
+    def _destination(self, name: str) -> tuple[str, int, int] | None:
+        """Return a topic's name, its queue count and the log position of its last deletion."""
+        topic = self.machine.topics.get(name)
+        if topic is None:
+            return None
+        return topic.name, topic.queues, self.machine.deletions.position(name)
 
     def add(self, record: Record) -> None:
         """Add a copy of the message, unless the message has to be dropped."""

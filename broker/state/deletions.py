@@ -52,6 +52,11 @@ class Deletions:
         deletion = self._topics.get(topic)
         return deletion is not None and position < deletion.position
 
+    def position(self, topic: str) -> int:
+        """Return the log position at which the topic was last deleted, or 0 if it never was."""
+        deletion = self._topics.get(topic)
+        return 0 if deletion is None else deletion.position
+
     def first_offset(self, topic: str, queue_id: int) -> int:
         """Return the initial offset of a queue: the end offset of its deleted predecessor, or 0."""
         return self.ends(topic).get(queue_id, 0)

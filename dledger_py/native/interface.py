@@ -80,6 +80,21 @@ class HotPath(Protocol):
         effects, and the number of bytes stored. The caller must update the totals. (offsets.c)
         """
 
+    def copy_due_records(
+        self,
+        records: memoryview,
+        now_ms: int,
+        rules: tuple[Any, ...],
+        messages: list[Message],
+        times_ms: list[int],
+        /,
+    ) -> tuple[int, int]:
+        """Copy delayed messages like `_MoveBuilder.add`, stopping at the first declined record.
+
+        The bodies must already have been verified. Return the total size of the records that were
+        handled, and how many of them move to another delay queue. (deliveries.c)
+        """
+
     def append_units(
         self, effects: Sequence[Any], queues: dict[str, dict[int, Any]], full_bytes: int, /
     ) -> tuple[list[Any], int]:

@@ -8,6 +8,7 @@ static PyMethodDef functions[] = {
     {"encode_batch", encode_batch, METH_VARARGS, NULL},
     {"encode_put_messages", encode_put_messages, METH_VARARGS, NULL},
     {"apply_put_messages", apply_put_messages, METH_VARARGS, NULL},
+    {"copy_due_records", copy_due_records, METH_VARARGS, NULL},
     {"append_units", append_units, METH_VARARGS, NULL},
     {"plan_reads", plan_reads, METH_VARARGS, NULL},
     {"extract_records", extract_records, METH_VARARGS, NULL},

@@ -141,6 +141,7 @@ bool import_crc32(void);
 int64_t checksum(PyObject *function, Span bytes, uint32_t so_far);
 int64_t body_crc(Span body);
 PyObject *encode_record(const Record *record);
+bool take_plain_record(Span *rest, Record *record, long long *position);
 
 /* puts.c, offsets.c: broker/state/put_messages.py */
 enum { PUT_TAG = 1, PUT_VERSION = 1, PUT_HEAD_BYTES = 16, PUT_QUEUE_BYTES = 5, PUT_ROW_BYTES = 14 };
@@ -170,6 +171,7 @@ bool find_tags_code(Span properties, int *code);
 
 /* The module's functions, which interface.py describes. */
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
+Function copy_due_records;
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
     append_units, plan_reads, extract_records, encode_integers, decode_integers, walk_entries,
     add_identities;

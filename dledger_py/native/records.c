@@ -1,4 +1,4 @@
-/* Encodes a message's stored record and computes its body checksum (see
+/* Encodes and decodes a message's stored record, and computes its body checksum (see
  * remoting/wire/message.py). */
 
 #include "native.h"
@@ -34,7 +34,7 @@ int64_t body_crc(Span body) {
     return crc < 0 ? crc : crc & BODY_CRC_MASK;
 }
 
-/* Encode a record like `encode_plain_record`. */
+/* Encode a record like `message.encode_record`, if it has IPv4 hosts and a short topic name. */
 PyObject *encode_record(const Record *record) {
     if (record->born_host.size != HOST_BYTES || record->store_host.size != HOST_BYTES ||
         record->topic.size > TOPIC_BYTES_MAX || record->properties.size > PROPERTIES_BYTES_MAX)
@@ -62,4 +62,43 @@ PyObject *encode_record(const Record *record) {
     to = put_span(put_number(to, record->topic.size, 1), record->topic);
     put_span(put_number(to, record->properties.size, 2), record->properties);
     return encoded;
+}
+
+/* Decode the first record of `rest`, like `decode_record`, and advance past it. Return false unless
+ * `encode_record` could have produced it, apart from its offsets. The body's CRC is not checked. */
+bool take_plain_record(Span *rest, Record *record, long long *position) {
+    enum { IPV6_BITS = 0x30 };
+    if (rest->size < RECORD_OVERHEAD)
+        return false;
+    const char *at = rest->at;
+    int64_t size = get_number(at, 4), body_size = get_number(at + 84, 4);
+    if (size > rest->size || RECORD_OVERHEAD + body_size > size ||
+        get_number(at + 4, 4) != MAGIC_V1 || get_number(at + 36, 4) & IPV6_BITS ||
+        get_number(at + 76, 8))
+        return false;
+    const char *after_body = at + RECORD_HEAD_BYTES + body_size;
+    Span topic = {after_body + 1, (uint8_t)*after_body};
+    if (RECORD_OVERHEAD + body_size + topic.size > size)
+        return false;
+    Span properties = {topic.at + topic.size + 2, get_number(topic.at + topic.size, 2)};
+    if (RECORD_OVERHEAD + body_size + topic.size + properties.size != size ||
+        properties.size > PROPERTIES_BYTES_MAX || !is_utf8(topic) || !is_utf8(properties))
+        return false;
+    *position = (long long)get_number(at + 28, 8);
+    *record = (Record){
+        .body_crc = get_number(at + 8, 4),
+        .queue_id = (int32_t)get_number(at + 12, 4),
+        .flag = (int32_t)get_number(at + 16, 4),
+        .sys_flag = (int32_t)get_number(at + 36, 4),
+        .born_ms = (long long)get_number(at + 40, 8),
+        .born_host = {at + 48, HOST_BYTES},
+        .stored_ms = (long long)get_number(at + 56, 8),
+        .store_host = {at + 64, HOST_BYTES},
+        .reconsume_times = (int32_t)get_number(at + 72, 4),
+        .body = {at + RECORD_HEAD_BYTES, body_size},
+        .topic = topic,
+        .properties = properties,
+    };
+    *rest = (Span){at + size, rest->size - size};
+    return true;
 }
