@@ -4,7 +4,8 @@ Delayed messages are stored like any other message, in the queues of two interna
 For each queue, only the first message's due time is kept in memory. When that time
 arrives, the task reads the first messages of the queue, encodes them for their destination topics,
 and proposes them as one `MoveMessages` command. Each queue has at most one entry in flight. A queue
-uses a few hundred bytes of memory, even if millions of messages are waiting in it.
+uses a few hundred bytes of memory, even if millions of messages are waiting in it. After a move,
+the task rests for `REST_MS`, so that a stream of due messages is moved in batches.
 
 If a message becomes due in its queue before its delivery time, it moves to another delay queue (see
 `state.timer_wheel`). A message is dropped if it was recalled or has no destination topic. It is
@@ -56,6 +57,11 @@ MESSAGES_MAX: Final = 512
 
 BYTES_MAX: Final = 256 * 1024
 
+REST_MS: Final = 25
+"""How long to let messages accumulate after a move. Each move needs a log entry and wakes the
+consumers of its queues, which costs as much as moving dozens of messages.
+"""
+
 PAUSE_MS: Final = 100
 """How long to pause all moves after a rejection, since other moves would be rejected for the same
 reason.
@@ -97,6 +103,10 @@ class Deliveries(Scheduler[Queue]):
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
     """For each queue with a move in flight, the first offset that has not been proposed yet."""
     _paused_until_ms: int = field(default=0, init=False)
+    _has_moved: bool = field(default=False, init=False)
+    """Whether the last call of `start_due` started a move."""
+    _has_backlog: bool = field(default=False, init=False)
+    """Whether one of those moves had no room for all the due messages of its queue."""
 
     def all_keys(self) -> Iterable[Queue]:
         queue_ids = self.broker.state.queues.queue_ids
@@ -155,6 +165,17 @@ class Deliveries(Scheduler[Queue]):
             other_ms is None or other_ms >= due_ms for other_ms in others_ms
         )
 
+    def start_due(self) -> None:
+        self._has_moved = self._has_backlog = False
+        super().start_due()
+
+    def rest_s(self) -> float:
+        """Rest after a move, unless there are more messages that are already due."""
+        if not self._has_moved or self._has_backlog:
+            return 0
+        is_behind = self.due and self.due.first()[0] <= self.broker.now_ms()
+        return 0 if is_behind else REST_MS / 1000
+
     def sleep_s(self) -> float:
         return self._pause_left_ms() / 1000 or super().sleep_s()
 
@@ -191,6 +212,8 @@ class Deliveries(Scheduler[Queue]):
         if not count:  # The clock was set back, or the messages were already moved.
             self.finish(queue)
             return
+        self._has_moved = True
+        self._has_backlog |= count == MESSAGES_MAX or size > BYTES_MAX
         due_range = _DueRange(queue, first, units[: count * UNIT.size], first + count)
         self._unproposed_offsets[queue] = first
         broker.cold_reads.read(

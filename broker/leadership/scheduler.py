@@ -98,6 +98,9 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         self.role_changed()
         while True:
             self.start_due()
+            if rest_s := self.rest_s():
+                await trio.sleep(rest_s)
+                continue
             self._wakeup = trio.Event()
             with trio.move_on_after(self.sleep_s()):
                 await self._wakeup.wait()
@@ -135,6 +138,10 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         """Check whether a key is scheduled and could be started as soon as it is due."""
         leads = self.broker.leadership.leads
         return leads and bool(self.due) and len(self._in_flight) < IN_FLIGHT_MAX
+
+    def rest_s(self) -> float:
+        """Return how long to wait after `start_due`, even if more work becomes due meanwhile."""
+        return 0
 
     def sleep_s(self) -> float:
         """Return the maximum time to sleep before the next check."""

@@ -5,7 +5,7 @@ from base64 import b64encode
 import pytest
 import trio
 
-from dledger_py.broker.delay.deliveries import BYTES_MAX, PAUSE_MS
+from dledger_py.broker.delay.deliveries import BYTES_MAX, PAUSE_MS, REST_MS
 from dledger_py.broker.delay.requested_delays import RecallHandle, decode_handle
 from dledger_py.broker.errors import MessagesTrimmed, TooBusy
 from dledger_py.broker.leadership.scheduler import IN_FLIGHT_MAX, SLEEP_MAX_S
@@ -92,6 +92,44 @@ def start_due(harness: BrokerHarness) -> None:
     while harness.ledger.proposed:
         harness.ledger.complete()
         harness.deliveries.start_due()
+
+
+@pytest.mark.parametrize(
+    "delays_ms, body_bytes, rest_ms",
+    [
+        ([900], 1, 0),
+        ([1, 900], 1, REST_MS),
+        ([1, 1], BYTES_MAX, 0),
+        (range(1, 500, 50), 1, 0),
+    ],
+    ids=["nothing due", "one due", "a full move", "more due queues than moves"],
+)
+def test_the_leader_rests_after_a_move_unless_it_is_behind(
+    harness, delays_ms, body_bytes, rest_ms
+) -> None:
+    for delay_ms in delays_ms:
+        send(harness, b"x" * body_bytes, TIMER_DELAY_MS=str(delay_ms))
+    harness.now_ms += 500
+
+    harness.deliveries.start_due()
+
+    assert rest_ms / 1000 == harness.deliveries.rest_s()
+
+
+async def test_messages_that_become_due_during_a_rest_share_a_move(harness, autojump_clock) -> None:
+    for delay_ms in range(1, 11):
+        send(harness, TIMER_DELAY_MS=str(delay_ms))
+    entries = harness.ledger.entries
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(harness.deliveries.work)
+        for _ in range(2 * REST_MS):
+            harness.now_ms += 1
+            await trio.sleep(0.001)
+            harness.ledger.complete()
+        nursery.cancel_scope.cancel()
+
+    assert (10, 2) == (len(bodies(harness)), harness.ledger.entries - entries)
 
 
 @pytest.mark.parametrize("level", [1, 3, 18])
