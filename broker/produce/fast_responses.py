@@ -48,13 +48,13 @@ class FastResponses:
         by_connection, by_topic = native_result or self._render(sends, replies)
         for connection, requests, request_bytes, responses in by_connection:
             connection.respond_all(requests, request_bytes, responses)
-        rates = self._rates
+        put, put_bytes = self._rates.put, self._rates.put_bytes
         for topic, messages, body_bytes in by_topic:
-            rates.put.total += messages
-            rates.put_bytes.total += body_bytes
-            rates.stored(topic, messages, body_bytes)
+            put.total += messages
+            put_bytes.total += body_bytes
             if topic == HALF_TOPIC:
                 self._count_halves(-messages)
+        self._rates.stored_all(by_topic)
 
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
         """Respond to all the sends with an error."""

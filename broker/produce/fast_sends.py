@@ -92,7 +92,9 @@ class _Rules(NamedTuple):
     added_properties: bytes
     body_bytes_max: int
     special_words: tuple[bytes, ...]
-    find_topic: Callable[[str], _FastTopic | None]
+    topics: dict[str, _FastTopic]
+    configs: dict[str, TopicConfig]
+    add_topic: Callable[[str], _FastTopic | None]
     place: Callable[..., _NativePlacement | None]
     is_cached: Callable[[int], bool]
     hmac_states: Callable[[bytes], tuple[object, object]]
@@ -148,7 +150,9 @@ class FastSends:
             added_properties=self._added_properties.encode(),
             body_bytes_max=self._config.max_message_bytes,
             special_words=tuple(word.encode() for word in _SPECIAL_WORDS),
-            find_topic=self._find_topic,
+            topics=self._topics,
+            configs=self._topic_configs.by_name,
+            add_topic=self._add_topic,
             place=self._place,
             is_cached=self._is_cached,
             hmac_states=hmac_states,
@@ -166,7 +170,10 @@ class FastSends:
             or not self._leadership.leads
         ):
             return 0, 0
-        if self._settings.config is not self._config:
+        if (
+            self._settings.config is not self._config
+            or self._topic_configs.by_name is not self._rules.configs  # A snapshot replaces it.
+        ):
             self._reload_settings()
         cache_filter = self.duplicates.cache.filter() if self.duplicates else _EMPTY_CACHE_FILTER
         guard = self.broker.guard
@@ -219,12 +226,9 @@ class FastSends:
             self._count_half if placement.topic == names.HALF_TOPIC else None,
         )
 
-    def _find_topic(self, name: str) -> _FastTopic | None:
-        """Return the topic's data, or None if all its sends must be left to `SendHandler`."""
-        topic, config = self._topics.get(name), self._topic_configs.by_name.get(name)
-        return topic if topic is not None and topic.config is config else self._add_topic(config)
-
-    def _add_topic(self, config: TopicConfig | None) -> _FastTopic | None:
+    def _add_topic(self, name: str) -> _FastTopic | None:
+        """Cache and return the topic's data. Return None if `SendHandler` must handle its sends."""
+        config = self._topic_configs.get(name)
         if config is None:
             return None
         name = config.name

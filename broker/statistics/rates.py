@@ -181,11 +181,18 @@ class Rates:
 
     def stored(self, topic: str, messages: int, size: int) -> None:
         """Count messages that were stored in a topic. `size` is the total size of their bodies."""
-        self.put_by_topic.meters[topic].total += messages
-        self.put_bytes_by_topic.meters[topic].total += size
-        # A transactional message is counted when it is committed.
-        if messages and topic != HALF_TOPIC:
-            self.sizes.add(size / messages, messages)
+        self.stored_all(((topic, messages, size),))
+
+    def stored_all(self, runs: Iterable[tuple[str, int, int]]) -> None:
+        """Like `stored`, for several rows of (topic, message count, total body size)."""
+        counts, sizes = self.put_by_topic.meters, self.put_bytes_by_topic.meters
+        add_size = self.sizes.add
+        for topic, messages, size in runs:
+            counts[topic].total += messages
+            sizes[topic].total += size
+            # A transactional message is counted when it is committed.
+            if messages and topic != HALF_TOPIC:
+                add_size(size / messages, messages)
 
     def count_delivered(self, topic: str, group: str, messages: int, size: int) -> None:
         """Count messages that were delivered to a group. `size` is the size of the response."""

@@ -14,7 +14,7 @@ typedef struct {
     /* These fields come from `_Rules`. */
     Span added_properties;
     Py_ssize_t body_bytes_max;
-    PyObject *special_words, *find_topic, *place, *is_cached;
+    PyObject *special_words, *topics, *configs, *add_topic, *place, *is_cached;
     /* These fields come from `PutBatch.native_view`. */
     PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
@@ -37,12 +37,26 @@ typedef struct {
     PyObject *on_gathered; /* a function to call once the send is in the put batch, or None */
 } Placement;
 
+/* Return a topic's `_FastTopic`, or None. The cached one is valid if it has the current config. */
+static PyObject *find_topic(Reader *reader, Span name) {
+    PyObject *key = PyUnicode_FromStringAndSize(name.at, name.size);
+    if (!key)
+        return NULL;
+    PyObject *topic = PyDict_GetItem(reader->topics, key);
+    bool is_current = topic && PyTuple_Check(topic) && PyTuple_Size(topic) &&
+                      PyTuple_GetItem(topic, 0) == PyDict_GetItem(reader->configs, key);
+    topic =
+        is_current ? Py_NewRef(topic) : PyObject_CallFunctionObjArgs(reader->add_topic, key, NULL);
+    Py_DECREF(key);
+    return topic;
+}
+
 static Outcome look_up_topic(Reader *reader, Span name) {
     Span *known = &reader->topic_text;
     if (reader->topic && equals(name, *known))
         return DONE;
     Py_XDECREF(reader->topic);
-    reader->topic = PyObject_CallFunction(reader->find_topic, "s#", name.at, name.size);
+    reader->topic = find_topic(reader, name);
     if (reader->topic == Py_None)
         return DECLINED;
     if (!reader->topic ||
@@ -307,14 +321,14 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Reader r = {0};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
-    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!OOOO)(O!O!O!O!O!nn)(Yi)O", &received,
+    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOO)(O!O!O!O!O!nn)(Yi)O", &received,
                           &r.connection, &r.record.born_host.at, &r.record.born_host.size,
                           &r.record.stored_ms, &requests_max,
                           /* rules */
                           &r.record.store_host.at, &r.record.store_host.size,
                           &r.added_properties.at, &r.added_properties.size, &r.body_bytes_max,
-                          &PyTuple_Type, &r.special_words, &r.find_topic, &r.place, &r.is_cached,
-                          &r.verifier.hmac_states,
+                          &PyTuple_Type, &r.special_words, &PyDict_Type, &r.topics, &PyDict_Type,
+                          &r.configs, &r.add_topic, &r.place, &r.is_cached, &r.verifier.hmac_states,
                           /* gathered */
                           &PyList_Type, &r.messages, &PyList_Type, &r.sends, &PyDict_Type,
                           &r.identities, &PyList_Type, &r.other_identities, &PyDict_Type,

@@ -267,6 +267,15 @@ def test_the_fast_path_notices_a_changed_topic(pair, changed) -> None:
     assert 1 == pair.taken
 
 
+def test_the_fast_path_notices_a_restored_snapshot(pair) -> None:
+    pair.send(common_send())
+    for harness in (pair.fast_path, pair.plain):
+        topics = harness.machine.topics
+        topics.by_name = topics.by_name | {"orders": evolve(topics.by_name["orders"], perm=4)}
+    pair.send(common_send())
+    assert 1 == pair.taken
+
+
 def test_sends_to_a_concurrently_deleted_topic_are_rejected_on_both_paths(pair) -> None:
     def action(harness: BrokerHarness) -> None:
         harness.put(DeleteTopic(topic="orders"))
