@@ -30,7 +30,13 @@ from dledger_py.broker.delay.requested_delays import (
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
-from dledger_py.broker.produce.message_types import PRIORITY, check_type, checks_types, message_type
+from dledger_py.broker.produce.message_types import (
+    DELAY_PROPERTIES,
+    PRIORITY,
+    check_type,
+    checks_types,
+    message_type,
+)
 from dledger_py.broker.produce.routing import (
     LITE_BYTES_MAX,
     check_batchable,
@@ -64,6 +70,8 @@ STRIPPED_PROPERTIES: Final = frozenset(
 """The broker-added properties that are removed when a consumer sends a message back. `POP_CK` is a
 stale handle from an earlier delivery. The broker re-adds the other properties.
 """
+
+_RETURNED_PREFIXES: Final = (names.RETRY_PREFIX, names.DEAD_LETTER_PREFIX)
 
 DELAY_BYTES_MAX: Final = 64
 """The space reserved in a delayed half message for the properties added at commit.
@@ -198,7 +206,7 @@ class MessageEncoder:
         """
         config, name = self.broker.config, topic.name
         properties = props.decode(text)
-        is_returned = names.is_retry_topic(name) or names.is_dead_letter_topic(name)
+        is_returned = name.startswith(_RETURNED_PREFIXES)
         is_resent = is_returned or _is_forwarded(properties)
         if self._normalise_delivery_time(properties, is_resent=is_resent):
             text = props.encode(properties)
@@ -218,6 +226,8 @@ class MessageEncoder:
         is_half = self._is_half(sys_flag, properties, is_retry=is_retry)
         if is_returned:
             delay = parse_delay_for_topic(name, properties, now_ms, config.delay_levels_ms)
+        elif DELAY_PROPERTIES.isdisjoint(properties):
+            delay = None
         else:
             delay = parse_delay(properties, now_ms, config.delay_levels_ms)
         spare_bytes = LITE_BYTES_MAX if is_lite else 0
@@ -439,7 +449,11 @@ def _tag_code(properties: dict[str, str]) -> int:
 
 def _without_keys(text: str, keys: Collection[str]) -> str:
     """Remove `keys` and empty pairs from the encoded properties, and return the result."""
-    if text[:1] != "\x02" and "\x02\x02" not in text and not any(map(text.__contains__, keys)):
-        return text
+    for word in keys:
+        if word in text:
+            break
+    else:
+        if text[:1] != "\x02" and "\x02\x02" not in text:
+            return text
     pairs = (piece for piece in text.split("\x02") if piece)
     return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)

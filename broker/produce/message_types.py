@@ -28,12 +28,10 @@ PRIORITY: Final = "PRIORITY"
 LITE: Final = "LITE"
 MIXED: Final = "MIXED"
 
-_DELAY_PROPERTIES: Final = (
-    props.DELAY,
-    props.TIMER_DELIVER_MS,
-    props.TIMER_DELAY_SEC,
-    props.TIMER_DELAY_MS,
+DELAY_PROPERTIES: Final = frozenset(
+    {props.DELAY, props.TIMER_DELIVER_MS, props.TIMER_DELAY_SEC, props.TIMER_DELAY_MS}
 )
+"""The properties with which a producer can request a delay."""
 
 
 def message_type(properties: Mapping[str, str]) -> str:
@@ -44,7 +42,7 @@ def message_type(properties: Mapping[str, str]) -> str:
     """
     if is_marked_as_half(properties):
         return TRANSACTION
-    if any(key in properties for key in _DELAY_PROPERTIES):
+    if not DELAY_PROPERTIES.isdisjoint(properties):
         return DELAY
     if props.SHARDING_KEY in properties:
         return FIFO

@@ -65,8 +65,12 @@ _PAIR_END: Final = "\x02"
 
 def decode(text: str) -> dict[str, str]:
     """Decode all properties into a dictionary."""
-    pairs = (piece.partition(_KEY_END) for piece in text.split(_PAIR_END))
-    return {key: value for key, _, value in pairs if key and value}
+    properties = {}
+    for piece in text.split(_PAIR_END):
+        key, _, value = piece.partition(_KEY_END)
+        if key and value:
+            properties[key] = value
+    return properties
 
 
 def encode(properties: Mapping[str, str]) -> str:
