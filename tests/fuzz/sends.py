@@ -1,4 +1,4 @@
-"""Fuzz target that runs sends, batches, signatures and pulls on a Python and a compiled broker.
+"""Fuzz target that runs sends, signatures, deliveries and pulls on a Python and a compiled broker.
 
 No handler raises an exception. Both brokers store the same log and send the same responses, with
 and without access control. The stored messages can be pulled and decoded.
@@ -17,6 +17,7 @@ from dledger_py.remoting.wire.frame import FrameError, Framer, encode_request
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
 from dledger_py.remoting.wire.signatures import SIGNATURE, compute_signature
 from tests.broker.harness import BrokerHarness
+from tests.broker.test_delays import start_due
 from tests.broker.test_fast_sends import COMMON, SPECIAL, V2, common_send
 from tests.fuzz import inputs
 from tests.native.conftest import ExtensionComparer
@@ -38,6 +39,8 @@ RAW, GUARDED, SIGNED, ITEMS = 1, 2, 4, 8
 ENTRIES_MAX = 2000
 """Brokers are slow to start, so they are reused until their log reaches this length."""
 
+STEP_MS = 10_000  # The seeds use delays of up to this length.
+
 QUEUE_ID = 1  # The seeds send to this queue.
 
 _pairs: dict[bool, tuple[Pair, TemporaryDirectory]] = {}
@@ -53,6 +56,8 @@ def check(data: bytes) -> None:
         pair.receive(exactly_allocated(stream))
         identities = pair.both.run(False, take_identities, python)
         assert identities == pair.both.run(True, take_identities, compiled)
+        moves = pair.both.run(False, deliver_due_messages, python)
+        assert moves == pair.both.run(True, deliver_due_messages, compiled)
         if not options & GUARDED and next_offset(python) > offset:
             pulled = pair.both.run(False, pull, python, offset, options >> 4)
             assert pulled == pair.both.run(True, pull, compiled, offset, options >> 4)
@@ -121,6 +126,14 @@ def take_identities(harness: BrokerHarness) -> dict[int, int]:
     cache.read_entry()
     identities, cache._newest_table = cache._newest_table, {}
     return identities
+
+
+def deliver_due_messages(harness: BrokerHarness) -> bytes:
+    """Let time pass, and return the log entries that move the delayed messages."""
+    logged = len(harness.ledger.data)
+    harness.now_ms += STEP_MS
+    start_due(harness)
+    return harness.ledger.data[logged:]
 
 
 def next_offset(harness: BrokerHarness) -> int:
