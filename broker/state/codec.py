@@ -1,8 +1,8 @@
 """Encodes commands as the payloads of log entries, and decodes them.
 
 A payload starts with a one-byte tag and a one-byte version. `PutMessages`, `MoveMessages`,
-`EndTransaction` and `RedeliverMessages` have custom layouts that end with message records. Every
-other command is encoded as one canonical CBOR array of its fields (see `cbor`).
+`EndTransaction`, `EndTransactions` and `RedeliverMessages` have custom layouts that end with
+message records. Every other command is one canonical CBOR array of its fields (see `cbor`).
 
 Invariants: A tag is never reused, and the fields of a released command never change. Changing a
 command's meaning requires a new tag. Adding fields requires a new version, and the old version
@@ -49,6 +49,11 @@ from dledger_py.broker.state.commands.topics_and_groups import (
     Initialise,
     PutGroup,
     PutTopic,
+)
+from dledger_py.broker.state.commands.transaction_batches import (
+    BATCH_TAG,
+    EndTransactions,
+    decode_end_transactions,
 )
 from dledger_py.broker.state.commands.transactions import (
     END_TAG,
@@ -103,12 +108,13 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
 
 VERSION: Final = 1
 
-ConditionalPut = MoveMessages | EndTransaction | RedeliverMessages
+ConditionalPut = MoveMessages | EndTransaction | EndTransactions | RedeliverMessages
 
 CONDITIONAL_PUT_DECODERS: Final[Mapping[int, Callable[[bytes | memoryview], ConditionalPut]]] = {
     MOVE_TAG: decode_move,
     END_TAG: decode_end_transaction,
     REDELIVER_TAG: decode_redelivery,
+    BATCH_TAG: decode_end_transactions,
 }
 """The decoders of the commands that store messages conditionally, keyed by tag."""
 
@@ -119,8 +125,8 @@ _TAGS: Final = {command: tag for tag, command in COMMANDS.items()}
 def encode_command(command: Command) -> bytes:
     """Encode a command as a payload.
 
-    Commands that carry new records have separate encoders: `encode_put_messages`, `encode_move` and
-    `encode_redelivery`.
+    Commands that carry new records have separate encoders: `encode_put_messages`, `encode_move`,
+    `encode_end_transactions` and `encode_redelivery`.
     """
     if isinstance(command, EndTransaction):
         return encode_end_transaction(command)

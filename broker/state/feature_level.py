@@ -11,6 +11,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 2 | 0.2.0 | re-created topics continue at their old offsets; 8-byte recalls; users |
 | 3 | 0.3.0 | pop retry topics `%RETRY%group+topic`; deliveries that do not count as attempts |
 | 4 | 0.5.0 | order per message group; priority topics; lite topics |
+| 5 | 0.6.0 | many transaction verdicts in one entry |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -45,7 +46,10 @@ KEYED_POPS: Final = 4
 LITE_TOPICS: Final = 4
 """Topics can have the message types `LITE` and `PRIORITY`, and groups can have attributes."""
 
-HIGHEST: Final = 4
+VERDICT_BATCHES: Final = 5
+"""One entry can end many transactions (`EndTransactions`)."""
+
+HIGHEST: Final = 5
 """The highest level that this build supports."""
 
 

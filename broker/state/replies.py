@@ -4,6 +4,7 @@ Deterministic rejections are returned as replies rather than raised as exception
 stays in the log but has no effect. Handlers translate a `Reason` into a response code.
 """
 
+from collections.abc import Mapping
 from enum import Enum
 
 from attrs import frozen
@@ -81,4 +82,12 @@ class Completed:
     """For each change, the timestamp of the new handle, or the reason why the change failed."""
 
 
-Reply = list[MessageReply] | Done | Declined | LocksGranted | Popped | Completed
+@frozen(kw_only=True)
+class Ended:
+    """The outcome of `EndTransactions`."""
+
+    declined: Mapping[int, Declined]
+    """The verdicts that had no effect, keyed by their index in the command."""
+
+
+Reply = list[MessageReply] | Done | Declined | LocksGranted | Popped | Completed | Ended

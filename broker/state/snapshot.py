@@ -43,6 +43,7 @@ _FORMAT_BY_FEATURE_LEVEL: Final = {
     2: (5, SectionKind.USERS),
     3: (6, SectionKind.SUSPENSIONS),
     4: (7, SectionKind.LITE_SUBSCRIPTIONS),
+    5: (7, SectionKind.LITE_SUBSCRIPTIONS),
 }
 """The snapshot version and last section kind to write at each feature level."""
 

@@ -20,13 +20,16 @@ from attrs import evolve
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.state.codec import COMMANDS, CONDITIONAL_PUT_DECODERS, messages_in
+from dledger_py.broker.state.codec import COMMANDS, CONDITIONAL_PUT_DECODERS
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
+from dledger_py.broker.state.commands.transaction_batches import EndTransactions
+from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.effects import DropQueues, Effect, IndexLiteMessages, IndexMessages
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.topics import QUEUES_MAX
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.ledger.machine import Committed
@@ -116,8 +119,19 @@ def _effects(
         return ()
     if command.payload[0] not in CONDITIONAL_PUT_DECODERS:
         return machine.apply(command).effects
-    embedded_put = messages_in(command.payload)
-    if embedded_put is None or command.position in state.declined_puts:
+    return [
+        effect
+        for messages, position in _accepted_puts(command, state.declined_puts)
+        for effect in machine.queues.put(messages, machine.topics, position).effects
+    ]
+
+
+def _accepted_puts(command: Committed, declined: DeclinedPuts) -> Iterable[tuple[PutMessages, int]]:
+    """Return the messages that a conditional put stored, and the positions to apply them at."""
+    payload, position = command.payload, command.position
+    put = CONDITIONAL_PUT_DECODERS[payload[0]](payload)
+    if put.messages is None or position in declined:
         return ()
-    messages_at, messages = embedded_put
-    return machine.queues.put(messages, machine.topics, command.position + messages_at).effects
+    if isinstance(put, EndTransactions) and declined.any_between(position, position + len(payload)):
+        return put.accepted_puts(position, declined)
+    return [(put.messages, position + put.messages_at)]

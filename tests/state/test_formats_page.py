@@ -9,6 +9,7 @@ from dledger_py.broker.formats import UNIT, UNITS_PER_FILE
 from dledger_py.broker.state import put_messages, snapshot, snapshot_sections
 from dledger_py.broker.state.codec import COMMANDS, VERSION
 from dledger_py.broker.state.commands import delays, pops, transactions
+from dledger_py.broker.state.commands import transaction_batches as batches
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.pops import Claim, KeyedClaim
@@ -45,6 +46,7 @@ def test_every_command_is_on_the_page() -> None:
             (delays.MOVE_TAG, delays.MOVE_VERSION, delays.MoveMessages),
             (transactions.END_TAG, transactions.END_VERSION, transactions.EndTransaction),
             (pops.REDELIVER_TAG, pops.REDELIVER_VERSION, pops.RedeliverMessages),
+            (batches.BATCH_TAG, batches.BATCH_VERSION, batches.EndTransactions),
         )
     ]
 

@@ -5,6 +5,7 @@
     locks               lock and unlock queues for ordered consumption
     delays              move delayed messages when they are due, or recall them
     transactions        resolve half messages, and count transaction checks
+    transaction_batches resolve many half messages in one entry
     pops                pop, acknowledge and redeliver messages
     lite                subscribe to lite topics, and delete expired ones
     users               create, update and delete users and their policies

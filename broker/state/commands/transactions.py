@@ -13,6 +13,8 @@
 Invariants: A single entry both stores the message and resolves the half message. If these were
 separate entries, a leader change between them could lose or duplicate the message. As in
 `PutMessages`, the record is at the end of the payload, so that it can be read in place.
+
+See also: `transaction_batches` defines the command that carries many verdicts.
 """
 
 import struct
@@ -69,31 +71,42 @@ class EndTransaction:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         messages = self.messages
-        if tables.transactions.get(self.half_position) is None:
+        queue = None if messages is None else messages.queues[0]
+        if (declined := reason_to_decline(tables, self.half_position, queue)) is not None:
             if messages is not None:
                 tables.declined_puts.add(position)
-            detail = f"no half message is pending at log position {self.half_position}"
-            return Applied(Declined(reason=Reason.NOT_PENDING, detail=detail))
+            return Applied(declined)
         effects: Sequence[Effect] = ()
         if messages is not None:
-            topic, queue_id = messages.queues[0]
-            if tables.deletions.deleted_after(topic, self.half_position):
-                tables.declined_puts.add(position)
-                detail = f"topic {topic!r} was deleted after the half message was stored"
-                return Applied(Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail))
-            applied = tables.put_messages(messages, position + self.messages_at)
-            assert isinstance(applied.reply, list)
-            (outcome,) = applied.reply
-            if isinstance(outcome, Reason):
-                tables.declined_puts.add(position)
-                detail = (
-                    f"cannot store the message in queue {queue_id} of topic {topic!r}: "
-                    f"{outcome.value}"
-                )
-                return Applied(Declined(reason=outcome, detail=detail))
-            effects = applied.effects
+            effects = tables.put_messages(messages, position + self.messages_at).effects
         tables.transactions.end(self.half_position)
         return Applied(Done(changed=True), effects)
+
+
+def reason_to_decline(
+    tables: Tables, half_position: int, queue: tuple[str, int] | None
+) -> Declined | None:
+    """Return the reply to a verdict that cannot take effect, or None if it can.
+
+    `queue` is the (topic, queue id) for the verdict's message, or None for a rollback.
+    """
+    if tables.transactions.get(half_position) is None:
+        detail = f"no half message is pending at log position {half_position}"
+        return Declined(reason=Reason.NOT_PENDING, detail=detail)
+    if queue is None:
+        return None
+    topic, queue_id = queue
+    if tables.deletions.deleted_after(topic, half_position):
+        detail = f"topic {topic!r} was deleted after the half message was stored"
+        return Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail)
+    config = tables.topics.by_name.get(topic)
+    if config is not None and (
+        0 <= queue_id < config.read_queues or 0 <= queue_id < config.write_queues
+    ):
+        return None
+    reason = Reason.UNKNOWN_TOPIC if config is None else Reason.UNKNOWN_QUEUE
+    detail = f"cannot store the message in queue {queue_id} of topic {topic!r}: {reason.value}"
+    return Declined(reason=reason, detail=detail)
 
 
 def encode_end_transaction(command: EndTransaction) -> bytes:
