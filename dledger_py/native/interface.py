@@ -40,6 +40,23 @@ class HotPath(Protocol):
     ) -> tuple[list[tuple[Any, int, int, bytes]], list[tuple[Any, int, int]]] | None:
         """Render the responses to fast-path sends, like `FastResponses._render`. (answers.c)"""
 
+    def parse_half(self, data: bytes, timing_keys: tuple[bytes, ...], /) -> tuple[Any, ...] | None:
+        """Return the fields of a `StoredHalf`, like `stored_halves.parse_half`. (verdicts.c)"""
+
+    def committed_record(
+        self,
+        data: bytes,
+        topic: str,
+        queue_id: int,
+        properties: bytes,
+        sys_flag: int,
+        now_ms: int,
+        store_host: bytes,
+        position: int,
+        /,
+    ) -> bytes | None:
+        """Copy a half message's record, like `stored_halves.committed_record`. (verdicts.c)"""
+
     def add_identities(
         self,
         table: dict[int, int],

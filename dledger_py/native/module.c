@@ -16,6 +16,8 @@ static PyMethodDef functions[] = {
     {"decode_integers", decode_integers, METH_VARARGS, NULL},
     {"walk_entries", walk_entries, METH_VARARGS, NULL},
     {"add_identities", add_identities, METH_VARARGS, NULL},
+    {"parse_half", parse_half, METH_VARARGS, NULL},
+    {"committed_record", committed_record, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 
