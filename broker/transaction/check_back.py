@@ -201,6 +201,7 @@ class CheckBack(SupervisedTask):
                     self._expire(position, record)
                 else:
                     to_check.append((position, record))
+        self.broker.half_messages.propose()  # The scan may have ended transactions.
         if to_check:
             await self._send_checks(to_check)
 
@@ -347,4 +348,4 @@ class CheckBack(SupervisedTask):
             )
 
         message = expired_message(record, half, now_ms, broker.store_host)
-        broker.half_messages.end(position, Verdict.EXPIRED, message, done)
+        broker.half_messages.end(position, Verdict.EXPIRED, message, done, "", len(record.body))

@@ -18,17 +18,17 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.delayed_records import DESTINATION_PROPERTIES
 from dledger_py.broker.delay.requested_delays import parse_delay_for_topic
 from dledger_py.broker.errors import InvalidParameter, NoLeader, NotPermitted, TopicNotFound
-from dledger_py.broker.produce.half_records import (
-    destination_queue,
-    immunity_ms,
-    read_half,
-    with_check_count,
-)
-from dledger_py.broker.record_copies import copy_record, fit_properties
-from dledger_py.broker.request_checks import destination_of
+from dledger_py.broker.produce.half_records import immunity_ms, with_check_count
+from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.transactions import PendingHalfMessage
+from dledger_py.broker.transaction.stored_halves import (
+    StoredHalf,
+    committed_record,
+    parse_half,
+    read_stored_half,
+)
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
     NOT_PENDING,
@@ -40,12 +40,14 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.message import Record
 
 VERDICTS: Final[Mapping[int, Verdict]] = {
     COMMIT: Verdict.COMMITTED,
     ROLLBACK: Verdict.ROLLED_BACK,
 }
+
+_KEPT_SYS_FLAGS: Final = ~(records.TRANSACTION_MASK | records.MULTI_TAGS)
+_SUCCESS: Final[Response[Any]] = Response()
 
 
 @define(eq=False)
@@ -74,20 +76,25 @@ class EndTransactionHandler:
             )
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        if verdict is Verdict.COMMITTED:
+        if request.commit_or_rollback == COMMIT:
             broker.disk.admit()
-        half = self._pending_half(request)
+        position, half = request.commit_log_offset, self._pending_half(request)
         if half is None:
-            return self._response_if_ended(request.commit_log_offset, verdict)
+            return self._response_if_ended(position, verdict)
         deferred = context.deferred()
-
-        def on_read(record: Record) -> None:
-            broker.guard.require(context, on_topic(destination_of(record), PUB))
-            self._end(request, verdict, record, deferred)
-
-        read = partial(read_half, broker.indexed_reader, request.commit_log_offset, half)
-        broker.cold_reads.read(read, on_read, deferred.refuse)
+        if data := broker.half_messages.recent_entries.read(position, half.size):
+            stored = parse_half(data, position)
+            self._check_permission(context, stored)
+            self._end(request, verdict, half, stored, deferred)
+        else:
+            read = partial(read_stored_half, broker.indexed_reader, position, half.size)
+            on_read = partial(self._end_after_read, request, verdict, context, deferred)
+            broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
+
+    def _check_permission(self, context: RequestContext, stored: StoredHalf) -> None:
+        if self.broker.guard.checks:
+            self.broker.guard.require(context, on_topic(stored.topic, PUB))
 
     def _pending_half(self, request: EndTransaction) -> PendingHalfMessage | None:
         half = self.broker.state.transactions.get(request.commit_log_offset)
@@ -109,45 +116,49 @@ class EndTransactionHandler:
         )
         raise Refused(f"{NOT_PENDING} {position}{detail}")
 
-    def _end(
+    def _end_after_read(
         self,
         request: EndTransaction,
         verdict: Verdict,
-        record: Record,
+        context: RequestContext,
         deferred: DeferredResponse[Any],
+        stored: StoredHalf,
     ) -> None:
-        """Propose the verdict.
+        """Check the state again, because it may have changed during the read, and call `_end`.
 
         **Raises** `Refused` if the verdict cannot be accepted, or `NoLeader` if this member is no
         longer the leader.
         """
-        broker = self.broker
-        position = request.commit_log_offset
-        # The state may have changed while the record was read from disk, so check again.
-        if not broker.leadership.leads:
+        self._check_permission(context, stored)
+        if not self.broker.leadership.leads:
             raise NoLeader
         half = self._pending_half(request)
         if half is None:
-            deferred.respond(self._response_if_ended(position, verdict))
-            return
-        properties = props.decode(record.properties)
-        group = properties.get(props.PRODUCER_GROUP, "")
-        if group != request.producer_group:
+            deferred.respond(self._response_if_ended(request.commit_log_offset, verdict))
+        else:
+            self._end(request, verdict, half, stored, deferred)
+
+    def _end(
+        self,
+        request: EndTransaction,
+        verdict: Verdict,
+        half: PendingHalfMessage,
+        stored: StoredHalf,
+        deferred: DeferredResponse[Any],
+    ) -> None:
+        """Add the verdict to the batch. **Raises** `Refused` if it cannot be accepted."""
+        half_messages, position = self.broker.half_messages, request.commit_log_offset
+        if stored.producer_group != request.producer_group:
             raise Refused(
-                f"wrong producer group: the half message belongs to {group!r}, not "
+                f"wrong producer group: the half message belongs to {stored.producer_group!r}, not "
                 f"{request.producer_group!r}"
             )
-        self._reject_if_late(request, record, properties)
-
-        def done(error: Exception | None) -> None:
-            if error is None:
-                deferred.respond(Response())
-            else:
-                deferred.refuse(error)
-
-        in_flight = broker.half_messages.verdict_in_flight(position)
+        if stored.is_timed and not request.from_transaction_check:
+            self._reject_if_late(stored)
+        done = partial(_respond, deferred)
+        in_flight = half_messages.verdict_in_flight(position)
         if in_flight is verdict:
-            broker.half_messages.join(position, done)
+            half_messages.join(position, done)
         elif in_flight is not None:
             raise Refused(
                 "a different verdict is already in progress for this transaction: "
@@ -155,13 +166,11 @@ class EndTransactionHandler:
             )
         else:
             message = None
-            if verdict is Verdict.COMMITTED:
-                message = self._committed_message(record, half, position, properties)
-            broker.half_messages.end(position, verdict, message, done, destination_of(record))
+            if request.commit_or_rollback == COMMIT:
+                message = self._committed_message(stored, half, position)
+            half_messages.end(position, verdict, message, done, stored.topic, stored.body_bytes)
 
-    def _reject_if_late(
-        self, request: EndTransaction, record: Record, properties: Mapping[str, str]
-    ) -> None:
+    def _reject_if_late(self, stored: StoredHalf) -> None:
         """Reject a verdict if the producer's requested check immunity time has elapsed.
 
         As in RocketMQ, the producer must end the transaction within that time or wait for a
@@ -169,9 +178,10 @@ class EndTransactionHandler:
 
         **Raises** `Refused` if the verdict is too late.
         """
-        if request.from_transaction_check or props.CHECK_IMMUNITY_TIME_S not in properties:
+        properties = props.decode(stored.properties)
+        if props.CHECK_IMMUNITY_TIME_S not in properties:
             return
-        age_ms = self.broker.now_ms() - record.store_timestamp_ms
+        age_ms = self.broker.now_ms() - records.store_timestamp_ms(stored.data)
         if age_ms > immunity_ms(properties, self.broker.config.transaction_timeout_ms):
             raise Refused(
                 f"the transaction's age ({age_ms} ms) exceeds its "
@@ -180,54 +190,58 @@ class EndTransactionHandler:
             )
 
     def _committed_message(
-        self, record: Record, half: PendingHalfMessage, position: int, properties: Mapping[str, str]
+        self, stored: StoredHalf, half: PendingHalfMessage, position: int
     ) -> Message:
         """Return the committed message, addressed to its topic or to a delay queue.
 
         **Raises** `Refused` if the topic was deleted or has no writable queues.
         """
         broker = self.broker
-        name, queue_id = destination_queue(properties)
-        topic = broker.state.topics.get(name)
+        name, queue_id, text = stored.topic, stored.queue_id, stored.properties
+        topic = broker.state.topics.by_name.get(name)
         if topic is None or broker.state.deletions.deleted_after(name, position):
             raise TopicNotFound(name)
-        if queue_id >= topic.queues:  # The topic's queue count has been reduced.
+        # The topic's queue count may have been reduced.
+        if queue_id >= topic.write_queues and queue_id >= topic.read_queues:
             if not topic.write_queues:
                 raise NotPermitted(f"topic {name!r} has no writable queues")
             queue_id %= topic.write_queues
-        sys_flag = record.sys_flag & ~(records.TRANSACTION_MASK | records.MULTI_TAGS)
-        sys_flag |= records.TRANSACTION_COMMIT
+        sys_flag = stored.sys_flag & _KEPT_SYS_FLAGS | records.TRANSACTION_COMMIT
         if topic.filter_type == "MULTI_TAG":
             sys_flag |= records.MULTI_TAGS
         now_ms = broker.now_ms()
-        tag = properties.get(props.TAGS)
-        queue, code, text = (
-            (name, queue_id),
-            records.tags_code(tag) if tag else 0,
-            record.properties,
+        if stored.is_timed and (delayed := self._delayed(name, queue_id, text, now_ms)):
+            name, queue_id, code, text = delayed
+        else:
+            code = records.tags_code(stored.tag)
+        properties = with_check_count(text, half).encode()
+        record = committed_record(
+            stored.data, name, queue_id, properties, sys_flag, now_ms, broker.store_host, position
         )
-        # The delay starts at the commit.
-        delay = parse_delay_for_topic(name, properties, now_ms, broker.config.delay_levels_ms)
-        if delay is not None:
-            queue, code = (delay.waiting.topic, delay.waiting.queue_id), delay.waiting.due_ms
-            destination = {props.REAL_TOPIC: name, props.REAL_QUEUE_ID: str(queue_id)}
-            other_properties = {
-                k: v for k, v in properties.items() if k not in DESTINATION_PROPERTIES
-            }
-            encoded_properties = fit_properties(
-                {**other_properties, **destination, **delay.added}, required=DESTINATION_PROPERTIES
-            )
-            assert (
-                encoded_properties is not None
-            )  # The half message's broker properties were even larger.
-            text = encoded_properties.decode()
-        committed_record = copy_record(
-            record,
-            *queue,
-            with_check_count(text, half).encode(),
-            now_ms=now_ms,
-            store_host=broker.store_host,
-            sys_flag=sys_flag,
-            prepared_offset=position,
+        return name, queue_id, code, record
+
+    def _delayed(
+        self, topic: str, queue_id: int, text: str, now_ms: int
+    ) -> tuple[str, int, int, str] | None:
+        """Return the delay topic, queue id, due time and properties, or None if there is no delay.
+
+        The delay starts at the commit.
+        """
+        properties = props.decode(text)
+        delay = parse_delay_for_topic(topic, properties, now_ms, self.broker.config.delay_levels_ms)
+        if delay is None:
+            return None
+        destination = {props.REAL_TOPIC: topic, props.REAL_QUEUE_ID: str(queue_id)}
+        others = {k: v for k, v in properties.items() if k not in DESTINATION_PROPERTIES}
+        encoded = fit_properties(
+            {**others, **destination, **delay.added}, required=DESTINATION_PROPERTIES
         )
-        return *queue, code, committed_record
+        assert encoded is not None  # The half message's broker properties were even larger.
+        return delay.waiting.topic, delay.waiting.queue_id, delay.waiting.due_ms, encoded.decode()
+
+
+def _respond(deferred: DeferredResponse[Any], error: Exception | None) -> None:
+    if error is None:
+        deferred.respond(_SUCCESS)
+    else:
+        deferred.refuse(error)

@@ -1,4 +1,4 @@
-"""Limits the number of pending half messages on the leader, and proposes their verdicts.
+"""Limits the number of pending half messages on the leader, and batches their verdicts.
 
 Invariants:
 
@@ -13,22 +13,28 @@ entries.
 See also: `state.transactions` contains the pending half messages.
 """
 
-from collections.abc import Callable, Sequence
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 from attrs import define, field
+from msgspec import Struct
 
 from dledger_py.broker.errors import TooManyHalfMessages
-from dledger_py.broker.produce.put_batch import Completed, Failed
+from dledger_py.broker.produce.put_batch import BYTES_MAX, MESSAGES_MAX, Completed, Failed
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.transaction_batches import encode_end_transactions
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
+from dledger_py.broker.state.feature_level import VERDICT_BATCHES, FeatureLevel
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
-from dledger_py.broker.state.replies import Declined, MessageReply
+from dledger_py.broker.state.replies import Declined, Ended, MessageReply, Reply
 from dledger_py.broker.state.transactions import HALF_MESSAGES_MAX, Transactions
 from dledger_py.broker.statistics.rates import Rates
+from dledger_py.broker.transaction.recent_entries import RecentEntries
+from dledger_py.ledger.machine import Committed
 from dledger_py.remoting.router import Refused
-from dledger_py.remoting.wire.message import decode_record
 
 ENDED_MAX: Final = 10_000
 """The number of ended transactions to remember, so that a repeated verdict can succeed."""
@@ -38,18 +44,34 @@ Done = Callable[[Exception | None], None]
 """
 
 
+class _Ending(Struct):
+    """A verdict that is batched or in flight. `HalfMessages.end` describes the fields."""
+
+    position: int
+    verdict: Verdict
+    message: Message | None
+    callbacks: list[Done]
+    topic: str
+    body_bytes: int
+
+
 @define(eq=False, kw_only=True)
 class HalfMessages:
     """Tracks half messages that are being stored or ended. Each member has a single instance."""
 
     pending: Transactions
+    feature_level: FeatureLevel
     proposer: Proposer
     rates: Rates
     now_ms: Callable[[], int]
     half_messages_max: int = HALF_MESSAGES_MAX
+    recent_entries: RecentEntries = field(factory=RecentEntries, init=False)
     _unstored_count: int = 0
-    _verdicts_in_flight: dict[int, tuple[Verdict, list[Done]]] = field(factory=dict, init=False)
-    _final_verdicts: dict[int, Verdict] = field(factory=dict, init=False)
+    _batch: list[_Ending] = field(factory=list, init=False)
+    _batch_bytes: int = field(default=0, init=False)
+    _verdicts_in_flight: dict[int, _Ending] = field(factory=dict, init=False)
+    """The verdicts that are batched or proposed, keyed by log position."""
+    _final_verdicts: OrderedDict[int, Verdict] = field(factory=OrderedDict, init=False)
     """The verdicts of ended transactions, keyed by log position, oldest first."""
 
     # --- storing ---------------------------------------------------------------------------------
@@ -83,12 +105,17 @@ class HalfMessages:
 
         return count_and_complete, count_and_fail
 
+    def put_applied(self, entry: Committed) -> None:
+        """Keep an applied `PutMessages` in memory if it may contain this leader's half messages."""
+        if self._unstored_count:
+            self.recent_entries.add(entry.position, entry.payload)
+
     # --- ending ----------------------------------------------------------------------------------
 
     def verdict_in_flight(self, position: int) -> Verdict | None:
         """Return the verdict in flight for the half message at this log position, if any."""
         in_flight = self._verdicts_in_flight.get(position)
-        return None if in_flight is None else in_flight[0]
+        return None if in_flight is None else in_flight.verdict
 
     def final_verdict(self, position: int) -> Verdict | None:
         """Return the verdict that ended the half message at this log position, if it is known."""
@@ -96,56 +123,108 @@ class HalfMessages:
 
     def join(self, position: int, done: Done) -> None:
         """Register another callback for the verdict that is in flight."""
-        self._verdicts_in_flight[position][1].append(done)
+        self._verdicts_in_flight[position].callbacks.append(done)
 
     def end(
-        self, position: int, verdict: Verdict, message: Message | None, done: Done, topic: str = ""
+        self,
+        position: int,
+        verdict: Verdict,
+        message: Message | None,
+        done: Done,
+        topic: str = "",
+        body_bytes: int = 0,
     ) -> None:
         """End the pending half message at this log position, storing `message` in the same entry.
 
         `done` is called exactly once, after this method returns. If the verdict came from a
-        producer, it is counted in the statistics for `topic`.
+        producer, it is counted in the statistics for `topic`. `body_bytes` is the size of the
+        message's body.
         """
-        assert self.pending.get(position) is not None
         assert position not in self._verdicts_in_flight
-        self._verdicts_in_flight[position] = verdict, [done]
-        now_ms = self.now_ms()
+        size = 0 if message is None else len(message[3])
+        if len(self._batch) >= MESSAGES_MAX or self._batch_bytes + size > BYTES_MAX:
+            self.propose()
+        ending = _Ending(position, verdict, message, [done], topic, body_bytes)
+        self._verdicts_in_flight[position] = ending
+        self._batch.append(ending)
+        self._batch_bytes += size
+
+    @property
+    def waiting(self) -> int:
+        """The number of verdicts that are waiting for the next round."""
+        return len(self._batch)
+
+    def propose(self) -> None:
+        """Propose the batched verdicts, if there are any."""
+        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        if not self.feature_level.has(VERDICT_BATCHES):
+            for ending in batch:
+                self._propose_alone(ending)
+        elif batch:
+            payload = encode_end_transactions(
+                self.now_ms(),
+                [ending.position for ending in batch],
+                [ending.verdict for ending in batch],
+                [ending.message for ending in batch if ending.message is not None],
+            )
+            self._submit(payload, batch)
+
+    def _propose_alone(self, ending: _Ending) -> None:
+        now_ms, message = self.now_ms(), ending.message
         command = EndTransaction(
             stamped_ms=now_ms,
-            half_position=position,
-            verdict=verdict,
-            put=b"" if message is None else encode_put_messages(now_ms, (message,)),
+            half_position=ending.position,
+            verdict=ending.verdict,
+            put=b"" if message is None else encode_put_messages(now_ms, [message]),
         )
+        self._submit(encode_command(command), [ending])
 
-        def complete(error: Exception | None) -> None:
-            _verdict, callbacks = self._verdicts_in_flight.pop(position)
-            if error is None:
-                self._count(verdict, message, topic)
-                self._remember(position, verdict)
-            for callback in callbacks:
+    def _submit(self, payload: bytes, batch: list[_Ending]) -> None:
+        self.proposer.submit(payload, partial(self._applied, batch), partial(self._complete, batch))
+
+    def _applied(self, batch: list[_Ending], reply: Reply) -> None:
+        declined: Mapping[int, Declined] = {}
+        if isinstance(reply, Ended):
+            declined = reply.declined
+        elif isinstance(reply, Declined):
+            declined = {0: reply}
+        ended = batch
+        if declined:
+            ended = [ending for number, ending in enumerate(batch) if number not in declined]
+        self._count(ended)
+        self._remember(ended)
+        self._complete(ended, None)
+        for number, rejection in declined.items():
+            self._complete([batch[number]], Refused(rejection.detail))
+
+    def _complete(self, batch: list[_Ending], error: Exception | None) -> None:
+        for ending in batch:
+            del self._verdicts_in_flight[ending.position]
+            for callback in ending.callbacks:
                 callback(error)
 
-        def applied(reply: object) -> None:
-            complete(Refused(reply.detail) if isinstance(reply, Declined) else None)
+    def _remember(self, ended: list[_Ending]) -> None:
+        final_verdicts = self._final_verdicts
+        for ending in ended:
+            final_verdicts[ending.position] = ending.verdict
+        for _ in range(len(final_verdicts) - ENDED_MAX):
+            final_verdicts.popitem(last=False)
 
-        self.proposer.submit(encode_command(command), applied, complete)
-
-    def _remember(self, position: int, verdict: Verdict) -> None:
-        self._final_verdicts[position] = verdict
-        if len(self._final_verdicts) > ENDED_MAX:
-            del self._final_verdicts[next(iter(self._final_verdicts))]
-
-    def _count(self, verdict: Verdict, message: Message | None, topic: str) -> None:
+    def _count(self, ended: list[_Ending]) -> None:
         rates = self.rates
-        meter = {
-            Verdict.COMMITTED: rates.transactions_committed,
-            Verdict.ROLLED_BACK: rates.transactions_rolled_back,
-            Verdict.EXPIRED: rates.transactions_expired,
-        }[verdict]
-        meter.total += 1
-        if topic:
-            is_commit = verdict is Verdict.COMMITTED
-            tally = rates.committed_by_topic if is_commit else rates.rolled_back_by_topic
-            tally.of(topic).total += 1
-        if message is not None:
-            rates.stored(message[0], 1, len(decode_record(message[3]).body))
+        kinds = [
+            (ending.verdict, ending.topic, ending.message and ending.message[0], ending.body_bytes)
+            for ending in ended
+        ]
+        for (verdict, topic, stored_topic, body_bytes), count in Counter(kinds).items():
+            if verdict is Verdict.COMMITTED:
+                meter, tally = rates.transactions_committed, rates.committed_by_topic
+            elif verdict is Verdict.ROLLED_BACK:
+                meter, tally = rates.transactions_rolled_back, rates.rolled_back_by_topic
+            else:
+                meter, tally = rates.transactions_expired, None
+            meter.total += count
+            if topic and tally is not None:
+                tally.of(topic).total += count
+            if stored_topic:
+                rates.stored(stored_topic, count, count * body_bytes)

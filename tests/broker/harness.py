@@ -439,6 +439,7 @@ class BrokerHarness:
 
     def end_iteration(self) -> None:
         """End the event-loop iteration, then commit and apply its proposals."""
+        self.halves.propose()
         self.batch.propose()
         if self.commits.waiting:
             self.commits.propose()

@@ -9,6 +9,7 @@ from dledger_py.broker.state.commands.transactions import EndTransaction as Ende
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.transaction import half_messages
+from dledger_py.broker.transaction.recent_entries import RecentEntries
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -43,6 +44,12 @@ def topic(name: str, queues: int = 4, **settings) -> CreateTopic:
 def stored_properties(harness: BrokerHarness, request: SendMessage) -> bytes:
     harness.ask(request, b"x")
     return stored(harness, HALF_TOPIC, 0)[-1].properties.encode()
+
+
+def evict_half_messages(harness: BrokerHarness) -> None:
+    """Make the stored half messages readable only from the disk."""
+    harness.halves.recent_entries = RecentEntries()
+    harness.ledger.cached = False
 
 
 # --- half messages --------------------------------------------------------------------------------
@@ -318,6 +325,7 @@ def test_a_new_leader_does_not_remember_verdicts(harness) -> None:
 def test_a_failed_commit_is_not_remembered(harness) -> None:
     reply = prepared(harness)
     harness.put(verdict(reply))
+    harness.halves.propose()
     harness.ledger.refuse(NotLeader(None))
     by_another = EndedByAnother(
         stamped_ms=harness.now_ms, half_position=position_of(reply), verdict=Verdict.ROLLED_BACK
@@ -362,6 +370,7 @@ def test_a_follower_forwards_verdicts(harness) -> None:
 def test_a_failed_verdict_can_be_repeated(harness, error, code) -> None:
     reply = prepared(harness)
     harness.put(verdict(reply))
+    harness.halves.propose()
     harness.ledger.refuse(error)
     refused = harness.client.answers[-1].code
     again = harness.ask(verdict(reply))
@@ -372,10 +381,10 @@ def test_a_failed_verdict_can_be_repeated(harness, error, code) -> None:
 
 def test_a_half_message_outside_the_page_cache_is_read_by_a_thread(harness) -> None:
     reply, other = prepared(harness), prepared(harness, b"other")
-    harness.ledger.cached = False
+    evict_half_messages(harness)
     harness.put(verdict(reply))
     harness.put(verdict(other))
-    waiting = len(harness.ledger.proposed)
+    waiting = harness.halves.waiting
     harness.cold_reads.jobs, late = harness.cold_reads.jobs[:1], harness.cold_reads.jobs[1:]
     harness.cold_reads.run()
     harness.end_iteration()
@@ -392,7 +401,7 @@ def test_a_half_message_outside_the_page_cache_is_read_by_a_thread(harness) -> N
 
 def test_a_half_message_that_ended_during_its_read_is_not_ended_again(harness) -> None:
     reply = prepared(harness)
-    harness.ledger.cached = False
+    evict_half_messages(harness)
     for outcome in (COMMIT, COMMIT, ROLLBACK):
         harness.put(verdict(reply, outcome))
     first, *late = harness.cold_reads.jobs
