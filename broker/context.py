@@ -152,17 +152,28 @@ class BrokerContext:
         )
         self.disk = DiskMonitor(settings, environment.files, ledger)
 
-        # Proposals. Frequent commands are batched, and all batches share each replication round.
+        self._make_batches()
+
+    def _make_batches(self) -> None:
+        """Create the proposer, and the batches of frequent commands that share its rounds."""
+        state, now_ms, monotonic_ms = self.state, self.now_ms, self.monotonic_ms
         self.proposer = proposer = Proposer(
-            ledger, self.registrar, Pacer(environment.host.monotonic_ns)
+            self.ledger, self.registrar, Pacer(self.environment.host.monotonic_ns)
         )
-        self.put_batch = PutBatch(proposer, now_ms, deduplication_cache, self.put_durations)
+        self.put_batch = PutBatch(proposer, now_ms, self.deduplication_cache, self.put_durations)
         proposer.messages = self.put_batch
         self.pop_batch = PopBatch(proposer, now_ms)
         self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms)
         self.half_messages = HalfMessages(
-            pending=state.transactions, proposer=proposer, rates=self.rates, now_ms=now_ms
+            pending=state.transactions,
+            feature_level=state.feature_level,
+            proposer=proposer,
+            rates=self.rates,
+            now_ms=now_ms,
         )
+        proposer.verdicts = self.half_messages
+        # Producers do not wait for a verdict's response, so their next send must not overtake it.
+        proposer.batches.append(self.half_messages)
         proposer.batches += (self.put_batch, self.pop_batch, self.offset_commits)
 
     def _make_guard(self) -> Guard:

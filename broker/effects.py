@@ -54,6 +54,8 @@ class EffectPerformer:
         # messages.
         payload = committed.payload
         is_plain_put = payload[0] == put_messages.TAG and payload[1] == put_messages.VERSION
+        if is_plain_put:
+            broker.half_messages.put_applied(committed)
         if is_plain_put and not broker.held_pops.busy:
             self._index(applied.effects)  # This command has no other effects.
         else:

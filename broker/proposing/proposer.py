@@ -72,6 +72,8 @@ class Proposer:
     """The batch of messages from producers. This field is set after construction, because the batch
     depends on the proposer.
     """
+    verdicts: Batch = field(init=False)
+    """The batch of transaction verdicts, which is set in the same way."""
     batches: list[Batch] = field(factory=list, init=False)
     """All batches, in the order in which their entries appear in a round."""
     _round: list[Proposal] | None = field(default=None, init=False)
@@ -162,10 +164,11 @@ class Proposer:
         applied: Callable[[Reply], None] = _ignore,
         failed: Callable[[Exception], None] = _ignore,
     ) -> None:
-        """Propose any batched messages, followed by this command.
+        """Propose any batched verdicts and messages, followed by this command.
 
         The callbacks work as in `submit`, except that a declined command counts as a failure.
         """
+        self.verdicts.propose()
         self.messages.propose()
 
         def complete(reply: Reply) -> None:
