@@ -13,7 +13,7 @@
 - W11: No message expires during a run, unless the log has a size limit.
 - W12: The leader's time is close to the true time.
 
-`pop_clients` checks W13, and `lite_checks` checks W14 to W16.
+`pop_clients` checks W13, `lite_checks` checks W14 to W16, and `transaction_clients` checks W17.
 
 Votes and terms are read from the network traffic, as the other members see them. Logs are compared
 byte for byte, using the simulated files. `chaos.checkers` checks what clients observe.
@@ -256,6 +256,7 @@ class Checks:
         context = member.broker.context
         for topic, queue_id in context.state.queues.all():
             expired = context.state.queues.min_offset(topic, queue_id)
+            expired -= context.state.deletions.first_offset(topic, queue_id)
             if expired and not member.config.retention_bytes:
                 raise Violation(f"W11: {expired} messages of {topic} expired on {member.name}")
         if not member.leads:

@@ -30,7 +30,7 @@ from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.members import CLIENT_PORT, NAME_SERVER, address_of, only_cancelled
 from chaos.sim.nodes.scheduling import TASKS
-from dledger_py.client import Client, ClientError, SendRefused, SendUncertain, connect
+from dledger_py.client import Client, ClientError, Message, SendRefused, SendUncertain, connect
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.operations import ChangeMembers, TransferLeadership
 from dledger_py.remoting.wire.schema import Request
@@ -181,25 +181,26 @@ class Clients:
             await trio.sleep(self.random.expovariate(1 / COMMITTER_PAUSE_S))
 
     async def inspect(self) -> None:
-        """Read every queue from start to end. Raise Violation if a read makes no progress."""
+        """Record the contents of every queue. Raise Violation if a read makes no progress."""
+        for queue_id in range(QUEUES):
+            for message in await self.read(TOPIC, queue_id):
+                value = value_of(message.body)
+                self._add(Stored(value=value, queue_id=queue_id, offset=message.queue_offset))
+
+    async def read(self, topic: str, queue_id: int) -> list[Message]:
+        """Read a queue from start to end. Raise Violation if a read makes no progress."""
         TASKS.set(self._process.tasks)
+        messages: list[Message] = []
         async with self.connected() as client:
-            for queue_id in range(QUEUES):
-                offset = await self._retry(client.min_offset, TOPIC, queue_id)
-                end = await self._retry(client.max_offset, TOPIC, queue_id)
-                while offset < end:
-                    result = await self._retry(client.pull, TOPIC, queue_id, offset)
-                    for message in result.messages:
-                        self._add(
-                            Stored(
-                                value=value_of(message.body),
-                                queue_id=queue_id,
-                                offset=message.queue_offset,
-                            )
-                        )
-                    if result.next_offset <= offset:
-                        raise Violation(f"queue {queue_id} is stuck at offset {offset} of {end}")
-                    offset = result.next_offset
+            offset = await self._retry(client.min_offset, topic, queue_id)
+            end = await self._retry(client.max_offset, topic, queue_id)
+            while offset < end:
+                result = await self._retry(client.pull, topic, queue_id, offset)
+                messages += result.messages
+                if result.next_offset <= offset:
+                    raise Violation(f"queue {queue_id} is stuck at offset {offset} of {end}")
+                offset = result.next_offset
+        return messages
 
     async def _retry(self, call: Callable[..., Awaitable[ResultT]], *args: object) -> ResultT:
         """Retry until the call succeeds. Calls can fail just after corruption is detected."""

@@ -33,6 +33,8 @@ class Result:
     states_compared: int
     acknowledged: int
     suspended: int
+    transactions: int
+    """The number of transactions whose verdict was acknowledged."""
     leases: int
     """The number of times that a consumer received a message group or a lite topic."""
     expirations: int
@@ -47,6 +49,8 @@ class Result:
 WORKLOADS = (
     *(Workload.PLAIN, Workload.PLAIN, Workload.SEQUENCES, Workload.POPS),
     *(Workload.PLAIN, Workload.PLAIN, Workload.TRIMMED_SEQUENCES, Workload.POPS),
+    *(Workload.PLAIN, Workload.PLAIN, Workload.SEQUENCES, Workload.POPS),
+    *(Workload.TRANSACTIONS, Workload.PLAIN, Workload.TRIMMED_SEQUENCES, Workload.POPS),
 )
 """The workloads that successive seeds use. Only some seeds use pops, which slow a run down."""
 
@@ -127,6 +131,7 @@ async def _run(
         states_compared=world.checks.states_compared,
         acknowledged=len(world.recorder.acknowledged),
         suspended=sum(client.suspended for client in world.pop_clients),
+        transactions=len(world.transaction_client.succeeded) if world.transaction_client else 0,
         leases=sum(1 for _ in history.of(Leased)),
         expirations=sum(event.key is not None for event in history.of(Discarded)),
         trims=sum(event.key is None for event in history.of(Discarded)),

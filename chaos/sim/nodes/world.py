@@ -44,6 +44,7 @@ from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
+from chaos.sim.nodes.transaction_clients import TransactionClient
 from chaos.verdict import Checker
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
@@ -99,6 +100,7 @@ class Workload(Enum):
     """Clients use message groups and lite topics."""
     TRIMMED_SEQUENCES = auto()
     """The same, with a size limit on the log."""
+    TRANSACTIONS = auto()
 
     @property
     def has_sequences(self) -> bool:
@@ -117,6 +119,7 @@ class World:
     event_log: EventLog
     workload: Workload = Workload.PLAIN
     pop_clients: list[PopClient] = field(factory=list)
+    transaction_client: TransactionClient | None = None
     members: dict[str, Member] = field(factory=dict)
     clients: list[Clients] = field(factory=list)
     checks: Checks = field(init=False)
@@ -214,6 +217,10 @@ class World:
             rng = random_source(self.seed, f"pops {ordered}")
             self.pop_clients.append(PopClient(clients, self.names, rng, ordered, self._fail))
             self.nursery.start_soon(self.pop_clients[-1].run)
+        if self.workload is Workload.TRANSACTIONS:
+            rng = random_source(self.seed, "transactions")
+            self.transaction_client = TransactionClient(self.clients[0], self.names, rng)
+            self.nursery.start_soon(self.transaction_client.run)
         self.nursery.start_soon(self._compare_states_periodically)
         self.nursery.start_soon(self.operator.run)
 
@@ -237,6 +244,8 @@ class World:
             )
         with trio.move_on_after(DELIVERY_TIMEOUT_S) as timeout:
             await self.clients[0].inspect()
+            if self.transaction_client is not None:
+                await self.transaction_client.check()
         if timeout.cancelled_caught:
             raise Violation(
                 f"W9: the queues could not be read within {DELIVERY_TIMEOUT_S:g} s of healing"

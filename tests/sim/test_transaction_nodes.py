@@ -1,0 +1,28 @@
+"""Tests the simulation of complete brokers with transactions."""
+
+import pytest
+
+from chaos.sim.nodes.mutants import Mutant, hunt
+from chaos.sim.nodes.run import run, workload_of
+from chaos.sim.nodes.transaction_mutants import MUTANTS
+from chaos.sim.nodes.world import Workload
+
+SEED = 12
+
+
+def test_transactions_end_once_despite_faults() -> None:
+    assert workload_of(SEED) is Workload.TRANSACTIONS
+
+    result = run(SEED, 3, 10.0)
+
+    assert not result.violation, result.event_log
+    assert result.transactions
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_bug_in_verdict_batches_is_caught(mutant: Mutant) -> None:
+    result = hunt(mutant)
+
+    assert result is not None, f"{mutant.name} survived {mutant.seeds} seeds"
+    assert result.violation.startswith("W17")
