@@ -108,6 +108,12 @@ async def check_order_per_message_group(admin, leader):
     assert [b"a1", b"b1", None] == [(await pop_one(admin, leader, "keyed"))[0] for _ in range(3)]
 
 
+async def check_transaction(mq, offset):
+    async with mq.transaction("Paid", b"paid", queue=0):
+        pass
+    assert offset + 1 == await mq.max_offset("Paid", 0)
+
+
 async def check_priorities(mq, admin):
     await admin.update_topic("Jobs", attributes="+message.type=PRIORITY")
     for priority in (0, 2, 1):
@@ -156,6 +162,7 @@ async def test_new_features_start_only_after_the_last_member_is_upgraded(release
             leader = await make_leader(cluster, new_nodes[0])
             await check_new_member_refuses(mq, admin)
             await check_keyed_pops_keep_order_per_queue(admin, leader, "with-new-leader")
+            await check_transaction(mq, 0)
 
             # The old release must replay what the new leader wrote, and must be able to lead.
             await cluster.kill(old_node)
@@ -171,5 +178,6 @@ async def test_new_features_start_only_after_the_last_member_is_upgraded(release
             leader = await make_leader(cluster, old_node)
             await check_old_group_keeps_order_per_queue(admin, leader, first_ack)
             await check_order_per_message_group(admin, leader)
+            await check_transaction(mq, 1)
             await check_priorities(mq, admin)
             await check_lite_topics(mq, admin)
