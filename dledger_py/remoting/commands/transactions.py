@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from attrs import frozen
+from attrs import define, frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Request, wire
@@ -17,12 +17,13 @@ gives the log position and the transaction's outcome, if known. The proxy matche
 """
 
 
-@frozen(kw_only=True)
+@define(kw_only=True)
 class EndTransaction(Request[None]):
     """Report the outcome of a transaction, which is `UNKNOWN`, `COMMIT` or `ROLLBACK`. Code 37.
 
     RocketMQ's clients do not wait for the response. The two offsets identify the half message, and
-    come from the send response or from the check request.
+    come from the send response or from the check request. The class is not frozen, because a frozen
+    class takes twice as long to decode.
     """
 
     code = RequestCode.END_TRANSACTION
