@@ -260,6 +260,11 @@ class BrokerContext:
         if self.deduplication_cache is not None:
             self.deduplication_cache.read_entry()  # Done last so that it delays no response.
 
+    def flush_now(self) -> None:
+        """Like `flush`, but do not let batched commands wait for others."""
+        self.proposer.propose_batches_now()
+        self.flush()
+
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None:
         """Handle a request that was waiting for this member to become the leader."""
         try:

@@ -276,7 +276,7 @@ class Deliveries(Scheduler[Queue]):
             self._finish(due_range.queue, pause=True)
 
         self._unproposed_offsets[due_range.queue] = due_range.next_offset
-        broker.proposer.submit(encode_move(move, copies.messages), complete, failed)
+        broker.proposer.submit_with_round(encode_move(move, copies.messages), complete, failed)
 
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
         self._unproposed_offsets.pop(queue, None)

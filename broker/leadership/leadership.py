@@ -97,6 +97,7 @@ class LocalMember(Protocol):
     def client_address_of(self, node: str) -> str | None: ...
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None: ...
     def flush(self) -> None: ...
+    def flush_now(self) -> None: ...
 
 
 @define(eq=False)
@@ -203,7 +204,7 @@ class Leadership:
         """
         ledger = self.broker.ledger
         await self._prepare(successor)
-        self.broker.flush()
+        self.broker.flush_now()
         self._adjust_handover_count(+1)
         try:
             with trio.move_on_after(DRAIN_TIMEOUT_S):

@@ -62,6 +62,12 @@ class Pacer:
             self.due_ns = now_ns + self._wait_ns if in_flight else self._target_until_ns
         return now_ns >= self.due_ns and in_flight < ROUNDS_IN_FLIGHT_MAX
 
+    def is_busy(self) -> bool:
+        """Check whether a round is in flight, or more requests are expected for the next one."""
+        if self._rounds_in_flight:
+            return True
+        return self._target > 0 and self._monotonic_ns() < self._target_until_ns
+
     def remaining_s(self) -> float:
         """Return the time until `is_due` can change without a new request or a completed round."""
         remaining_ns = self.due_ns - self._monotonic_ns()

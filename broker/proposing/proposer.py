@@ -42,6 +42,9 @@ TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
 with the name servers, because the client's next step is to request the route.
 """
 
+Applied = Callable[[Any], None]
+Failed = Callable[[Exception], None]
+
 Proposal = tuple[bytes, Callable[[object], None]]
 """An entry's payload, and the callback for its outcome."""
 
@@ -78,6 +81,8 @@ class Proposer:
     """All batches, in the order in which their entries appear in a round."""
     _round: list[Proposal] | None = field(default=None, init=False)
     """The entries of the round that is being assembled."""
+    _queued: list[tuple[bytes, Applied, Failed]] = field(factory=list, init=False)
+    """The entries from `submit_with_round` that are waiting for the next round."""
     _alarm: Alarm = field(factory=Alarm, init=False)
     _alarm_due_ns: int = field(default=0, init=False)
     """The pacer's `due_ns` for which the alarm is set, or 0."""
@@ -93,6 +98,11 @@ class Proposer:
             self._alarm_due_ns = pacer.due_ns
             self._alarm.set(trio.current_time() + pacer.remaining_s())
 
+    def propose_batches_now(self) -> None:
+        """Start a round for any batched requests, regardless of the load."""
+        if waiting := self._waiting():
+            self._start_round(waiting)
+
     async def run_timer(self, flush: Callable[[], None]) -> None:
         """Call `flush` whenever batched requests have waited long enough, until cancelled."""
         while True:
@@ -101,14 +111,17 @@ class Proposer:
             flush()
 
     def _waiting(self) -> int:
-        waiting = 0
+        waiting = len(self._queued)
         for batch in self.batches:
             waiting += batch.waiting
         return waiting
 
     def _start_round(self, requests: int) -> None:
-        self._round = proposals = []
+        proposals: list[Proposal] = []
+        queued, self._queued, self._round = self._queued, [], proposals
         try:
+            for entry in queued:
+                self.submit(*entry)
             for batch in self.batches:
                 if batch.waiting:
                     batch.propose()
@@ -127,12 +140,7 @@ class Proposer:
             self._alarm.set(inf)
         self._ledger.propose_all(proposals)
 
-    def submit(
-        self,
-        payload: bytes,
-        applied: Callable[[Any], None] = _ignore,
-        failed: Callable[[Exception], None] = _ignore,
-    ) -> None:
+    def submit(self, payload: bytes, applied: Applied = _ignore, failed: Failed = _ignore) -> None:
         """Propose an encoded command without waiting for batched messages.
 
         Exactly one callback is called later. `applied` receives the state machine's reply, which
@@ -150,6 +158,14 @@ class Proposer:
             self._ledger.propose(payload, complete)
         else:
             self._round.append((payload, complete))
+
+    def submit_with_round(self, payload: bytes, applied: Applied, failed: Failed) -> None:
+        """Like `submit`, but if the leader is busy, let the entry share the next round."""
+        if self._pacer.is_busy():
+            self._queued.append((payload, applied, failed))
+            self.propose_batches()
+        else:
+            self.submit(payload, applied, failed)
 
     async def commit(self, command: Command) -> None:
         """Propose a command for a background task, and wait until it is applied.

@@ -88,7 +88,7 @@ class Group:
                     leader = await self.wait_leader()
                     context = leader.broker.context
                     if flushed_view != context.view():
-                        context.flush()
+                        context.flush_now()
                         flushed_view = context.view()
                         last_index = context.ledger.parts.core.statistics().last_index
                     ledgers = (peer.broker.context.ledger for peer in self.reachable_from(leader))

@@ -47,6 +47,7 @@ class Gate:
             ledger=self,  # The ledger is only used for `alone`.
             redispatch=lambda connection, frame: self.redispatched.append(frame),
             flush=lambda: None,
+            flush_now=lambda: None,
         )
         self.leadership = Leadership(node="n0", broker=broker, wait_ms=self.wait_ms)
 

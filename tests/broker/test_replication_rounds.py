@@ -10,6 +10,7 @@ from dledger_py.broker.proposing.pacing import (
     WAIT_MAX_NS,
     WAIT_ROUNDS,
 )
+from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.ledger.errors import Indefinite
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.send import SendMessage
@@ -122,6 +123,28 @@ async def test_slow_rounds_overlap_up_to_a_limit(harness) -> None:
     harness.complete()
 
     assert ROUNDS_IN_FLIGHT_MAX + 3 == len(harness.client.answers)
+
+
+async def test_a_move_shares_the_next_round_only_if_the_leader_is_busy(harness) -> None:
+    def submit() -> None:
+        harness.context.proposer.submit_with_round(encode_put_messages(0, []), print, print)
+
+    submit()
+    assert (1, []) == (len(harness.ledger.proposed), harness.ledger.round_sizes)
+    harness.arrive(1)
+    harness.arrive(1)
+    submit()
+    harness.complete()
+
+    assert [1, 2] == harness.ledger.round_sizes
+
+
+async def test_a_handover_does_not_leave_requests_in_a_batch(harness) -> None:
+    harness.arrive(1)
+    harness.arrive(1)
+    harness.context.flush_now()
+
+    assert 2 == len(harness.ledger.proposed)
 
 
 async def test_a_failed_round_does_not_delay_the_next_one(harness) -> None:
