@@ -70,7 +70,7 @@ class EffectPerformer:
         for effect in effects:
             topic = effect.topic
             if has_waiting_pulls and broker.long_polls.waits(topic, effect.queue_id):
-                codes = [code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units)]
+                codes = (code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units))
                 broker.long_polls.wake(topic, effect.queue_id, codes)
             if has_waiting_pops:
                 broker.held_pops.arrived(topic, effect.queue_id)
@@ -82,6 +82,11 @@ class EffectPerformer:
         match effect:
             case IndexMessages():
                 self._index([effect])
+            case QueueFreed(group, topic, queue_id):
+                if lite_name := split_lite_queue_name(topic):
+                    self.lite_clients.add_candidate(*lite_name, group)
+                else:
+                    broker.held_pops.wake_unblocked(group, topic, queue_id)
             case IndexLiteMessages(first_offset, units, lite_topics):
                 broker.queues.index(LITE_INDEX, 0, first_offset, units)
                 for parent, name in lite_topics:
@@ -115,8 +120,3 @@ class EffectPerformer:
                 broker.held_pops.polls.wake_topics((topic,))
             case DueTimeAdvanced(group, topic, queue_id):
                 self.redelivery.schedule((group, topic, queue_id))
-            case QueueFreed(group, topic, _queue_id):
-                if lite_name := split_lite_queue_name(topic):
-                    self.lite_clients.add_candidate(*lite_name, group)
-                else:
-                    broker.held_pops.wake_unblocked(group, topic)

@@ -120,17 +120,26 @@ class LongPolls:
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
             heapq.heapify(self._by_deadline)
 
-    def wake(self, topic: str, queue_id: int, tags_codes: Iterable[int]) -> None:
-        """Resume the pulls on this queue whose filters match the new messages' tag hashes."""
+    def wake(
+        self, topic: str, queue_id: int, tags_codes: Iterable[int], group: str | None = None
+    ) -> None:
+        """Resume the pulls on this queue whose filters match the new messages' tag hashes.
+
+        If `group` is given, the pulls of other consumer groups keep waiting. `tags_codes` is
+        iterated only if a pull filters by tag.
+        """
         waiters = self._by_queue.pop((topic, queue_id), None)
         if waiters is None:
             return
-        codes = frozenset(tags_codes)
-        matching_pulls = [
-            pull
-            for pull in waiters
-            if pull.tag_codes is None or not pull.tag_codes.isdisjoint(codes)
-        ]
+        codes = None
+        matching_pulls = []
+        for pull in waiters:
+            if pull.tag_codes is not None:
+                codes = frozenset(tags_codes) if codes is None else codes
+                if pull.tag_codes.isdisjoint(codes):
+                    continue
+            if group is None or pull.group == group:
+                matching_pulls.append(pull)
         for pull in matching_pulls[RESUME_BATCH_MAX:]:
             del waiters[pull]
             self._postpone(pull)

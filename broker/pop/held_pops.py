@@ -190,11 +190,20 @@ class HeldPops:
         if names.is_retry_topic(topic) and (owner := names.split_pop_retry_topic(topic)):
             self.polls.wake(_retry_wait_key(*owner), ANY_QUEUE, ())
 
-    def wake_unblocked(self, group: str, topic: str) -> None:
-        """Wake waiting pops because an ordered queue may be unblocked earlier than expected."""
+    def wake_unblocked(self, group: str, topic: str, queue_id: int) -> None:
+        """Wake the pops that search an ordered queue, which may be unblocked earlier than expected.
+
+        A gRPC consumer waits on each queue separately, and every acknowledgement calls this method.
+        The pops for other queues must therefore not be disturbed.
+        """
         self.unblocks += 1
-        if self.polls.busy:
-            self.polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
+        polls = self.polls
+        if not polls.busy:
+            return
+        polls.wake(topic, queue_id, (), group)
+        polls.wake(topic, ANY_QUEUE, (), group)
+        if names.is_retry_topic(topic):  # Every pop on the original topic searches its retries.
+            polls.wake(_retry_wait_key(group, names.popped_topic(group, topic)), ANY_QUEUE, ())
 
     def wake_lite(self, group: str, client_id: str | None = None) -> None:
         """Wake the pops that wait for the lite topics of one client, or of a whole group."""
@@ -213,7 +222,7 @@ def _lite_wait_key(group: str, client_id: str | None) -> tuple[str, int]:
 
 
 def _retry_wait_key(group: str, topic: str) -> str:
-    """Return the key that wakes a pop when a retry arrives or an ordered queue is unblocked.
+    """Return the key that wakes a pop when a retry arrives or a retry queue is unblocked.
 
     The key covers both the current and the legacy name of the retry topic. Another consumer group
     may have the same key. This is harmless, and only causes an unnecessary search.

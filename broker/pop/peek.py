@@ -57,7 +57,8 @@ class PeekHandler:
             queues = self.lite_queues
             self.lite_queues.clients.record_connection(request.consumer_group, client_id, context)
         queues.check(request)
-        if queues.available(request):
+        available_at_ms = queues.available_at_ms(request)
+        if not available_at_ms:
             return Response(NotificationReply(has_msg=True))
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
         if not wait_ms:
@@ -73,10 +74,10 @@ class PeekHandler:
                 deferred.respond(Response(NotificationReply(has_msg=queues.available(request))))
 
         def should_wake() -> bool:
-            return queues.available(request) or queues.blocked_until_ms(request) < until_ms
+            return queues.available_at_ms(request) < until_ms
 
         now_ms = broker.now_ms()
-        until_ms = int(min(now_ms + wait_ms, queues.blocked_until_ms(request)))
+        until_ms = int(min(now_ms + wait_ms, available_at_ms))
         deadline_ms = broker.monotonic_ms() + until_ms - now_ms
         held_pulls += broker.held_pops.hold(request, context, deadline_ms, should_wake, respond)
         return deferred

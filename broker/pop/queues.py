@@ -222,13 +222,18 @@ class PopQueues:
 
     def available(self, request: PopMessage | Notification) -> bool:
         """Check whether a pop might find a message, ignoring its filter."""
-        return any(self.selection.available(query) for query in self.queries(request, None))
+        return not self.available_at_ms(request)
 
-    def blocked_until_ms(self, request: Notification) -> float:
-        """Return the earliest time at which an ordered queue is unblocked, or infinity."""
-        is_ordered = request.order or request.lite_client_id is not None
-        queries = self.queries(request, None) if is_ordered else ()
-        return min(map(self.selection.blocked_until_ms, queries), default=math.inf)
+    def available_at_ms(self, request: PopMessage | Notification) -> float:
+        """Return the earliest result of `PopSelection.available_at_ms` in the request's queues."""
+        earliest_ms = math.inf
+        for query in self.queries(request, None):
+            at_ms = self.selection.available_at_ms(query)
+            if not at_ms:
+                return 0
+            if query.ordered:
+                earliest_ms = min(earliest_ms, at_ms)
+        return earliest_ms
 
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
         """Count the group's undelivered messages, in at most `COUNTED_QUEUES_MAX` queues."""

@@ -107,18 +107,23 @@ class PopSelection:
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
         return self._select_next(query, offset, end, limit, bytes_max)
 
-    def available(self, query: QueueQuery) -> bool:
-        """Check whether a pop might find a message, ignoring its filter."""
+    def available_at_ms(self, query: QueueQuery) -> float:
+        """Return 0 if a pop might find a message, ignoring its filter.
+
+        Otherwise, return when the queue's ordered messages are unblocked, or infinity.
+        """
         broker = self.broker
         queue = broker.state.pops.get(query.key)
         if queue is not None and query.ordered and queue.checkpoints:
-            return False
+            return math.inf
+        until_ms = math.inf
         if queue is not None and queue.order.held:
-            if self.blocked_until_ms(query) <= broker.now_ms():
-                return True
+            until_ms = self.blocked_until_ms(query)
+            if until_ms <= broker.now_ms():
+                return 0
             if not self._is_keyed(query, queue) or admission_room(broker, queue.order) <= 0:
-                return False
-        return self._next_offset(query) != self._end_offset(query)
+                return until_ms
+        return until_ms if self._next_offset(query) == self._end_offset(query) else 0
 
     def blocked_until_ms(self, query: QueueQuery) -> float:
         """Return when an ordered queue's unacknowledged messages can next be popped.
@@ -130,11 +135,12 @@ class PopSelection:
         if queue is None or not queue.order.held:
             return math.inf
         order = queue.order
+        if not self._is_keyed(query, queue):
+            is_retry = query.ordered and order.is_retry(query.attempt_id)
+            return 0 if is_retry else order.blocked_until_ms()
         return min(
-            0
-            if query.ordered and sequence.is_retry(query.attempt_id)
-            else sequence.blocked_until_ms()
-            for sequence in (order.by_key.values() if self._is_keyed(query, queue) else (order,))
+            0 if sequence.is_retry(query.attempt_id) else sequence.blocked_until_ms()
+            for sequence in order.by_key.values()
         )
 
     def loader_for(self, query: QueueQuery, reader: MessageReader) -> Callable[[], object]:
@@ -185,7 +191,7 @@ class PopSelection:
             del self._cursors[part.key]
         if isinstance(part.claim, KeyedClaim) and not cursor.proposed:
             # Other pops may have skipped the keys of the claims while they were in flight.
-            self.broker.held_pops.wake_unblocked(*part.key[:2])
+            self.broker.held_pops.wake_unblocked(*part.key)
 
     def forget(self) -> None:
         """Drop all cursors after a leader change."""

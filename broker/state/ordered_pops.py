@@ -17,12 +17,15 @@ See also: `pops` contains the table of all queues, and `pop.keyed_selection` cho
 
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice, takewhile
+from operator import attrgetter
 from typing import Final
 
 from attrs import define, field
 
 NEVER_POPPED: Final = -1
 """The `pop_ms` of a message that has been admitted but not delivered."""
+
+_UNTIL_MS: Final = attrgetter("until_ms")
 
 
 @define
@@ -71,7 +74,7 @@ class OrderedState:
 
     def blocked_until_ms(self) -> int:
         """Return the time when the sequence becomes unblocked, or 0 if nothing is in flight."""
-        return max((message.until_ms for message in self.popped()), default=0)
+        return max(map(_UNTIL_MS, self.popped()), default=0)
 
     def popped(self) -> Iterator[OrderedMessage]:
         """Yield the messages that have been delivered at least once."""

@@ -156,11 +156,11 @@ class Clock:
         self.watch.advanced_to_ms = context.now_ms()
         await self._expire_lite_topics(broker)
         ordered_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
-        for group, topic, _queue_id in ordered_queues:
+        for group, topic, queue_id in ordered_queues:
             if lite_name := split_lite_queue_name(topic):
                 broker.lite_clients.add_candidate(*lite_name, group)
             else:
-                context.held_pops.wake_unblocked(group, topic)
+                context.held_pops.wake_unblocked(group, topic, queue_id)
         broker.lite_clients.wake()
         return (await self._run_due()).context.ledger.applied_index > end.index or bool(
             ordered_queues
