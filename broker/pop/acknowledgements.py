@@ -13,6 +13,7 @@ ChangeInvisibleTimeProcessor.java.
 """
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
@@ -60,6 +61,8 @@ reach about 7 MB if every message has a different group and topic, and all names
 length.
 """
 
+_ACKNOWLEDGED: Final[Response[None]] = Response()
+
 RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
 
 
@@ -77,20 +80,25 @@ class AckHandler:
             return broker.leadership.relay(context)
         request, handle = self._resolve(request)
         deferred = context.deferred()
-        self._propose_ack(request, self._renewed_handle(request, handle) or handle, deferred)
+        if handle.revive_qid == RENEWABLE:
+            self._ack_renewable(request, self._renewed_handle(request, handle) or handle, deferred)
+        else:
+            on_applied = partial(deferred.respond, _ACKNOWLEDGED)
+            broker.pop_batch.ack([_ack(request, handle)], on_applied, deferred.refuse)
         return deferred
 
-    def _propose_ack(
+    def _ack_renewable(
         self, request: AckMessage, handle: Handle, deferred: DeferredResponse[Any]
     ) -> None:
+        """Acknowledge a message, and repeat that if its handle is renewed in the meantime."""
+
         def on_applied() -> None:
             if renewed_handle := self._renewed_handle(request, handle):
-                self._propose_ack(request, renewed_handle, deferred)
+                self._ack_renewable(request, renewed_handle, deferred)
             else:
-                deferred.respond(Response())
+                deferred.respond(_ACKNOWLEDGED)
 
-        ack = _ack(request.consumer_group, request.topic, request.queue_id, handle, request.offset)
-        self.broker.pop_batch.ack([ack], on_applied, deferred.refuse)
+        self.broker.pop_batch.ack([_ack(request, handle)], on_applied, deferred.refuse)
 
     @handles(AckMessages)
     def ack_all(self, request: AckMessages, context: RequestContext) -> DeferredResponse[Any]:
@@ -114,7 +122,7 @@ class AckHandler:
                     "into smaller batches"
                 )
         deferred = context.deferred()
-        broker.pop_batch.ack(acks, lambda: deferred.respond(Response()), deferred.refuse)
+        broker.pop_batch.ack(acks, partial(deferred.respond, _ACKNOWLEDGED), deferred.refuse)
         return deferred
 
     @handles(ChangeInvisibleTime)
@@ -236,7 +244,7 @@ class AckHandler:
 
     def _check_group(self, group: str) -> None:
         """Accept any valid group name. An unknown group simply has no messages in flight."""
-        if group not in self.broker.state.groups:
+        if group not in self.broker.state.groups.by_name:
             error = names.group_name_error(group)
             if error is not None:
                 raise GroupNotFound(group[: names.GROUP_LENGTH_MAX], error)
@@ -253,8 +261,7 @@ class AckHandler:
             raise IllegalMessage(
                 f"queueId[{queue_id}] is illegal, topic:[{topic.name}] has {topic.queues} queues"
             )
-        first = broker.queues.min_offset(topic.name, queue_id)
-        end = broker.queues.next_offset(topic.name, queue_id)
+        first, end = broker.queues.bounds(topic.name, queue_id)
         if not first <= request.offset < end:
             raise NothingFound(
                 f"offset is illegal, key:{topic.name}@{queue_id}, commit:{request.offset},"
@@ -282,8 +289,15 @@ class AckHandler:
             )
 
 
-def _ack(group: str, topic: str, queue_id: int, handle: Handle, offset: int) -> Ack:
-    return Ack(group, topic, queue_id, handle.first_offset, handle.pop_ms, ((offset, 1),))
+def _ack(request: AckMessage, handle: Handle) -> Ack:
+    return Ack(
+        request.consumer_group,
+        request.topic,
+        request.queue_id,
+        handle.first_offset,
+        handle.pop_ms,
+        ((request.offset, 1),),
+    )
 
 
 def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:

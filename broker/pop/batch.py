@@ -21,6 +21,7 @@ from dledger_py.broker.state.commands.pops import (
     PopKeyedMessages,
     PopMessages,
     SuspendMessages,
+    merge_acks,
 )
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
@@ -145,7 +146,7 @@ class PopBatch:
         changes, self._changes = self._changes, []
         command = AcknowledgeMessages(
             stamped_ms=self._now_ms(),
-            acks=tuple(acks),
+            acks=merge_acks(acks),
             changes=tuple(change for change, *_ in changes),
         )
         self._propose_changes(command, ack_callbacks, changes)

@@ -93,11 +93,15 @@ class Suspension(NamedTuple):
 def offsets_to_runs(offsets: Iterable[int]) -> tuple[Run, ...]:
     """Run-length encode ascending offsets. For example, 3, 4, 5, 9 becomes (3, 3), (9, 1)."""
     runs: list[Run] = []
+    first = end = 0
     for offset in offsets:
-        if runs and sum(runs[-1]) == offset:
-            runs[-1] = (runs[-1][0], runs[-1][1] + 1)
-        else:
-            runs.append((offset, 1))
+        if offset != end:
+            if end != first:
+                runs.append((first, end - first))
+            first = offset
+        end = offset + 1
+    if end != first:
+        runs.append((first, end - first))
     return tuple(runs)
 
 
@@ -430,20 +434,27 @@ class Pops:
             offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
         )
 
-    def ack(self, key: PopKey, handle: Handle, offset: int) -> bool:
-        """Acknowledge a message. Return False if it is not in flight under this handle."""
+    def ack(self, key: PopKey, handle: Handle, offsets: Iterable[int]) -> int:
+        """Acknowledge messages, and return how many of them were in flight under this handle."""
         queue = self._queues.get(key)
         if queue is None:
-            return False
-        message = queue.order.held.get(offset)
-        if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
-            queue.order.remove(offset)
-            queue.in_flight -= 1
-            self.count -= not queue.order.held
-            return True
-        was_removed = queue.remove(handle, offset)
-        self.count -= was_removed and handle not in queue.checkpoints
-        return was_removed
+            return 0
+        held, checkpoint = queue.order.held, queue.checkpoints.get(handle)
+        acked = 0
+        for offset in offsets:
+            message = held.get(offset)
+            if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
+                queue.order.remove(offset)
+                self.count -= not held
+                acked += 1
+            elif checkpoint is not None and (bit := checkpoint.bit(offset)):
+                checkpoint.pending ^= bit
+                acked += 1
+        queue.in_flight -= acked
+        if checkpoint is not None and not checkpoint.pending:
+            del queue.checkpoints[handle]
+            self.count -= 1
+        return acked
 
     def change(
         self,

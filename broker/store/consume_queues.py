@@ -270,6 +270,11 @@ class ConsumeQueues:
         queue = self._get(topic, queue_id)
         return queue.next_offset if queue else 0
 
+    def bounds(self, topic: str, queue_id: int) -> tuple[int, int]:
+        """Return `min_offset` and `next_offset` with a single lookup."""
+        queue = self._topics.get(topic, _NO_QUEUES).get(queue_id)
+        return (queue.min_offset, queue.next_offset) if queue else (0, 0)
+
     def of_topic(self, topic: str) -> Mapping[int, ConsumeQueue]:
         """Return the topic's queues that have been used, keyed by id. Do not modify them."""
         return self._topics.get(topic, _NO_QUEUES)

@@ -25,7 +25,7 @@ from dledger_py.broker.state.pops import (
     PopKey,
     Run,
     count_offsets,
-    runs_to_offsets,
+    offsets_to_runs,
 )
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
@@ -50,6 +50,26 @@ class Ack(NamedTuple):
     """The timestamp of the handle."""
     runs: tuple[Run, ...]
     """The offsets of the acknowledged messages."""
+
+
+def merge_acks(acks: Sequence[Ack]) -> tuple[Ack, ...]:
+    """Return equivalent acknowledgements, with as few as possible for each handle.
+
+    Most clients acknowledge each message separately. Every member decodes and applies each row of
+    the command, and a row costs much more than an additional offset.
+    """
+    offsets_by_handle: dict[tuple[str, str, int, int, int], list[int]] = {}
+    for ack in acks:
+        offsets = offsets_by_handle.setdefault(ack[:5], [])
+        for first, count in ack.runs:
+            offsets += range(first, first + count)
+    if len(offsets_by_handle) == len(acks):
+        return tuple(acks)
+    return tuple(
+        Ack(*handle, offsets_to_runs(sorted(offsets[start : start + MESSAGES_MAX])))
+        for handle, offsets in offsets_by_handle.items()
+        for start in range(0, len(offsets), MESSAGES_MAX)
+    )
 
 
 class HandleChange(NamedTuple):
@@ -145,9 +165,9 @@ class AcknowledgeMessages:
         acked = 0
         for ack in self.acks:
             key, handle = (ack.group, ack.topic, ack.queue_id), (ack.first_offset, ack.pop_ms)
-            previous_states.setdefault(key, _state_before(tables, key))
-            for offset in _acknowledged_offsets(ack.runs):
-                acked += tables.pops.ack(key, handle, offset)
+            if key not in previous_states:
+                previous_states[key] = _state_before(tables, key)
+            acked += tables.pops.ack(key, handle, _acknowledged_offsets(ack.runs))
         changed = _change_invisible_times(
             tables, self.changes, self.stamped_ms, previous_states, suspended=False
         )
@@ -496,11 +516,14 @@ def _is_well_formed_keyed(claim: KeyedClaim) -> bool:
     return is_sorted and claim.first_offset >= 0 and _are_ascending(claim.runs, 0)
 
 
-def _acknowledged_offsets(runs: tuple[Run, ...]) -> tuple[int, ...]:
+def _acknowledged_offsets(runs: tuple[Run, ...]) -> Sequence[int]:
     """Expand runs into offsets. The result is empty if the runs cannot fit in a checkpoint."""
-    if any(count < 1 for _first, count in runs) or count_offsets(runs) > MESSAGES_MAX:
-        return ()
-    return tuple(runs_to_offsets(runs))
+    offsets: list[int] = []
+    for first, count in runs:
+        if not 1 <= count <= MESSAGES_MAX - len(offsets):
+            return ()
+        offsets += range(first, first + count)
+    return offsets
 
 
 def _declined(reason: Reason, detail: str) -> Applied:

@@ -13,11 +13,12 @@ MQClientAPIImpl.java (processPopResponse).
 
 import base64
 import binascii
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from typing import Final
 
-from attrs import frozen
+from attrs import define, frozen
 
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Malformed, Reply, Request, wire
@@ -66,13 +67,24 @@ class Origin(Enum):
     """The topic `%RETRY%<group>+<topic>`."""
 
 
+_ORIGINS: Final = {origin.value: origin for origin in Origin}
+_NUMBER: Final = "([0-9]{1,19})"
+_HANDLE: Final = re.compile(
+    rf"{_NUMBER} {_NUMBER} {_NUMBER} {_NUMBER} ([012]) ([^ ]*) {_NUMBER} {_NUMBER}(?: |\Z)"
+)
+
+
 class MalformedHandle(Malformed):
     """Raised when a string is not a valid handle. The request has had no effect."""
 
 
-@frozen(kw_only=True)
+@define(unsafe_hash=True)
 class Handle:
-    """Identifies a popped message in an acknowledgement."""
+    """Identifies a popped message in an acknowledgement.
+
+    Instances are never modified. The class is not declared frozen, because several instances are
+    created for each message, and a frozen class takes three times as long to instantiate.
+    """
 
     first_offset: int
     """The offset of the first message that the pop returned from this queue."""
@@ -90,7 +102,7 @@ class Handle:
         """Return the handle as a string of space-separated fields."""
         return (
             f"{self.first_offset} {self.pop_ms} {self.invisible_ms} {self.revive_qid}"
-            f" {self.origin.value} {self.broker_name} {self.queue_id} {self.offset}"
+            f" {self.origin._value_} {self.broker_name} {self.queue_id} {self.offset}"
         )
 
     def real_topic(self, group: str, topic: str) -> str:
@@ -110,21 +122,25 @@ def decode_handle(text: str) -> Handle:
 
     **Raises** MalformedHandle if a field is missing or invalid.
     """
-    words = text.split(" ")
-    try:
-        first, pop_ms, invisible_ms, revive_qid, origin, broker, queue_id, offset = words[:8]
-        return Handle(
-            first_offset=_number(first),
-            pop_ms=_number(pop_ms),
-            invisible_ms=_number(invisible_ms),
-            revive_qid=_number(revive_qid),
-            origin=Origin(origin),
-            broker_name=broker,
-            queue_id=_number(queue_id),
-            offset=_number(offset),
+    if match := _HANDLE.match(text):
+        first, pop_ms, invisible_ms, revive_qid, origin, broker, queue_id, offset = match.groups()
+        handle = Handle(
+            int(first),
+            int(pop_ms),
+            int(invisible_ms),
+            int(revive_qid),
+            _ORIGINS[origin],
+            broker,
+            int(queue_id),
+            int(offset),
         )
-    except ValueError as error:
-        raise MalformedHandle(f"invalid pop handle {text[:100]!r}: {error}") from error
+        times = handle.pop_ms | handle.invisible_ms | handle.revive_qid
+        if times | handle.first_offset | handle.queue_id | handle.offset <= NUMBER_MAX:
+            return handle
+    raise MalformedHandle(
+        f"invalid pop handle {text[:100]!r}: expected eight fields, of which all but the sixth are "
+        "non-negative 64-bit integers"
+    )
 
 
 def real_topic(group: str, topic: str, origin: Origin) -> str:
@@ -270,7 +286,7 @@ class PopMessage(Request[PopReply]):
     """
 
 
-@frozen(kw_only=True)
+@define(kw_only=True)
 class AckMessage(Request[None]):
     """Acknowledge a popped message. Code 200051.
 
@@ -431,12 +447,6 @@ class PollingInfo(Request[PollingInfoReply]):
     consumer_group: str
     topic: str
     queue_id: Int32
-
-
-def _number(word: str) -> int:
-    if not word.isascii() or not word.isdecimal() or len(word) > 19 or int(word) > NUMBER_MAX:
-        raise ValueError(f"{word[:30]!r} is not a non-negative 64-bit integer")
-    return int(word)
 
 
 def _rows(text: str | None) -> list[tuple[str, str, str]]:

@@ -70,7 +70,7 @@ class MalformedHeader(Malformed):
 class Header:
     """The named fields of a request or a response.
 
-    The base classes are not frozen, which lets the two most frequent requests be mutable. A frozen
+    The base classes are not frozen, which lets the most frequent requests be mutable. A frozen
     class with 14 fields takes 0.8 µs longer to instantiate. All other headers are frozen.
     """
 
