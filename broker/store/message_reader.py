@@ -39,7 +39,7 @@ MESSAGES_MAX: Final = 256
 BYTES_MAX: Final = 256 * 1024
 
 # Reading and discarding a gap of this size is cheaper than another system call.
-GAP_BYTES_MAX: Final = 8 * 1024
+GAP_BYTES_MAX: Final = 32 * 1024
 READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits a single read, including its gaps.
 SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response rarely needs more.
 # The maximum number of record bytes that one pull examines. Checking them takes 1 ms.
