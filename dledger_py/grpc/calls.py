@@ -31,10 +31,12 @@ class GrpcCall(Protocol):
         the call.
         """
 
-    async def send(self, message: bytes, /) -> None:
-        """Send a message. Several tasks may send concurrently, and a cancelled send has no effect.
+    async def send(self, *messages: bytes) -> None:
+        """Send one or more messages, which share their frames.
 
-        **Blocks** while the call's previous message is waiting for flow control.
+        Several tasks may send concurrently, and a cancelled send has no effect.
+
+        **Blocks** while the call's previous messages are waiting for flow control.
         """
 
     def mark_authenticated(self) -> None:

@@ -3,7 +3,7 @@
 Invariants:
 - The client's send window grows only while the service is waiting in `receive`. A message that is
   larger than the initial window must also wait for `Http2Connection.admit_large`.
-- At most one outgoing message is waiting for flow control.
+- Only the messages of one `send` are waiting for flow control.
 - `send` and the first `receive` are not checkpoints unless they block.
 """
 
@@ -118,14 +118,14 @@ class Stream:
         self._current_bytes = size
         return message
 
-    async def send(self, message: bytes, /) -> None:
+    async def send(self, *messages: bytes) -> None:
         while self.unsent or self._closed:
             await self._wait_changed()
         connection = self._connection
         if not self._responding:
             self._responding = True
             connection.write_headers(self.id, headers.RESPONSE)
-        self.unsent = _PREFIX.pack(0, len(message)) + message
+        self.unsent = b"".join([_PREFIX.pack(0, len(message)) + message for message in messages])
         connection.send_message(self)
 
     def mark_authenticated(self) -> None:

@@ -67,10 +67,11 @@ class MemoryCall:
     async def receive(self):
         return await self._requests.receive()
 
-    async def send(self, data):
-        await trio.lowlevel.checkpoint()
-        self.answers.append(self._response.FromString(data))
-        self._sent.send_nowait(self.answers[-1])
+    async def send(self, *messages):
+        for data in messages:
+            await trio.lowlevel.checkpoint()
+            self.answers.append(self._response.FromString(data))
+            self._sent.send_nowait(self.answers[-1])
 
     def mark_authenticated(self):
         self.authenticated = True
