@@ -139,6 +139,22 @@ class HotPath(Protocol):
     ) -> int | None:
         """Extract the records from a buffer, like `message_reader._extract_records`. (pulls.c)"""
 
+    def encode_received_message(
+        self,
+        record: bytes,
+        topic: str,
+        receipt_handle: str,
+        attempt: int,
+        special_properties: dict[bytes, bool],
+        md5: Callable[[bytes], bytes],
+        /,
+    ) -> bytes | None:
+        """Convert a record to protobuf, like `proxy.messages.encode_received_message`.
+
+        An `attempt` of 0 stands for the record's own count. `special_properties` contains the names
+        of the hidden properties, and maps those that must be declined to True. (grpc_messages.c)
+        """
+
     def encode_integers(self, values: Sequence[object], body_length: int, /) -> bytes | None:
         """Encode an array of integers, like `peer_frames.encode_array`. (peer_headers.c)"""
 

@@ -12,6 +12,7 @@ static PyMethodDef functions[] = {
     {"append_units", append_units, METH_VARARGS, NULL},
     {"plan_reads", plan_reads, METH_VARARGS, NULL},
     {"extract_records", extract_records, METH_VARARGS, NULL},
+    {"encode_received_message", encode_received_message, METH_VARARGS, NULL},
     {"encode_integers", encode_integers, METH_VARARGS, NULL},
     {"decode_integers", decode_integers, METH_VARARGS, NULL},
     {"walk_entries", walk_entries, METH_VARARGS, NULL},
