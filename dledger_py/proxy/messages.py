@@ -7,9 +7,11 @@ from typing import Final
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from dledger_py import native
 from dledger_py.proxy.proto import definition_pb2 as pb
+from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.wire import properties as props
-from dledger_py.remoting.wire.message import COMPRESSED, Record, unpack_host
+from dledger_py.remoting.wire.message import COMPRESSED, Record, decode_record, unpack_host
 
 BORN_HOST: Final = "__BORNHOST"
 TRACE_CONTEXT: Final = "TRACE_CONTEXT"
@@ -31,6 +33,50 @@ _HIDDEN: Final = RESERVED | {props.MULTI_DISPATCH}  # Brokers add this one to li
 _DELAYS: Final = (props.DELAY, props.TIMER_DELIVER_MS, props.TIMER_DELAY_SEC, props.TIMER_DELAY_MS)
 _TIME_MS_MAX: Final = 253_402_300_799_999  # Clients fail on a Timestamp after the year 9999.
 
+_UNCOMMON: Final = (
+    *_DELAYS,
+    props.TIMER_OUT_MS,
+    props.TRANSACTION_PREPARED,
+    props.PRIORITY,
+    props.LITE_TOPIC,
+    "DLQ_ORIGIN_TOPIC",
+)
+"""The properties that affect the conversion, but that the compiled code does not interpret."""
+
+_SPECIAL_PROPERTIES: Final = {name.encode(): name in _UNCOMMON for name in (*_HIDDEN, *_UNCOMMON)}
+
+
+def encode_received_message(
+    record: bytes,
+    topic: str,
+    receipt_handle: str,
+    earlier_pops: int,
+    lite_offset: int | None = None,
+) -> bytes:
+    """Convert an encoded record to a serialised `ReceiveMessageResponse`.
+
+    If `earlier_pops` is not 0, it replaces the record's retry count. `lite_offset` replaces the
+    record's queue offset.
+
+    **Raises** MalformedRecord if the record is invalid.
+    """
+    attempt = earlier_pops and earlier_pops + 1
+    if native.compiled and lite_offset is None:
+        response = native.compiled.encode_received_message(
+            record, topic, receipt_handle, attempt, _SPECIAL_PROPERTIES, _md5
+        )
+        if response is not None:
+            return response
+    message = to_grpc_message(decode_record(record))
+    message.topic.name = topic
+    system = message.system_properties
+    system.receipt_handle = receipt_handle
+    if lite_offset is not None:
+        system.queue_offset = lite_offset
+    if attempt:
+        system.delivery_attempt = attempt
+    return rpc.ReceiveMessageResponse(message=message).SerializeToString()
+
 
 def to_grpc_message(record: Record, properties: Mapping[str, str] | None = None) -> pb.Message:
     """Convert a record to a gRPC message without a receipt handle.
@@ -48,8 +94,7 @@ def to_grpc_message(record: Record, properties: Mapping[str, str] | None = None)
     system.message_id = get(props.UNIQ_KEY) or record.offset_message_id
     system.message_type = getattr(pb, type_of(properties))
     system.body_digest.type = pb.MD5
-    digest = hashlib.md5(record.body, usedforsecurity=False)
-    system.body_digest.checksum = digest.hexdigest().upper()
+    system.body_digest.checksum = _md5(record.body).hex().upper()
     system.body_encoding = pb.GZIP if record.sys_flag & COMPRESSED else pb.IDENTITY
     system.born_host = get(BORN_HOST) or _host(record.born_host)[0]
     system.store_host = "{}:{}".format(*_host(record.store_host))
@@ -94,6 +139,10 @@ def _set_optional(system: pb.SystemProperties, properties: Mapping[str, str]) ->
     if (topic := get("DLQ_ORIGIN_TOPIC")) and (origin := get("DLQ_ORIGIN_MESSAGE_ID")):
         system.dead_letter_queue.topic = topic
         system.dead_letter_queue.message_id = origin
+
+
+def _md5(body: bytes) -> bytes:
+    return hashlib.md5(body, usedforsecurity=False).digest()
 
 
 def _is_number(text: str) -> bool:

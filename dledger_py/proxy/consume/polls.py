@@ -13,7 +13,8 @@ from attrs import define, field, frozen
 from dledger_py.client.transport.retry import CALL_TIMEOUT_S
 from dledger_py.proxy.brokers import DEADLINE_MARGIN_S
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.receipts import Delivery, Pop
+from dledger_py.proxy.consume.deliveries import Delivery
+from dledger_py.proxy.consume.receipts import Pop
 from dledger_py.proxy.lite_groups import check_parent, lite_parent
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
@@ -49,6 +50,8 @@ class Poll:
     """
     is_lite: bool
     """Whether the call receives messages from the lite topics that its client subscribes to."""
+    is_renewed: bool
+    """Whether the proxy keeps the messages invisible until the client acknowledges them."""
     until: float
 
     def request_for(self, config: GroupConfig) -> Pop:

@@ -14,8 +14,9 @@ from typing import Final
 import trio
 from attrs import define, field
 
+from dledger_py.proxy.consume.deliveries import Delivery, parse_deliveries
 from dledger_py.proxy.consume.polls import Poll, Receive, ReceivedBatch
-from dledger_py.proxy.consume.receipts import Delivery, Pop, parse_deliveries
+from dledger_py.proxy.consume.receipts import Pop
 from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -147,7 +148,7 @@ class PopSender:
             )
             if reply.code == ResponseCode.POLLING_FULL:
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")
-            deliveries = list(parse_deliveries(broker, request, reply))
+            deliveries = parse_deliveries(broker, request, reply, is_renewed=poll.is_renewed)
         except (Malformed, ValueError) as error:
             reason = f"malformed pop response from {broker}: {error}"
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, reason) from error

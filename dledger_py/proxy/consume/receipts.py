@@ -9,14 +9,12 @@ Invariant: a dead letter is stored before the original message is acknowledged.
 Source: RocketMQ's ReceiptHandle.java.
 """
 
-from collections.abc import Iterator
 from typing import Final, TypeAlias
 
-from attrs import evolve, frozen
+from attrs import define, evolve
 from google.protobuf.duration_pb2 import Duration
 
 from dledger_py.client.subscriptions import RETRY_PREFIX
-from dledger_py.client.transport.connection import Reply
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -24,8 +22,6 @@ from dledger_py.proxy.statuses import ProxyError, Transient
 from dledger_py.remoting.commands.lite import (
     PopLiteMessage,
     lite_name_error,
-    parse_lite_order_counts,
-    split_lite_queue_name,
 )
 from dledger_py.remoting.commands.pop import (
     RENEWABLE,
@@ -33,16 +29,11 @@ from dledger_py.remoting.commands.pop import (
     ChangeInvisibleTime,
     Handle,
     MalformedHandle,
-    Origin,
     PopMessage,
-    PopReply,
     decode_handle,
-    parse_popped,
 )
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.message import Record, decode_records
 
 INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # the brokers' limit
 HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers, a broker name and a lite topic
@@ -66,9 +57,12 @@ class Expired(ProxyError):
         super().__init__(pb.INVALID_RECEIPT_HANDLE, "receipt handle is expired")
 
 
-@frozen(kw_only=True)
+@define(kw_only=True, unsafe_hash=True)
 class ReceiptHandle:
-    """Identifies one delivery of a message. The async methods raise ProxyError on failure."""
+    """Identifies one delivery of a message. The async methods raise ProxyError on failure.
+
+    Like a `Handle`, an instance is never modified.
+    """
 
     group: str
     topic: str
@@ -171,86 +165,6 @@ class ReceiptHandle:
         if self.topic.startswith(RETRY_PREFIX):
             return self.topic
         return self.handle.real_topic(self.group, self.topic)
-
-
-@frozen
-class Delivery:
-    """A popped message."""
-
-    record: Record
-    receipt: ReceiptHandle
-    earlier_pops: int
-    """For an ordered pop, the number of previous deliveries. Unordered pops do not use this field,
-    because their retries are stored as new records.
-    """
-
-
-def parse_deliveries(broker: str, pop: Pop, reply: Reply[PopReply]) -> Iterator[Delivery]:
-    """Return the messages in a pop response.
-
-    **Raises** Malformed or ValueError during the iteration if the response is invalid.
-    """
-    if isinstance(pop, PopLiteMessage):
-        return _lite_deliveries(broker, pop, reply)
-    return _queue_deliveries(broker, pop, reply)
-
-
-def _queue_deliveries(broker: str, pop: PopMessage, reply: Reply[PopReply]) -> Iterator[Delivery]:
-    """Yield the messages in a pop response, whose header and body list them in the same order."""
-    header = reply.header
-    locations = (
-        (queue, offset, count)
-        for queue in parse_popped(header).values()
-        for offset, count in zip(queue.offsets, queue.counts, strict=True)
-    )
-    for record, (queue, offset, count) in zip(decode_records(reply.body), locations, strict=True):
-        handle = Handle(
-            first_offset=queue.first_offset,
-            pop_ms=header.pop_time,
-            invisible_ms=header.invisible_time,
-            revive_qid=header.revive_qid,
-            origin=queue.origin,
-            broker_name=broker,
-            queue_id=queue.queue_id,
-            offset=offset,
-        )
-        receipt = ReceiptHandle(
-            group=pop.consumer_group,
-            topic=pop.topic,
-            handle=handle,
-            position=record.physical_offset,
-        )
-        yield Delivery(record, receipt, count)
-
-
-def _lite_deliveries(
-    broker: str, pop: PopLiteMessage, reply: Reply[PopReply]
-) -> Iterator[Delivery]:
-    """Yield the messages in a lite pop response, whose properties contain their locations."""
-    header, records = reply.header, decode_records(reply.body)
-    counts = parse_lite_order_counts(header.order_count_info, len(records))
-    for record, count in zip(records, counts, strict=True):
-        names = split_lite_queue_name(record.property(props.MULTI_DISPATCH) or "")
-        if names is None:
-            raise ValueError(f"the message at position {record.physical_offset} has no lite topic")
-        handle = Handle(
-            first_offset=0,
-            pop_ms=header.pop_time,
-            invisible_ms=header.invisible_time,
-            revive_qid=header.revive_qid,
-            origin=Origin.TOPIC,
-            broker_name=broker,
-            queue_id=0,
-            offset=int(record.property(props.MULTI_QUEUE_OFFSET) or ""),
-        )
-        receipt = ReceiptHandle(
-            group=pop.consumer_group,
-            topic=pop.topic,
-            handle=handle,
-            position=record.physical_offset,
-            lite_topic=names[1],
-        )
-        yield Delivery(record, receipt, count)
 
 
 def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:

@@ -19,19 +19,20 @@ from dledger_py.grpc.calls import GrpcCall
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.client_settings import RECEIVE_BATCH, to_subscription
 from dledger_py.proxy.consume.assignments import readable_queues
+from dledger_py.proxy.consume.deliveries import Delivery
 from dledger_py.proxy.consume.long_polls import ReceivePolls, polling_deadline
 from dledger_py.proxy.consume.polls import Poll
-from dledger_py.proxy.consume.receipts import Delivery, checked_invisible_ms
+from dledger_py.proxy.consume.receipts import checked_invisible_ms
 from dledger_py.proxy.consume.renewals import INVISIBLE_MS, Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.lite_groups import LITE_CLIENT_TYPES, lite_parent
-from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.metadata import Topic
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError
 from dledger_py.remoting.commands.pop import ANY_QUEUE, Origin
-from dledger_py.remoting.wire.properties import TAGS
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import properties_of
 
 INVISIBLE_MS_MIN: Final = 10_000  # the same as in Apache's proxy
 
@@ -55,9 +56,8 @@ class ReceiveMessageHandler:
             await self._pop_into(caller, request, deliveries)
             if request.auto_renew:
                 self.renewals.begin(caller, (delivery.receipt for delivery in deliveries))
-            await call.send(_OK_RESPONSE)
-            for delivery in deliveries:
-                await call.send(_encode(delivery, is_renewed=request.auto_renew))
+            await call.send(_OK_RESPONSE, *[delivery.response for delivery in deliveries])
+            # This waits until flow control has accepted all the messages.
             await call.send(self._delivery_time())
             deliveries.clear()
         except ProxyError as error:
@@ -80,9 +80,9 @@ class ReceiveMessageHandler:
         poll = await self._build_poll(caller, request)
         while batch := await self.polls.take(poll):
             deliveries += batch.deliveries
-            retries_max = max(0, batch.config.retry_max_times)
+            retries_max, tags = max(0, batch.config.retry_max_times), poll.subscription.tags_set
             for delivery in batch.deliveries:
-                if _is_excluded(delivery, poll.subscription.tags_set):
+                if tags and _is_excluded(delivery, tags):
                     await delivery.receipt.ack(self.proxy.brokers, caller)
                     deliveries.remove(delivery)
                 elif delivery.earlier_pops > retries_max:  # Brokers never dead-letter ordered pops.
@@ -127,6 +127,7 @@ class ReceiveMessageHandler:
             invisible_ms=invisible_ms,
             attempt_id=request.attempt_id or secrets.token_hex(16),
             is_lite=is_lite,
+            is_renewed=request.auto_renew,
             until=until,
         )
 
@@ -151,18 +152,7 @@ def _is_excluded(delivery: Delivery, tags: Collection[str]) -> bool:
     to lite topics.
     """
     receipt = delivery.receipt
-    if not tags or receipt.lite_topic or receipt.handle.origin is not Origin.TOPIC:
+    if receipt.lite_topic or receipt.handle.origin is not Origin.TOPIC:
         return False
-    return delivery.record.property(TAGS) not in tags
-
-
-def _encode(delivery: Delivery, *, is_renewed: bool) -> bytes:
-    message, receipt = to_grpc_message(delivery.record), delivery.receipt
-    message.topic.name = receipt.topic
-    system = message.system_properties
-    system.receipt_handle = (receipt.renewable() if is_renewed else receipt).encode()
-    if receipt.lite_topic:
-        system.queue_offset = receipt.handle.offset
-    if delivery.earlier_pops:
-        system.delivery_attempt = delivery.earlier_pops + 1
-    return rpc.ReceiveMessageResponse(message=message).SerializeToString()
+    record = delivery.record
+    return props.find(properties_of(record, 0, len(record)), props.TAGS) not in tags

@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Final
 
 import trio
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.receipts import ReceiptHandle
@@ -38,9 +38,10 @@ CONCURRENT_REQUESTS_MAX: Final = 32  # per client
 
 @define(eq=False)
 class _Lease:
-    receipt: ReceiptHandle
     renew_at: float
     ends_at: float
+    renewed_receipt: ReceiptHandle | None = None
+    """The handle from the latest renewal, if there has been one."""
 
 
 @define(eq=False)
@@ -68,12 +69,15 @@ class Renewals:
         return self.count >= LEASES_MAX
 
     def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
-        """Start renewing the leases on messages that were popped with `INVISIBLE_MS`."""
+        """Start the leases on messages that were popped with `INVISIBLE_MS`.
+
+        The handles must be renewable.
+        """
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
         self.on_heartbeat(caller)
         now, count_before = trio.current_time(), len(leases)
         for receipt in receipts:
-            leases[receipt.renewable()] = _Lease(receipt, now + RENEW_AFTER_S, now + LEASE_S_MAX)
+            leases[receipt] = _Lease(now + RENEW_AFTER_S, now + LEASE_S_MAX)
         self.count += len(leases) - count_before
 
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
@@ -83,7 +87,7 @@ class Renewals:
         if lease is None:
             return receipt
         self.count -= 1
-        return lease.receipt.renewable()
+        return lease.renewed_receipt.renewable() if lease.renewed_receipt else receipt
 
     def release(
         self,
@@ -164,8 +168,12 @@ class Renewals:
             lease = consumer.leases.get(receipt)
             if lease is None:
                 continue
+            # A handle that is not renewable fails if the client has changed the invisible time.
+            latest_receipt = lease.renewed_receipt or evolve(
+                receipt, handle=evolve(receipt.handle, revive_qid=0)
+            )
             try:
-                lease.receipt = await lease.receipt.change(
+                lease.renewed_receipt = await latest_receipt.change(
                     self.proxy.brokers, consumer.caller, INVISIBLE_MS
                 )
                 lease.renew_at = trio.current_time() + RENEW_AFTER_S

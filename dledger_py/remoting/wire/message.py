@@ -278,6 +278,12 @@ def store_timestamp_ms(buffer: bytes | bytearray | memoryview, position: int = 0
     return int(timestamp_ms)
 
 
+def physical_offset_of(record: bytes) -> int:
+    """Return the log position of a record, without decoding the record."""
+    position: int = _OFFSETS.unpack_from(record, QUEUE_OFFSET_AT)[1]
+    return position
+
+
 def properties_of(buffer: bytes | bytearray | memoryview, position: int, size: int) -> str:
     """Decode only the properties of an intact record, at a third of the cost of `decode_record`.
 
@@ -406,6 +412,19 @@ def decode_record(buffer: bytes | bytearray | memoryview, position: int = 0) -> 
         raise MalformedRecord(
             f"the record at position {position} contains invalid text: {error}"
         ) from error
+
+
+def split_records(data: bytes) -> list[bytes]:
+    """Split the body of a pull response into its records, without decoding them.
+
+    **Raises** MalformedRecord if a record is truncated, or has an invalid size or magic number.
+    """
+    records = []
+    position = 0
+    while position < len(data):
+        start, position = position, position + record_size(data, position)
+        records.append(data[start:position])
+    return records
 
 
 def decode_records(data: bytes | bytearray | memoryview) -> list[Record]:
