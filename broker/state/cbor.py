@@ -10,6 +10,7 @@ fields of a stored class never change. Adding a field requires a new version of 
 """
 
 from collections.abc import Callable
+from functools import partial
 from types import UnionType
 from typing import Any, Final, Generic, TypeVar, Union, get_args, get_origin, get_type_hints
 
@@ -130,6 +131,7 @@ _SCALARS: Final[dict[Any, Converter[Any]]] = {
     bool: _exact_type(bool),
     int: Converter(_i64, _check_i64),
 }
+_SCALAR_TYPES: Final = {scalar: kind for kind, scalar in _SCALARS.items()}
 
 
 def _optional(item: Converter[T]) -> Converter[T | None]:
@@ -141,8 +143,8 @@ def _optional(item: Converter[T]) -> Converter[T | None]:
 
 def _sequence(item: Converter[T]) -> Converter[tuple[T, ...]]:
     return Converter(
-        lambda values: [item.to_primitives(value) for value in values],
-        lambda values: tuple(item.from_primitives(value) for value in _array(values)),
+        lambda values: list(map(item.to_primitives, values)),
+        lambda values: tuple(map(item.from_primitives, _array(values))),
     )
 
 
@@ -150,34 +152,35 @@ def _row(
     items: list[Converter[Any]], kind: type[tuple[Any, ...]] = tuple
 ) -> Converter[tuple[Any, ...]]:
     """Return a converter for tuples of a fixed length, which are decoded as instances of `kind`."""
+    length = len(items)
+    encoders = [(_SCALAR_TYPES.get(item), item.to_primitives) for item in items]
+    decoders = [(_SCALAR_TYPES.get(item), item.from_primitives) for item in items]
 
     def from_primitives(values: Primitives) -> tuple[Any, ...]:
-        array = _array(values, len(items))
-        fields = [item.from_primitives(value) for item, value in zip(items, array, strict=True)]
-        return tuple.__new__(kind, fields)  # This is faster than a NamedTuple's constructor.
+        # This is faster than a NamedTuple's constructor.
+        return tuple.__new__(kind, _convert_fields(decoders, _array(values, length)))
 
-    return Converter(
-        lambda values: [
-            item.to_primitives(value) for item, value in zip(items, values, strict=True)
-        ],
-        from_primitives,
-    )
+    return Converter(partial(_convert_fields, encoders), from_primitives)
 
 
 def _record(factory: Callable[..., T], fields: dict[str, Converter[Any]]) -> Converter[T]:
-    def from_primitives(values: Primitives) -> T:
-        array = _array(values, len(fields))
-        return factory(
-            **{
-                name: item.from_primitives(value)
-                for (name, item), value in zip(fields.items(), array, strict=True)
-            }
-        )
-
+    row = _row(list(fields.values()))
     return Converter(
-        lambda value: [item.to_primitives(getattr(value, name)) for name, item in fields.items()],
-        from_primitives,
+        lambda value: row.to_primitives(tuple([getattr(value, name) for name in fields])),
+        lambda values: factory(**dict(zip(fields, row.from_primitives(values), strict=True))),
     )
+
+
+def _convert_fields(
+    conversions: list[tuple[Any, Callable[[Any], Any]]], values: tuple[Any, ...]
+) -> list[Any]:
+    """Convert each value with its function. A valid scalar stays as it is, which saves the call."""
+    return [
+        value
+        if type(value) is kind and (kind is not int or -(2**63) <= value < 2**63)
+        else convert(value)
+        for (kind, convert), value in zip(conversions, values, strict=True)
+    ]
 
 
 def _array(values: Primitives, length: int | None = None) -> tuple[Primitives, ...]:
