@@ -5,7 +5,7 @@ from attrs import asdict, evolve, fields
 
 from dledger_py.broker.pop.acknowledgements import BATCH_MAX
 from dledger_py.broker.pop.batch import ACKS_MAX
-from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.codec import decode_command, encode_command
 from dledger_py.broker.state.commands.pops import AcknowledgeMessages
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX, GROUP_LENGTH_MAX
 from dledger_py.ledger.config import LedgerConfig
@@ -232,6 +232,30 @@ def test_the_largest_batch_fits_one_entry_with_earlier_acknowledgements() -> Non
     )
 
     assert len(encode_command(command)) <= fields(LedgerConfig).payload_max_bytes.default
+
+
+def test_the_acknowledgements_of_one_pop_share_a_row_of_the_entry(harness) -> None:
+    harness.send(*[b"0"] * 6)
+    first, second = harness.pop(max_msg_nums=5).handles, harness.pop().handles
+    for handle in (first[3], second[0], first[0], first[1]):
+        harness.put(ack(handle))
+    harness.pop_batch.propose()
+    ((payload, _complete),) = harness.ledger.proposed
+
+    assert [((0, 2), (3, 1)), ((5, 1),)] == [row.runs for row in decode_command(payload).acks]
+    harness.end_iteration()
+    assert (2, 2) == (in_flight(harness), progress(harness))
+
+
+def test_repeated_acknowledgements_do_not_overfill_a_row(harness) -> None:
+    harness.send(b"0", b"1")
+    first, second = harness.pop().handles
+    for handle in [first] * 100 + [second]:
+        harness.put(ack(handle))
+
+    harness.end_iteration()
+
+    assert 0 == in_flight(harness)
 
 
 def test_acknowledgements_for_missing_groups_are_dropped(harness) -> None:

@@ -538,6 +538,44 @@ def test_an_ordered_notification_is_sent_when_a_queue_is_unblocked(harness) -> N
     assert ["false", "true"] == [answer.fields["hasMsg"] for answer in client.answers]
 
 
+def test_an_ordered_acknowledgement_wakes_only_the_requests_for_its_queue(
+    harness, monkeypatch
+) -> None:
+    harness.beat("other", "orders")
+    handles, clients = {}, {}
+    for queue_id in (0, 1):
+        harness.send(b"0", b"1", queue_id=queue_id)
+    for group, queue_id in ((GROUP, 0), (GROUP, 1), ("other", 0)):
+        how = {"consumer_group": group, "queue_id": queue_id, "order": True}
+        (handles[group, queue_id],) = harness.pop(max_msg_nums=1, **how).handles
+        client = clients[group, queue_id] = harness.connect()
+        assert harness.ask(Notification(topic="orders", poll_time=15_000, **how), by=client) is None
+    searched, check = set(), pop_selection.PopSelection.available_at_ms
+
+    def recording_check(selection, query):
+        searched.add(query.key)
+        return check(selection, query)
+
+    monkeypatch.setattr(pop_selection.PopSelection, "available_at_ms", recording_check)
+
+    harness.ack(handles[GROUP, 0])
+
+    assert {(GROUP, "orders", 0)} == searched
+    assert [(GROUP, 0)] == [key for key, client in clients.items() if client.answers]
+
+
+def test_a_pop_for_one_queue_is_woken_when_its_retry_queue_is_unblocked(harness) -> None:
+    harness.send(b"0", b"1")
+    harness.pop()
+    harness.advance(INVISIBLE_MS)
+    (handle,) = harness.pop(order=True, max_msg_nums=1).handles
+    poll = waiting(harness, order=True, queue_id=1)
+
+    harness.ack(handle)
+
+    assert [b"1"] == PopResult(poll()).bodies
+
+
 def test_a_peek_shows_the_next_messages_without_consuming_them(harness) -> None:
     def ask(**how):
         defaults = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "max_msg_nums": 1}
