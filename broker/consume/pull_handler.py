@@ -272,8 +272,7 @@ class PullHandler:
         request = pull.request
         topic, queue_id, offset = request.topic, request.queue_id, pull.offset
         message_filter = None if pull.access_context else pull.message_filter
-        first = broker.queues.min_offset(topic, queue_id)
-        end = broker.queues.next_offset(topic, queue_id)
+        first, end = broker.queues.bounds(topic, queue_id)
         if not first <= offset < end:
             self._run_out_of_range(pull, first, end)
             return
@@ -447,7 +446,7 @@ class PullHandler:
             deadline_ms=broker.monotonic_ms() + wait_ms,
             tag_codes=None,
             owner=connection.id,
-            resume=lambda: self._rerun(pull, pull.offset, connection),
+            resume=partial(self._rerun, pull, pull.offset, connection),
             group=request.consumer_group,
         )
         message_filter = None if pull.access_context else pull.message_filter
@@ -486,8 +485,7 @@ class PullHandler:
         )
 
     def _fields(self, request: PullMessage, next_offset: int) -> bytes:
-        first = self.broker.queues.min_offset(request.topic, request.queue_id)
-        end = self.broker.queues.next_offset(request.topic, request.queue_id)
+        first, end = self.broker.queues.bounds(request.topic, request.queue_id)
         return _FIELDS_TEMPLATE % (end, first, next_offset)
 
     # --- admission -----------------------------------------------------------------------------

@@ -161,8 +161,9 @@ class PopQueues:
         if request.queue_id >= 0:
             yield template
         else:
+            shared_fields = template[1:]
             for queue_id in self._unconsumed_queue_ids(group, topic, by_priority=by_priority):
-                yield template._replace(key=(group, topic, queue_id))
+                yield QueueQuery((group, topic, queue_id), *shared_fields)
         if not retries_first:
             yield from retries
 

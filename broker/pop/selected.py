@@ -51,7 +51,7 @@ class Span(NamedTuple):
     @property
     def size(self) -> int:
         """The total size of the selected records."""
-        return sum(unit_size(self.units, index) for index in self.chosen)
+        return sum(unit_sizes(self.units, self.chosen))
 
 
 @frozen(kw_only=True, eq=False)
@@ -101,10 +101,10 @@ class Cursor:
     message_filter: MessageFilter = None
 
 
-def unit_size(units: bytes, index: int = 0) -> int:
-    """Return the size of the record that a unit refers to."""
-    size: int = UNIT_LOCATION.unpack_from(units, index * UNIT.size)[1]
-    return size
+def unit_sizes(units: bytes, indexes: Sequence[int]) -> list[int]:
+    """Return the sizes of the records that the units at these indexes refer to."""
+    unpack, step = UNIT_LOCATION.unpack_from, UNIT.size
+    return [unpack(units, index * step)[1] for index in indexes]
 
 
 def spans_of(index: QueueIndex, key: PopKey, runs: Sequence[Run]) -> list[Span]:
@@ -119,9 +119,9 @@ def spans_of(index: QueueIndex, key: PopKey, runs: Sequence[Run]) -> list[Span]:
 def count_within(index: QueueIndex, key: PopKey, offsets: Sequence[int], bytes_max: int) -> int:
     """Return how many of the leading offsets fit in `bytes_max`. The first one always fits."""
     sizes = {
-        span.first_offset + number: unit_size(span.units, number)
+        span.first_offset + number: size
         for span in spans_of(index, key, offsets_to_runs(sorted(offsets)))
-        for number in span.chosen
+        for number, size in enumerate(unit_sizes(span.units, span.chosen))
     }
     total = 0
     for count, offset in enumerate(offsets):

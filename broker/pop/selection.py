@@ -15,8 +15,9 @@ messages and sends the response.
 """
 
 import math
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from itertools import islice
+from itertools import accumulate, islice
 from typing import Final
 
 from attrs import define, field
@@ -36,7 +37,7 @@ from dledger_py.broker.pop.selected import (
     Span,
     count_within,
     spans_of,
-    unit_size,
+    unit_sizes,
 )
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
@@ -364,9 +365,9 @@ class PopSelection:
                 is_enough=lambda: broker.monotonic_ms() >= until_ms,
                 nowait=True,
             )
-            indexes = [record.queue_offset - offset for record in decode_records(fetched.body)]
-            return indexes, fetched.next_offset, fetched
-        indexes = list(matching_indexes(units, message_filter))
+            matches = [record.queue_offset - offset for record in decode_records(fetched.body)]
+            return matches, fetched.next_offset, fetched
+        indexes = matching_indexes(units, message_filter)
         selected_indexes = _truncate_to_limits(units, indexes, limit, bytes_max)
         if len(selected_indexes) < len(indexes):
             return selected_indexes, offset + selected_indexes[-1] + 1, None
@@ -413,11 +414,6 @@ def _truncate_to_limits(
     units: bytes, indexes: Sequence[int], limit: int, bytes_max: int
 ) -> Sequence[int]:
     """Return the longest prefix of the indexes that fits the limits (at least one index)."""
-    selected_indexes: list[int] = []
-    total = 0
-    for index in indexes[:limit]:
-        total += unit_size(units, index)
-        if selected_indexes and total > bytes_max:
-            break
-        selected_indexes.append(index)
-    return selected_indexes
+    indexes = indexes[:limit]
+    totals = list(accumulate(unit_sizes(units, indexes)))
+    return indexes[: max(1, bisect_right(totals, bytes_max))]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final, Protocol
 
-from attrs import define, field, frozen
+from attrs import define, field
 
 from dledger_py import native
 from dledger_py.actors import FailStop
@@ -80,9 +80,12 @@ class RememberingLog:
         return buffer
 
 
-@frozen(kw_only=True)
+@define(kw_only=True)
 class FetchedRecords:
-    """The result of a read: records, concatenated in offset order."""
+    """The result of a read: records, concatenated in offset order.
+
+    Instances are never modified. A frozen class would slow down every pull.
+    """
 
     body: bytes
     messages: int
