@@ -73,6 +73,15 @@ def test_frames_are_the_same_when_they_arrive_byte_by_byte():
     assert (4, list(f.Http2FrameReader().read(sent))) == (len(found), found)
 
 
+async def test_one_send_can_carry_several_messages():
+    async with serving() as running:
+        client = await running.connect()
+        await client.send(opening(1, "/words"), data(1, prefixed(b"a  bc")), end(1))
+
+        assert GrpcStatus.OK == await client.status(1)
+        assert prefixed(b"a") + prefixed(b"") + prefixed(b"bc") == client.data[1]
+
+
 async def test_padding_priorities_continuations_and_unknown_frames_are_accepted():
     whole = block(extra={"x-mq-client-id": "a"})
     async with serving() as running:

@@ -81,6 +81,8 @@ class Echo:
                     call.mark_authenticated()
                 case "/zeros":
                     await call.send(bytes(int(await call.receive())))
+                case "/words":
+                    await call.send(*(await call.receive()).split(b" "))
                 case "/endless":
                     while True:
                         await call.send(bytes(50_000))
