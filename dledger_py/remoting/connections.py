@@ -13,7 +13,7 @@ import errno
 import socket
 import struct
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -117,6 +117,10 @@ class ConnectionTable(ABC):
         """Record the connection's real client address, as reported by a load balancer."""
         connection.set_endpoints(endpoints)
         self._unauthenticated.update_address(connection)
+
+    def established(self) -> Iterable[InboundConnection]:
+        """Return the connections that have completed their handshakes."""
+        return self._established.values()
 
     async def _open_listeners(self) -> None:
         for host, port in self._listen:

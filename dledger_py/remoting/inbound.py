@@ -136,6 +136,7 @@ class InboundConnection:
         "dirty",
         "framer",
         "id",
+        "is_local",
         "last_active_tick",
         "local",
         "out",
@@ -161,6 +162,7 @@ class InboundConnection:
         self.id = number
         self.socket = sock
         self.tls: AcceptedTls | None = None  # the same object as `socket` after a TLS handshake
+        self.is_local = False  # whether `socket` is a `LocalSocket`
         self.unauthenticated = False  # whether the server is waiting for a valid signature
         self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages
         self.remote = unpack_host(self.packed_remote)

@@ -113,6 +113,7 @@ class Server(ConnectionTable):
         self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # Pages are mapped lazily.
         self._dirty: list[InboundConnection] = []
         self._large_senders: deque[InboundConnection] = deque()  # connections with large responses
+        self._unpolled: dict[InboundConnection, None] = {}  # See `mark_readable`.
         self._clock = self._host.monotonic_ns
         # The iteration ends when the CPU time reaches `_iteration_until_ns`. CPU time is checked
         # only after the monotonic clock has reached `_iteration_checks_from_ns`.
@@ -204,6 +205,11 @@ class Server(ConnectionTable):
             self._pause(connection, queued=True)
             self._wakeups.unpark()
 
+    def mark_readable(self, connection: InboundConnection) -> None:
+        """Schedule a read of data that epoll cannot report. See `local_socket`."""
+        self._unpolled[connection] = None
+        self._wakeups.unpark()
+
     def use_routes(self, routes: Routes) -> None:
         """Use these routes for all subsequent requests."""
         self._routes = routes
@@ -248,14 +254,25 @@ class Server(ConnectionTable):
     async def _serve_deferred(self) -> None:
         """Serve the fair queue, and send the responses that are completed between iterations."""
         while True:
+            if self._unpolled and (ready := self._take_unpolled()):
+                self._iterate(ready)
             if self._queue.waiting:
                 self._iterate(())
             else:
                 self.flush()
-            if self._queue.waiting or self._large_senders:
+            if self._queue.waiting or self._large_senders or self._unpolled:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._wakeups.park()
+
+    def _take_unpolled(self) -> list[tuple[int, int]]:
+        """Return events for the marked connections. `_resume` marks a paused connection again."""
+        connections, self._unpolled = self._unpolled, {}
+        return [
+            (connection.socket.fileno(), READABLE)
+            for connection in connections
+            if not (connection.paused or connection.closed)
+        ]
 
     async def _sweep(self) -> None:
         """Close idle and timed-out connections, and resume accepting if it was paused."""
@@ -497,6 +514,8 @@ class Server(ConnectionTable):
         else:
             connection.paused = False
             self.watch(connection)
+            if connection.is_local:
+                self.mark_readable(connection)
 
     def _serve_one(self, connection: InboundConnection, frame: Frame) -> None:
         connection.serialization = frame.serialization
