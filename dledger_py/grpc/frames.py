@@ -9,6 +9,8 @@ from enum import IntEnum
 from struct import Struct
 from typing import Final
 
+from dledger_py import native
+
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 DATA: Final = 0
@@ -127,7 +129,15 @@ class Http2FrameReader:
                 return
             self._has_preface, position = True, len(PREFACE)
         self.has_backlog = False
-        for _ in range(FRAMES_MAX):
+        compiled, frames_left = native.compiled, FRAMES_MAX
+        while frames_left:
+            if compiled and self.has_settings and not self._header_frames:
+                call_frames, position = compiled.split_call_frames(data, position, frames_left)
+                yield from call_frames
+                frames_left -= len(call_frames)
+                if not frames_left:
+                    continue
+            frames_left -= 1
             if (start := position + _HEAD.size) > size:
                 break
             word, flags, stream_id = _HEAD.unpack_from(data, position)

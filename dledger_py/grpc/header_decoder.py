@@ -3,7 +3,7 @@
 `hpack.Decoder` is several times slower, mostly because of the Huffman-coded values that change with
 every call: the request id and the timeout. HPACK's Huffman code is canonical, like the codes in
 DEFLATE, so this module uses zlib to decode it. The tables come from `hpack`, and the tests compare
-the two decoders.
+the two decoders. If the extension module is available, it decodes most blocks.
 """
 
 import zlib
@@ -14,6 +14,7 @@ from hpack.huffman_constants import REQUEST_CODES_LENGTH
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
+from dledger_py import native
 from dledger_py.grpc.frames import HEADER_BYTES_MAX, ErrorCode, Http2Error
 
 TABLE_BYTES_MAX: Final = 4096  # the protocol's default
@@ -38,6 +39,13 @@ class HeaderDecoder:
 
         **Raises** Http2Error if the block is malformed or the headers are too large.
         """
+        if (compiled := native.compiled) and (
+            result := compiled.decode_headers(
+                block, self._table, self._table_bytes, self._table_bytes_max, _HUFFMAN_CODE
+            )
+        ):
+            decoded, decoded_bytes, self._table_bytes = result
+            return decoded, decoded_bytes
         fields: dict[str, str] = {}
         table, end = self._table, len(block)
         position = total = 0
@@ -144,6 +152,13 @@ def _deflate_header() -> bytes:
 
 
 _CODE_BITS: Final = bytes(bits if bits <= 15 else 0 for bits in REQUEST_CODES_LENGTH[:256])
+_HUFFMAN_CODE: Final = bytes(
+    [
+        *(_CODE_BITS.count(bits) for bits in range(1, 16)),
+        *sorted(filter(_CODE_BITS.__getitem__, range(256)), key=_CODE_BITS.__getitem__),
+    ]
+)
+"""For the compiled decoder: the number of codes of 1 to 15 bits, then their symbols in order."""
 _REVERSED_BITS: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256))
 _INFLATER: Final = zlib.decompressobj(wbits=-9)
 _INFLATER.decompress(_deflate_header())

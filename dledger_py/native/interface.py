@@ -153,6 +153,27 @@ class HotPath(Protocol):
 
         An `attempt` of 0 stands for the record's own count. `special_properties` contains the names
         of the hidden properties, and maps those that must be declined to True. (grpc_messages.c)
+    def split_call_frames(
+        self, data: bytes, position: int, frames_max: int, /
+    ) -> tuple[list[tuple[int, int, int, bytes]], int]:
+        """Split off HTTP/2 DATA and HEADERS frames, like `Http2FrameReader.read`.
+
+        Stop at the first frame that is of another type, incomplete, padded, continued or invalid.
+        Return the frames and the position after them. (http2.c)
+        """
+
+    def decode_headers(
+        self,
+        block: bytes,
+        table: list[tuple[str, str, int]],
+        table_bytes: int,
+        table_bytes_max: int,
+        huffman_code: bytes,
+        /,
+    ) -> tuple[dict[str, str], int, int] | None:
+        """Decode an HPACK header block and update the table, like `HeaderDecoder.decode`.
+
+        Return the headers, their total size and the new size of the table. (http2.c)
         """
 
     def encode_integers(self, values: Sequence[object], body_length: int, /) -> bytes | None:

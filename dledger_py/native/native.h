@@ -164,6 +164,10 @@ PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id);
 /* batches.c */
 bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code);
 
+/* http2.c */
+PyObject *split_call_frames(PyObject *module, PyObject *arguments);
+PyObject *decode_headers(PyObject *module, PyObject *arguments);
+
 /* properties.c */
 bool contains_any(Span properties, PyObject *words);
 bool find_property(Span properties, Span key, Span *value);
