@@ -51,6 +51,7 @@ from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_listener import open_listener
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.proxy import app
+from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime import process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.inherited_listeners import inherited_listeners
@@ -205,6 +206,7 @@ async def serve(config: BrokerConfig) -> None:
         _create_data_directory(group)
     node: Node
     endpoint = Endpoint()
+    local_servers = LocalServers()
     shared_listeners = inherited_listeners()
 
     def create_node() -> Node:
@@ -212,6 +214,7 @@ async def serve(config: BrokerConfig) -> None:
         node = Node(
             config, on_ready=on_ready, environment=Environment(shared_listeners=shared_listeners)
         )
+        local_servers.owners = [broker.context for broker in node.brokers]
         endpoint.sources = [broker.monitor for broker in node.brokers]
         endpoint.groups = {
             broker.context.config.broker_name: broker.monitor.serves_as_leader
@@ -229,7 +232,7 @@ async def serve(config: BrokerConfig) -> None:
             if listener is not None:
                 shielded_nursery.start_soon(endpoint.serve, listener)
             is_balanced = any(group.stable_address for group in config.by_group())
-            await _start_proxy(config, shielded_nursery if is_balanced else nursery)
+            await _start_proxy(config, local_servers, shielded_nursery if is_balanced else nursery)
             await live(create_node)
         finally:
             shielded_nursery.cancel_scope.cancel()
@@ -243,7 +246,7 @@ async def _provide_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
         await trio.sleep_forever()
 
 
-async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
+async def _start_proxy(config: BrokerConfig, local_servers: LocalServers, nursery: trio.Nursery) -> None:
     """Start the gRPC proxy. It runs outside the node, as a client of the whole cluster."""
     if (proxy := config.proxy_config()) is None:
         return
@@ -255,7 +258,7 @@ async def _start_proxy(config: BrokerConfig, nursery: trio.Nursery) -> None:
     except CannotListen as error:
         log.warning("proxy.not_started", reason=str(error))
     else:
-        nursery.start_soon(app.serve_in_broker, proxy, listener)
+        nursery.start_soon(app.serve_in_broker, proxy, listener, local_servers)
 
 
 def _create_data_directory(config: BrokerConfig) -> None:

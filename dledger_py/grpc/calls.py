@@ -1,6 +1,6 @@
 """The interface between the gRPC server and a service: calls, status codes and errors."""
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from enum import IntEnum
 from typing import Protocol
 
@@ -43,8 +43,36 @@ class GrpcCall(Protocol):
         """Exempt this call's connection from the limits on unauthenticated connections."""
 
 
+class Cancellable(Protocol):
+    """The work that a service has started for a call."""
+
+    def cancel(self) -> None:
+        """Abandon the work, because the call has ended."""
+
+
+class TasklessCall(GrpcCall, Protocol):
+    """A unary call that has no task. The service ends it by calling one of these methods once."""
+
+    def complete(self, message: bytes, /) -> None:
+        """Send the only response message, followed by the status ``OK``."""
+
+    def fail(self, error: Exception, /) -> None:
+        """End the call as if `Service.serve` had raised this exception."""
+
+    def continue_in_task(self, serve: Callable[[GrpcCall], Awaitable[None]], /) -> None:
+        """Handle the rest of the call in a task, in which `serve` acts like `Service.serve`."""
+
+
 class Service(Protocol):
     """Handles gRPC calls."""
+
+    def try_start(self, call: TasklessCall, request: bytes, /) -> Cancellable | None:
+        """Start a call without a task, or return None to have it passed to `serve`.
+
+        The server offers a call if its only message has arrived together with its headers. The
+        result is cancelled in the same cases as the task of `serve`. The service may also end the
+        call before it returns, in which case the result is ignored.
+        """
 
     async def serve(self, call: GrpcCall, /) -> None:
         """Handle one call. Returning normally completes the call with the status ``OK``.

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import OrderedDict
+from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from dledger_py.grpc import frames, headers
@@ -48,6 +49,14 @@ this time.
 Older calls are exempt, because clients cancel many calls when brokers are slow.
 """
 
+# A unary response consists of these two parts and the message between them. They contain the
+# HEADERS frame, the start of the DATA frame including the message's prefix, and the trailers.
+_RESPONSE_START: Final = Struct(f">IBI{len(headers.RESPONSE)}sIBIxI")
+_RESPONSE_END: Final = Struct(f">IBI{len(headers.OK_TRAILERS)}s")
+_RESPONSE_WORD: Final = len(headers.RESPONSE) << 8 | frames.HEADERS
+_TRAILERS_WORD: Final = len(headers.OK_TRAILERS) << 8 | frames.HEADERS
+_MESSAGE_PREFIX_BYTES: Final = 5
+
 
 class Http2Connection:
     """The protocol state of one HTTP/2 connection.
@@ -75,6 +84,7 @@ class Http2Connection:
         self._allowance = float(self._limits.control_frames_max)
         self._unacknowledged_bytes = 0
         self._send_window = self._initial_send_window = frames.INITIAL_WINDOW_BYTES
+        self._opened: list[Stream] = []  # the streams whose calls have not been started yet
         self._senders: OrderedDict[Stream, None] = OrderedDict()
         self._large_messages: dict[Stream, int] = {}
         self._waiting_large_messages: dict[Stream, int] = {}
@@ -97,7 +107,8 @@ class Http2Connection:
     def forget(self, stream: Stream) -> None:
         """Remove a stream that has been closed."""
         del self.streams[stream.id]
-        self._senders.pop(stream, None)
+        if self._senders:
+            self._senders.pop(stream, None)
         if self._large_messages:
             self.release_large(stream)
 
@@ -118,6 +129,9 @@ class Http2Connection:
                 self._on_headers(flags, stream_id, payload)
             else:
                 self._on_control(kind, flags, stream_id, payload)
+        if self._opened:  # By now, most of these streams have also received their request.
+            streams, self._opened = self._opened, []
+            self.server.start_calls(streams)
         if self._unacknowledged_bytes >= RECEIVE_WINDOW_BYTES // 2:
             self.write(frames.WINDOW_UPDATE, 0, 0, self._unacknowledged_bytes.to_bytes(4))
             self._unacknowledged_bytes = 0
@@ -140,12 +154,12 @@ class Http2Connection:
             stream = self.streams[stream_id] = Stream(self, stream_id, metadata, size)
             if flags & frames.END_STREAM:
                 stream.on_data(b"", 0, flags)
-            self.server.start_call(stream)
+            self._opened.append(stream)
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
         self._unacknowledged_bytes += len(payload)
         content = frames.without_padding(payload) if flags & frames.PADDED else payload
-        stream = self._find(stream_id)
+        stream = self.streams.get(stream_id) or self._find(stream_id)
         if stream is None or not (content or flags & frames.END_STREAM):
             self._charge(1)
         if stream is not None:
@@ -250,6 +264,43 @@ class Http2Connection:
         block, self._block_prefix = self._block_prefix + block, b""
         self._allowance += CONTROL_FRAMES_PER_RESPONSE
         self.write(frames.HEADERS, frames.END_HEADERS | flags, stream_id, block)
+
+    def try_write_response(self, stream: Stream, message: bytes) -> bool:
+        """Write the headers, the only message and the trailers of a successful call.
+
+        Return False without writing anything unless the message can be sent now, in one frame.
+        """
+        size = _MESSAGE_PREFIX_BYTES + len(message)
+        if (
+            size > self._send_window
+            or size > self._initial_send_window + stream.window_offset
+            or size > frames.PAYLOAD_BYTES_MAX
+            or self.out_bytes >= OUTPUT_BUFFER_BYTES
+            or self._senders
+            or self._block_prefix
+        ):
+            return False
+        out, stream_id = self._out, stream.id
+        if not out:
+            self.server.flush_soon(self)
+        out += _RESPONSE_START.pack(
+            _RESPONSE_WORD,
+            frames.END_HEADERS,
+            stream_id,
+            headers.RESPONSE,
+            size << 8 | frames.DATA,
+            0,
+            stream_id,
+            len(message),
+        )
+        out += message
+        out += _RESPONSE_END.pack(
+            _TRAILERS_WORD, frames.END_HEADERS | frames.END_STREAM, stream_id, headers.OK_TRAILERS
+        )
+        self.out_bytes += _RESPONSE_START.size + len(message) + _RESPONSE_END.size
+        self._send_window -= size
+        self._allowance += 3 * CONTROL_FRAMES_PER_RESPONSE
+        return True
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
         self.write(frames.RST_STREAM, 0, stream_id, code.to_bytes(4))

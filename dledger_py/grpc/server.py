@@ -1,7 +1,8 @@
 """The gRPC server, which accepts connections, performs their I/O and enforces the limits.
 
 One task reads from all sockets and another writes to them, so each connection needs only one send
-call per event-loop iteration. A connection has a separate task only during its handshake.
+call per event-loop iteration. A connection has a separate task only during its handshake, and a
+call has one only if the service does not accept it in `Service.try_start`.
 
 Invariants:
 - Invalid input from a client closes only that client's connection. At a server-wide connection
@@ -13,21 +14,22 @@ Invariants:
 
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from math import inf
 from typing import Final
 
 import structlog
 import trio
 from attrs import Factory, define
 
-from dledger_py.grpc.calls import GrpcStatus, Service
+from dledger_py.grpc.calls import GrpcCall, GrpcStatus, Service
 from dledger_py.grpc.connection import OUTPUT_BUFFER_BYTES, Http2Connection
 from dledger_py.grpc.frames import ErrorCode, Http2Error
 from dledger_py.grpc.headers import encode_trailers
 from dledger_py.grpc.limits import GrpcLimits
-from dledger_py.grpc.stream import Stream
+from dledger_py.grpc.stream import TIMEOUT_TRAILERS, Stream
 from dledger_py.grpc.tls import TlsAcceptor
 from dledger_py.remoting.log_limit import LogRateLimiter
 from dledger_py.remoting.memory_budget import MemoryBudget
@@ -50,6 +52,7 @@ UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
 SWEEP_INTERVAL_S: Final = 1.0
+EXPIRY_INTERVAL_S: Final = 0.05  # the minimum time between two searches for expired calls
 DRAIN_POLL_S: Final = 0.01
 
 _SHUTDOWN_REASON: Final = "the server is shutting down"
@@ -100,6 +103,9 @@ class GrpcServer:
         self._unauthenticated: PendingConnections[Http2Connection] = PendingConnections()
         self._dirty: set[Http2Connection] = set()
         self._flusher = trio.lowlevel.ParkingLot()
+        # The timer that all calls without a task share, and the earliest of their deadlines.
+        self._expiry_timer = trio.CancelScope()
+        self._expiry_s = inf
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._log_limit = LogRateLimiter()
 
@@ -112,7 +118,7 @@ class GrpcServer:
         with closing(system.open_poller()) as self._epoll:
             try:
                 async with trio.open_nursery() as self._nursery:
-                    for task in (self._read_ready, self._flush_dirty, self._sweep):
+                    for task in (self._read_ready, self._flush_dirty, self._sweep, self._expire):
                         self._nursery.start_soon(task)
                     async with trio.open_nursery() as accept_nursery:
                         accept_nursery.start_soon(self._accept, listener)
@@ -142,8 +148,18 @@ class GrpcServer:
 
     # --- for connections and streams -------------------------------------------------------------
 
-    def start_call(self, stream: Stream) -> None:
-        self._nursery.start_soon(stream.run, self._service, name="grpc call")
+    def start_calls(self, streams: list[Stream]) -> None:
+        service = self._service
+        for stream in streams:
+            if not stream.try_start(service):
+                stream.continue_in_task(service.serve)
+            elif stream.deadline < self._expiry_s:
+                self._expiry_s = stream.deadline
+                self._expiry_timer.deadline = stream.deadline
+
+    def start_task(self, stream: Stream, serve: Callable[[GrpcCall], Awaitable[None]]) -> None:
+        with suppress(RuntimeError):  # The nursery has closed, and `run` is about to end the call.
+            self._nursery.start_soon(stream.run, serve, name="grpc call")
 
     def flush_soon(self, connection: Http2Connection) -> None:
         """Schedule a flush, which sends the connection's output and updates its memory use."""
@@ -341,6 +357,21 @@ class GrpcServer:
                     self._keep_alive(connection, now_s - connection.last_received_s)
                 elif now_s - connection.last_used_s >= limits.idle_timeout_s:
                     self._close(connection, "idle", ErrorCode.NO_ERROR)
+
+    async def _expire(self) -> None:
+        """End the calls that have no task once their deadlines have passed."""
+        while True:
+            with self._expiry_timer:
+                await trio.sleep_forever()
+            now_s, self._expiry_s = trio.current_time(), inf
+            for connection in self._transports:
+                for stream in [call for call in connection.streams.values() if not call.has_task]:
+                    if stream.deadline <= now_s:
+                        stream.finish(TIMEOUT_TRAILERS)
+                    else:
+                        self._expiry_s = min(self._expiry_s, stream.deadline)
+            self._expiry_timer = trio.CancelScope(deadline=self._expiry_s)
+            await trio.sleep(EXPIRY_INTERVAL_S)
 
     def _keep_alive(self, connection: Http2Connection, silent_s: float) -> None:
         if not connection.pinged and silent_s >= self.limits.keepalive_s:

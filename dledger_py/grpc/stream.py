@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from math import inf
 from struct import Struct
 from typing import TYPE_CHECKING, Final
@@ -17,7 +18,7 @@ import structlog
 import trio
 
 from dledger_py.grpc import frames, headers
-from dledger_py.grpc.calls import GrpcError, GrpcStatus, Service
+from dledger_py.grpc.calls import Cancellable, GrpcCall, GrpcError, GrpcStatus, Service
 from dledger_py.grpc.frames import INITIAL_WINDOW_BYTES, ErrorCode, Http2Error
 
 if TYPE_CHECKING:
@@ -29,13 +30,13 @@ CALL_BYTES: Final = 8 << 10
 """The memory overhead of a call's task, excluding the headers and messages."""
 
 _PREFIX: Final = Struct(">BI")  # whether the message is compressed, and its length
-_TIMEOUT_TRAILERS: Final = headers.encode_trailers(
+TIMEOUT_TRAILERS: Final = headers.encode_trailers(
     GrpcStatus.DEADLINE_EXCEEDED, "the deadline has passed"
 )
 
 
 class Stream:
-    """Implements `GrpcCall` for the service. The remaining methods are used by the connection."""
+    """Implements `TasklessCall` for the service. The other methods are used by the connection."""
 
     def __init__(
         self,
@@ -52,8 +53,9 @@ class Stream:
         self.opened_s = connection.last_received_s
         self.unsent: bytes | memoryview = b""
         self.window_offset = 0  # the send window minus the client's initial window size
+        self.has_task = False
         self._connection = connection
-        self._scope: trio.CancelScope | None = None  # set while the task is running
+        self._work: Cancellable | None = None  # the task's scope, or the result of `try_start`
         self._changes: trio.lowlevel.ParkingLot | None = None
         self._received = bytearray()
         self._receive_window = INITIAL_WINDOW_BYTES
@@ -62,27 +64,45 @@ class Stream:
         self._request_ended = self._responding = self._closed = False
         connection.call_bytes += self._overhead_bytes
 
-    async def run(self, service: Service) -> None:
+    def try_start(self, service: Service) -> bool:
+        """Offer the call to the service without a task, and return False if it still needs one."""
+        if self._closed:
+            return True
+        try:
+            if (timeout := self.metadata.get("grpc-timeout")) is not None:
+                self.deadline = self.opened_s + headers.parse_timeout_s(timeout)
+            received = self._received
+            length = len(received) - _PREFIX.size
+            if (
+                not self._request_ended
+                or not 0 <= length <= self._connection.server.message_bytes_max
+                or _PREFIX.unpack_from(received) != (0, length)
+            ):
+                return False
+            work = service.try_start(self, bytes(received[_PREFIX.size :]))
+        except Exception as error:
+            self.fail(error)
+            return True
+        if self._closed or self.has_task:
+            return True
+        self._work = work
+        return work is not None
+
+    async def run(self, serve: Callable[[GrpcCall], Awaitable[None]]) -> None:
         """Run the call. This is the main function of the call's task."""
         if self._closed:
             return
-        if (timeout := self.metadata.get("grpc-timeout")) is not None:
-            try:
-                self.deadline = self.opened_s + headers.parse_timeout_s(timeout)
-            except GrpcError as error:
-                self.finish(self._trailers_for(error))
-                return
-        self._scope = scope = trio.CancelScope(deadline=self.deadline)
+        self._work = scope = trio.CancelScope(deadline=self.deadline)
         with scope:
             trailers = headers.OK_TRAILERS
             try:
-                await service.serve(self)
+                await serve(self)
             except Exception as error:
                 trailers = self._trailers_for(error)
             while self.unsent:
                 await self._wait_changed()
-        self._scope = None
-        self.finish(_TIMEOUT_TRAILERS if scope.cancelled_caught else trailers)
+        self._work = None
+        self.finish(TIMEOUT_TRAILERS if scope.cancelled_caught else trailers)
 
     def _trailers_for(self, error: Exception) -> bytes:
         while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
@@ -127,6 +147,24 @@ class Stream:
             connection.write_headers(self.id, headers.RESPONSE)
         self.unsent = b"".join([_PREFIX.pack(0, len(message)) + message for message in messages])
         connection.send_message(self)
+
+    def complete(self, message: bytes, /) -> None:
+        self._work = None
+        if self._closed:
+            return
+        if self._connection.try_write_response(self, message):
+            self.close()
+        else:
+            self.continue_in_task(lambda call: call.send(message))
+
+    def fail(self, error: Exception, /) -> None:
+        self._work = None
+        self.finish(self._trailers_for(error))
+
+    def continue_in_task(self, serve: Callable[[GrpcCall], Awaitable[None]], /) -> None:
+        self._work, self.has_task = None, True
+        if not self._closed:
+            self._connection.server.start_task(self, serve)
 
     def mark_authenticated(self) -> None:
         if self._connection.unauthenticated:
@@ -183,8 +221,9 @@ class Stream:
             )
         self._received += content
         self._connection.call_bytes += len(content)
-        self._request_ended = bool(flags & frames.END_STREAM)
-        self.wake()
+        self._request_ended = flags & frames.END_STREAM != 0
+        if self._changes is not None:
+            self._changes.unpark_all()
 
     def finish(self, trailers: bytes) -> None:
         """Complete the call with a status, or reset it if a message is only partly sent."""
@@ -201,7 +240,7 @@ class Stream:
         self.close()
 
     def close(self) -> None:
-        """Free the stream's memory and cancel its task, without notifying the client."""
+        """Free the stream's memory and cancel its work, without notifying the client."""
         self._closed = True
         used_bytes = (
             self._overhead_bytes + self._current_bytes + len(self._received) + len(self.unsent)
@@ -210,6 +249,8 @@ class Stream:
         self._received.clear()
         self.unsent, self._current_bytes = b"", 0
         self._connection.forget(self)
-        if self._scope is not None:
-            self._scope.cancel()
-        self.wake()
+        if self._work is not None:
+            self._work.cancel()
+            self._work = None
+        if self._changes is not None:
+            self._changes.unpark_all()

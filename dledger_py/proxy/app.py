@@ -15,6 +15,7 @@ import trio
 
 from dledger_py.actors import FailStop
 from dledger_py.proxy.config import ProxyConfig
+from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.client_tls import ClientTls
@@ -47,10 +48,12 @@ async def serve(config: ProxyConfig) -> None:
         trio.lowlevel.spawn_system_task(process.return_freed_memory)
         process.freeze_heap()
         process.announce_ready(addresses=[_address_of(listener)])
-        await _run(config, listener, tls)
+        await _run(config, listener, tls, None)
 
 
-async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
+async def serve_in_broker(
+    config: ProxyConfig, listener: socket.socket, local_servers: LocalServers | None = None
+) -> None:
     """Run the proxy until cancelled, restarting it after a failure."""
     pause_s = RESTART_DELAY_MIN_S
     tls: ClientTls | None = None
@@ -63,7 +66,7 @@ async def serve_in_broker(config: ProxyConfig, listener: socket.socket) -> None:
                     tls = await trio.to_thread.run_sync(ClientTls.of, config.tls)
                 await trio.lowlevel.wait_readable(listener)
                 await trio.to_thread.run_sync(_import_modules)
-                await _run(config, listener, tls)
+                await _run(config, listener, tls, local_servers)
             except* Exception:
                 log.exception("proxy.failed", restart_in_s=pause_s)
             await trio.sleep(pause_s)
@@ -92,7 +95,12 @@ def _import_modules() -> None:
     importlib.import_module("dledger_py.proxy.service")
 
 
-async def _run(config: ProxyConfig, listener: socket.socket, tls: ClientTls | None) -> None:
+async def _run(
+    config: ProxyConfig,
+    listener: socket.socket,
+    tls: ClientTls | None,
+    local_servers: LocalServers | None,
+) -> None:
     """Serve until cancelled. The service is shielded briefly so that open calls can finish."""
     from dledger_py.grpc.limits import GrpcLimits
     from dledger_py.grpc.server import GrpcServer
@@ -108,7 +116,9 @@ async def _run(config: ProxyConfig, listener: socket.socket, tls: ClientTls | No
             await trio.to_thread.run_sync(tls.files.reload_and_log)
             nursery.start_soon(tls.files.watch, RealHost())
         with shield:
-            async with open_service(config.namesrv, access=config.access, tls=tls) as service:
+            async with open_service(
+                config.namesrv, access=config.access, tls=tls, local_servers=local_servers
+            ) as service:
                 server = GrpcServer(
                     service,
                     acceptor,

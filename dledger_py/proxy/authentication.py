@@ -9,6 +9,7 @@ Source: RocketMQ's DefaultAuthenticationContextBuilder.java, which accepts any t
 
 import hmac
 import re
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Final
 
@@ -48,36 +49,58 @@ class Authenticator:
 
         **Raises** ProxyError if authentication fails or the client id is invalid.
         """
-        users, metadata, credentials = self._users, call.metadata, None
+        users, credentials = self._users, None
         if users:
             await users.wait_loaded()
-            name = match[1] if (match := _USER.search(metadata.get("authorization", ""))) else ""
+            name = _user_name(call)
             try:
                 credentials = await self._verify(users, name, call)
             except AccessDenied as denied:
                 users.log_refusal(name, call.remote[0], denied.reason)
                 if users.enforces:
                     raise ProxyError(pb.UNAUTHORIZED, str(denied)) from None
+        return self._caller(call, credentials)
+
+    def try_authenticate(self, call: GrpcCall) -> Caller | None:
+        """Like `authenticate_call`, for a call that has a valid signature or does not need one.
+
+        The signer must already have signed a call on the same connection. In all other cases,
+        return None without any side effects.
+        """
+        users = self._users
+        if users is None:
+            return self._caller(call, None)
+        if not users.is_loaded:
+            return None
+        if not (name := _user_name(call)):
+            return None if users.checks else self._caller(call, None)
+        credentials = self._signers.get(call.remote)
+        if credentials is None or credentials.access_key != name:
+            return None
+        secret = credentials.secret_key.encode()
+        signed_at = call.metadata.get("x-mq-date-time", "")
+        if secret in _secrets_of(users, name) and _matches(secret, signed_at, _signature(call)):
+            with suppress(AccessDenied):
+                if self._is_recent(_parse_time_ms(signed_at)):
+                    return self._caller(call, credentials)
+        return None
+
+    def _caller(self, call: GrpcCall, credentials: Credentials | None) -> Caller:
         call.mark_authenticated()
+        metadata = call.metadata
         client_id = metadata.get("x-mq-client-id", "")
         if not client_id.strip():
             raise ProxyError(pb.CLIENT_ID_REQUIRED, "client id cannot be empty")
         if len(client_id) > CLIENT_ID_CHARS_MAX:
             raise ProxyError(pb.BAD_REQUEST, f"client id exceeds {CLIENT_ID_CHARS_MAX} characters")
-        return Caller(client_id, metadata, call.remote, call.deadline, users, credentials)
+        return Caller(client_id, metadata, call.remote, call.deadline, self._users, credentials)
 
     async def _verify(self, users: UserTables, name: str, call: GrpcCall) -> Credentials:
         if not name:
             raise AccessDenied("no access key")
         signed_at = call.metadata.get("x-mq-date-time", "")
         signed_ms = _parse_time_ms(signed_at)
-        match = _SIGNATURE.search(call.metadata["authorization"])
-        signature = bytes.fromhex(match[1]) if match else b""
-        secrets = [
-            account.secret
-            for account in users.find(name)
-            if account.secret and account.user.enabled
-        ]
+        signature, secrets = _signature(call), _secrets_of(users, name)
         if not secrets:
             _matches(b"", signed_at, signature)  # Take as long as for an invalid signature.
             raise AccessDenied("unknown access key, or the user is disabled")
@@ -117,6 +140,20 @@ class Authenticator:
                 f"{abs(ahead_ms) // 3_600_000} hours {'ahead' if ahead_ms > 0 else 'behind'}"
             )
             raise AccessDenied(reason, f"{reason} ({difference}); correct the client's clock")
+
+
+def _user_name(call: GrpcCall) -> str:
+    return match[1] if (match := _USER.search(call.metadata.get("authorization", ""))) else ""
+
+
+def _signature(call: GrpcCall) -> bytes:
+    match = _SIGNATURE.search(call.metadata["authorization"])
+    return bytes.fromhex(match[1]) if match else b""
+
+
+def _secrets_of(users: UserTables, name: str) -> list[bytes]:
+    accounts = users.find(name)
+    return [account.secret for account in accounts if account.secret and account.user.enabled]
 
 
 def _matches(secret: bytes, text: str, signature: bytes) -> bool:

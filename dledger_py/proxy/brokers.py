@@ -22,7 +22,7 @@ from attrs import frozen
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import CallTimedOut, ClientError, ConnectionLost
-from dledger_py.client.transport.connection import Connection, HeaderT, Reply
+from dledger_py.client.transport.connection import Connection, HeaderT, Reply, ResponseHandler
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, BackOff
 from dledger_py.proxy.clocks import BrokerClocks
@@ -149,6 +149,10 @@ class Brokers:
             await self._name_servers.refresh()
         return broker in self._name_servers.groups
 
+    def is_known(self, broker: str) -> bool:
+        """Like `exists`, but without querying the name servers."""
+        return broker in self._name_servers.groups
+
     def has_leader(self, broker: str) -> bool:
         group = self._name_servers.groups.get(broker)
         return group is not None and group.leader is not None
@@ -200,17 +204,58 @@ class Brokers:
     ) -> Frame:
         """Like `call`, but with raw header fields. Error responses are returned, not raised."""
         fields = sender.signed(fields, body)
-        deadline, failures = sender.deadline, 0
-        while True:
+        try:
+            return await self._attempt(broker, code, fields, body, wait_s)
+        except Transient as error:
+            return await self.retry(error, sender.deadline, broker, code, fields, body, wait_s)
+
+    def try_start(
+        self, broker: str, code: int, fields: dict[str, str], body: bytes, handler: ResponseHandler
+    ) -> tuple[Connection, int] | None:
+        """Make the first attempt of a short request, and report its outcome to `handler`.
+
+        `fields` must be signed. Return the connection and the request id, or None if the request
+        cannot be sent immediately. After a failure, call `record_failure` and then `retry`.
+        """
+        group = self._name_servers.groups.get(broker)
+        if group is None:
+            return None
+        connection = self._short_requests.get_if_open(self._members.address(group))
+        if connection is None:
+            return None
+        opaque = connection.next_opaque()
+        data = _encode(code, opaque, fields, body)
+        if not connection.try_start(opaque, data, ATTEMPT_TIMEOUT_S, handler):
+            return None
+        return connection, opaque
+
+    def record_failure(self, broker: str, address: str, reason: str) -> Transient:
+        """Prefer another member for the next attempt, and return the error of the failed one."""
+        if group := self._name_servers.groups.get(broker):
+            self._members.failed(group, address)
+        return Transient(reason)
+
+    async def retry(
+        self,
+        error: Transient,
+        deadline: float,
+        broker: str,
+        code: int,
+        fields: dict[str, str],
+        body: bytes,
+        wait_s: float = 0.0,
+    ) -> Frame:
+        """Repeat a signed request, whose first attempt failed with `error`, until the deadline."""
+        if deadline == inf:
+            deadline = trio.current_time() + CALL_TIMEOUT_S
+        failures = 1
+        while trio.current_time() < deadline - DEADLINE_MARGIN_S:
+            await self.pause(failures)
             try:
                 return await self._attempt(broker, code, fields, body, wait_s)
-            except Transient:
-                if deadline == inf:
-                    deadline = trio.current_time() + CALL_TIMEOUT_S
-                if trio.current_time() >= deadline - DEADLINE_MARGIN_S:
-                    raise
-            failures += 1
-            await self.pause(failures)
+            except Transient as next_error:
+                error, failures = next_error, failures + 1
+        raise error
 
     async def pause(self, failures: int) -> None:
         """Back off before the next attempt."""
@@ -231,18 +276,15 @@ class Brokers:
         try:
             connection = connections.get_if_open(address) or await connections.get(address)
             opaque = connection.next_opaque()
-            data = encode_request(code, opaque, fields, body)
-            if len(data) > FRAME_SIZE_MAX:  # The broker would close this shared connection.
-                raise ProxyError(pb.BAD_REQUEST, f"the request is too large ({len(data)} bytes)")
+            data = _encode(code, opaque, fields, body)
             response = await connection.exchange(opaque, data, wait_s + timeout_s)
-            if not response.code or not _is_transient(response):
+            connections.use_local_server(connection)
+            if not response.code or not is_transient(response):
                 return response
             reason = f"{address}: {response.remark}"
         except ClientError as error:
             reason = str(error)
-        if broker in groups:
-            self._members.failed(groups[broker], address)
-        raise Transient(reason)
+        raise self.record_failure(broker, address, reason)
 
 
 async def _abort_if_unresponsive(connection: Connection) -> None:
@@ -255,7 +297,15 @@ async def _abort_if_unresponsive(connection: Connection) -> None:
         pass
 
 
-def _is_transient(response: Frame) -> bool:
+def _encode(code: int, opaque: int, fields: dict[str, str], body: bytes) -> bytes:
+    data = encode_request(code, opaque, fields, body)
+    if len(data) > FRAME_SIZE_MAX:  # The broker would close this shared connection.
+        raise ProxyError(pb.BAD_REQUEST, f"the request is too large ({len(data)} bytes)")
+    return data
+
+
+def is_transient(response: Frame) -> bool:
+    """Check whether another attempt may succeed where this error response was received."""
     if response.code == ResponseCode.SERVICE_NOT_AVAILABLE:
         return PERMANENT_FIELD not in response.fields
     return response.code == ResponseCode.GO_AWAY or response.remark == OUTCOME_UNKNOWN

@@ -46,9 +46,14 @@ class Cache(Generic[KeyT, ValueT]):
 
     async def get(self, key: KeyT) -> ValueT:
         """Return a recent value. For a key that is used regularly, this method does not block."""
+        value = self.get_if_recent(key)
+        return await self.current(key) if value is None else value
+
+    def get_if_recent(self, key: KeyT) -> ValueT | None:
+        """Like `get`, but return None instead of blocking."""
         entry = self._entries.get(key)
         if entry is None or (age_s := trio.current_time() - entry[0]) > STALE_AFTER_S:
-            return await self.current(key)
+            return None
         if age_s > REFRESH_AFTER_S and len(self._loads) < LOADS_MAX:
             self._start(key)
         return entry[1]

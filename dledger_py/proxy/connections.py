@@ -1,6 +1,7 @@
 """The proxy's connections to brokers and name servers."""
 
 from typing import Final
+from weakref import WeakSet
 
 import trio
 
@@ -9,6 +10,7 @@ from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
+from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
 CONNECT_TIMEOUT_S: Final = 1.0  # After this, the caller tries another server.
@@ -22,16 +24,33 @@ class Connections(Pool):
     """
 
     def __init__(
-        self, nursery: trio.Nursery, keys: ClusterKeys | None, tls: ClientTls | None
+        self,
+        nursery: trio.Nursery,
+        keys: ClusterKeys | None,
+        tls: ClientTls | None,
+        local_servers: LocalServers | None = None,
     ) -> None:
         credentials = Credentials(SERVER_USER, keys.server_secrets[0]) if keys else None
         super().__init__(nursery, credentials=credentials)
         self.keys = keys
         self._certificates = tls
+        self._local_servers = local_servers
+        self._examined: WeakSet[Connection] = WeakSet()
 
     def handle_requests(self, on_request: OnRequest) -> None:
         """Set the handler for the servers' requests. Call this before opening any connection."""
         self._on_request = on_request
+
+    def use_local_server(self, connection: Connection) -> None:
+        """Bypass the socket of a connection if it leads to a broker in this process.
+
+        Call this after receiving a response, which shows that the broker has accepted it.
+        """
+        servers = self._local_servers
+        if servers is None or connection in self._examined or connection.closed:
+            return
+        if servers.try_attach(connection):
+            self._examined.add(connection)
 
     async def get(self, address: str) -> Connection:
         """Return the connection to an address, opening it if necessary.

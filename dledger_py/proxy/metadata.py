@@ -99,6 +99,11 @@ class Metadata:
         topic = await self._topics.get(name)
         return topic if topic.exists else await self._topics.current(name)
 
+    def cached_topic(self, name: str) -> Topic | None:
+        """Like `topic`, but return None instead of blocking."""
+        topic = self._topics.get_if_recent(name)
+        return topic if topic is not None and topic.exists else None
+
     async def current_topic(self, name: str) -> Topic:
         return await self._topics.current(name)
 

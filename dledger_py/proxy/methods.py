@@ -8,6 +8,8 @@ from google.protobuf.message import DecodeError, Message
 
 from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
 from dledger_py.proxy.callers import Caller
+from dledger_py.proxy.statuses import ProxyError
+from dledger_py.remoting.wire.frame import Frame
 
 RequestT = TypeVar("RequestT", bound=Message)
 
@@ -27,6 +29,28 @@ class Method(Protocol):
         """
 
 
+class Translation(Protocol):
+    """The single broker request that a call needs, and the conversion of its outcome."""
+
+    @property
+    def broker(self) -> str: ...
+
+    @property
+    def code(self) -> int: ...
+
+    @property
+    def fields(self) -> dict[str, str]: ...
+
+    @property
+    def body(self) -> bytes: ...
+
+    def respond(self, outcome: Frame | ProxyError, /) -> Message:
+        """Return the call's response, given the broker's response or the reason for its absence.
+
+        **Raises** ProxyError to respond with only an error status.
+        """
+
+
 @frozen
 class Unary(Generic[RequestT]):
     """A method with one request, whose handler returns the response."""
@@ -34,6 +58,10 @@ class Unary(Generic[RequestT]):
     request: type[RequestT]
     response: type[Message]
     handler: Callable[[Caller, RequestT], Awaitable[Message]]
+    translate: Callable[[Caller, RequestT], Translation | None] | None = None
+    """An alternative to `handler` that does not block. It may raise ProxyError like `handler`. If
+    it returns None, it has had no effect, and the call is passed to `handler`.
+    """
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:
         response = await self.handler(caller, decode(self.request, await call.receive()))

@@ -1,6 +1,7 @@
 """Validates topic and group names. Source: RocketMQ's GrpcValidator.java, Validators.java."""
 
 import re
+from functools import lru_cache
 from typing import Final
 
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -9,6 +10,7 @@ from dledger_py.remoting.commands.lite import lite_name_error
 
 TOPIC_CHARS_MAX: Final = 127
 GROUP_CHARS_MAX: Final = 255
+CACHED_NAMES_MAX: Final = 1024  # Only valid names are cached, and those are short.
 HALF_TOPIC: Final = "RMQ_SYS_TRANS_HALF_TOPIC"
 
 _NAME: Final = re.compile("^[%|a-zA-Z0-9_-]+$")
@@ -29,6 +31,7 @@ _SYSTEM_TOPICS: Final = frozenset(
 )
 
 
+@lru_cache(maxsize=CACHED_NAMES_MAX)
 def check_topic(name: str) -> None:
     """Validate a topic name.
 
@@ -56,6 +59,7 @@ def check_lite_topic(name: str) -> None:
         raise ProxyError(pb.ILLEGAL_LITE_TOPIC, reason)
 
 
+@lru_cache(maxsize=CACHED_NAMES_MAX)
 def check_group(name: str) -> None:
     """Validate a consumer group name.
 

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 
 from dledger_py.access.settings import AccessSettings
-from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus
+from dledger_py.grpc.calls import Cancellable, GrpcCall, GrpcError, GrpcStatus, TasklessCall
 from dledger_py.proxy.authentication import Authenticator
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.clients.registrar import SessionRegistrar
@@ -18,7 +18,7 @@ from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.proxy.consume.methods import consumer_methods
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
-from dledger_py.proxy.methods import Method, Unary
+from dledger_py.proxy.methods import Method, Unary, decode
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.produce.send_handler import SendMessageHandler
 from dledger_py.proxy.produce.transactions import TransactionHandler
@@ -26,7 +26,9 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.route_handler import RouteHandler
 from dledger_py.proxy.sessions import Sessions
 from dledger_py.proxy.statuses import ProxyError
+from dledger_py.proxy.taskless import TasklessRequest, error_response
 from dledger_py.proxy.users import UserTables
+from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
 PATH: Final = "/apache.rocketmq.v2.MessagingService/"
@@ -42,6 +44,26 @@ class MessagingService:
         self.users = users
         self._authenticator = Authenticator(users, proxy.brokers)
         self._methods = {PATH + name: method for name, method in methods.items()}
+        self._taskless_methods = {
+            path: (method, method.translate)
+            for path, method in self._methods.items()
+            if isinstance(method, Unary) and method.translate
+        }
+
+    def try_start(self, call: TasklessCall, request: bytes) -> Cancellable | None:
+        """Send the broker request for a simple call, without a task. See `taskless`."""
+        if (found := self._taskless_methods.get(call.method)) is None:
+            return None
+        method, translate = found
+        try:
+            if (caller := self._authenticator.try_authenticate(call)) is None:
+                return None
+            if (translation := translate(caller, decode(method.request, request))) is None:
+                return None
+            return TasklessRequest(self.proxy.brokers, call, caller, method, translation)
+        except ProxyError as error:
+            call.complete(error_response(method, error))
+            return None
 
     async def serve(self, call: GrpcCall) -> None:
         """Handle one call. The request is read only after the caller has been authenticated."""
@@ -51,22 +73,27 @@ class MessagingService:
         try:
             await method.serve(await self._authenticator.authenticate_call(call), call)
         except ProxyError as error:
-            await call.send(method.response(status=error.status).SerializeToString())
+            await call.send(error_response(method, error))
 
 
 @asynccontextmanager
 async def open_service(
-    name_servers: Sequence[str], *, access: AccessSettings, tls: ClientTls | None
+    name_servers: Sequence[str],
+    *,
+    access: AccessSettings,
+    tls: ClientTls | None,
+    local_servers: LocalServers | None = None,
 ) -> AsyncIterator[MessagingService]:
     """Run the service for the cluster that uses these name servers.
 
-    The name servers and brokers do not have to be running yet.
+    The name servers and brokers do not have to be running yet. Requests to `local_servers` bypass
+    the socket.
 
     **Raises** SettingsError if the cluster key cannot be read.
     """
     keys = await trio.to_thread.run_sync(access.read_keys)
     async with trio.open_nursery() as nursery:
-        pools = [Connections(nursery, keys, tls) for _ in range(4)]
+        pools = [Connections(nursery, keys, tls, local_servers) for _ in range(4)]
         connections, long_polls, pops, registrations = pools
         name_server_client = NameServers(name_servers, connections)
         brokers = Brokers(
@@ -98,7 +125,12 @@ def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str,
         "QueryRoute": Unary(
             rpc.QueryRouteRequest, rpc.QueryRouteResponse, RouteHandler(proxy).query
         ),
-        "SendMessage": Unary(rpc.SendMessageRequest, rpc.SendMessageResponse, send_handler.send),
+        "SendMessage": Unary(
+            rpc.SendMessageRequest,
+            rpc.SendMessageResponse,
+            send_handler.send,
+            send_handler.translate,
+        ),
         "RecallMessage": Unary(
             rpc.RecallMessageRequest, rpc.RecallMessageResponse, send_handler.recall
         ),

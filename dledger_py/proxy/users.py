@@ -68,8 +68,17 @@ class UserTables:
         """Check whether the broker group is known to serve all clients without access control."""
         return not self.enforces and broker in self._tables
 
+    @property
+    def is_loaded(self) -> bool:
+        return self._loaded.is_set()
+
+    @property
+    def checks(self) -> bool:
+        """Whether a call without permission is rejected or at least logged."""
+        return self.enforces or self._settings.mode == "permissive"
+
     def log_refusal(self, user: str, source: str, reason: str) -> None:
-        if self.enforces or self._settings.mode == "permissive":
+        if self.checks:
             self.refusals.log(
                 user=user, source=source, code="gRPC", reason=reason, enforced=self.enforces
             )

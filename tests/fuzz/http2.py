@@ -23,7 +23,15 @@ from tests.fuzz import inputs
 from tests.grpc import wire
 
 GUIDED_BY = ("dledger_py.grpc",)
-WORDS = [inputs.SEPARATOR, b"grpc-timeout", b"/refuse", b"/large", b"/held", b"\x7f\xff\xff\xff"]
+WORDS = [
+    inputs.SEPARATOR,
+    b"grpc-timeout",
+    b"/refuse",
+    b"/large",
+    b"/held",
+    b"/now",
+    b"\x7f\xff\xff\xff",
+]
 
 # These are the options. Without them, a piece consists of a type, flags, a stream id and a payload.
 RAW, HPACK_ONLY = 1, 2
@@ -45,8 +53,17 @@ class Server:
         self.budget = MemoryBudget(1 << 20)
         self.nursery = nursery
 
-    def start_call(self, stream) -> None:
-        self.nursery.start_soon(stream.run, self)
+    def start_calls(self, streams) -> None:
+        for stream in streams:
+            if not stream.try_start(self):
+                stream.continue_in_task(self.serve)
+
+    def start_task(self, stream, serve) -> None:
+        self.nursery.start_soon(stream.run, serve)
+
+    def try_start(self, call, request: bytes) -> None:
+        if call.method == "/now":
+            call.complete(request)
 
     def flush_soon(self, connection: Http2Connection) -> None:
         """Do nothing, because the output is collected after each read."""
@@ -162,6 +179,7 @@ def seeds() -> list[bytes]:
     return [
         *(inputs.join(0, *call(1, path), end) for path in ("/echo", "/refuse", "/large", "/held")),
         inputs.join(0, *call(1, "/large"), *control),
+        inputs.join(RAW, wire.HELLO + wire.request(1, "/now") + wire.request(3, "/now")),
         inputs.join(0, *continued, end),
         inputs.join(0, *large, *7 * [piece(frames.DATA + FILLED, 0, 1)]),
         inputs.join(0, *(part for number in range(1, 13, 2) for part in call(number, "/held"))),

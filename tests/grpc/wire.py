@@ -71,6 +71,23 @@ class Echo:
     release: trio.Event = Factory(trio.Event)
     cancelled: trio.Event = Factory(trio.Event)
 
+    taskless: list = Factory(list)
+    abandoned: int = 0
+
+    def try_start(self, call, request):
+        match call.method:
+            case "/now":
+                call.complete(request)
+            case "/later":
+                self.taskless.append(call)
+                return self
+            case "/early-bug":
+                raise KeyError("secret")
+        return None
+
+    def cancel(self):
+        self.abandoned += 1
+
     async def serve(self, call):
         self.calls.append(call)
         try:
@@ -197,4 +214,4 @@ async def serving(*, tls=None, file=None, authenticates=False, **limits):
                 yield running
             nursery.cancel_scope.cancel()
     assert 0 == server.budget.used_bytes
-    assert not any(call._connection.call_bytes for call in service.calls)
+    assert not any(call._connection.call_bytes for call in service.calls + service.taskless)

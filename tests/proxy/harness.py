@@ -21,6 +21,7 @@ from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UserInfo
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.remoting.wire.message import decode_records
 from tests.access.acls import acl
 from tests.broker.running_brokers import PATIENCE_S, brokers, dial, pull
@@ -52,6 +53,10 @@ def signed(user, secret, at=None):
     return {"x-mq-date-time": at, "authorization": f"MQv2-HMAC-SHA1 {items}"}
 
 
+def _serialised(request):
+    return request if isinstance(request, bytes) else request.SerializeToString()
+
+
 class MemoryCall:
     """An in-memory gRPC call. The client uses `write`, `read` and `close`."""
 
@@ -60,6 +65,8 @@ class MemoryCall:
         self.deadline = trio.current_time() + timeout_s
         self.authenticated = False
         self.answers = []
+        self.started = trio.Event()  # set once the part without a task is over
+        self.serve = None  # the function that the call's task runs, if it needed one
         self._response = getattr(rpc, f"{name}Response", rpc.TelemetryCommand)
         self._written, self._requests = trio.open_memory_channel(inf)
         self._sent, self._unread = trio.open_memory_channel(inf)
@@ -76,9 +83,34 @@ class MemoryCall:
     def mark_authenticated(self):
         self.authenticated = True
 
+    def complete(self, data):
+        self.answers.append(self._response.FromString(data))
+        self.started.set()
+
+    def fail(self, error):
+        raise error
+
+    def continue_in_task(self, serve):
+        self.serve = serve
+        self.started.set()
+
+    async def run(self, service, request):
+        """Offer the call without a task first, like the gRPC server."""
+        work = service.try_start(self, _serialised(request))
+        if work is None and not self.started.is_set():
+            self.serve = service.serve
+        else:
+            try:
+                await self.started.wait()
+            except trio.Cancelled:
+                if not self.started.is_set():
+                    work.cancel()
+                raise
+        if self.serve is not None:
+            await self.serve(self)
+
     def write(self, request):
-        is_raw = isinstance(request, bytes)
-        self._written.send_nowait(request if is_raw else request.SerializeToString())
+        self._written.send_nowait(_serialised(request))
 
     def close(self):
         self._written.send_nowait(None)
@@ -93,10 +125,11 @@ class Client:
 
     async def stream(self, request, timeout_s=PATIENCE_S, name=None):
         """Send the request and return all of its responses."""
-        call = MemoryCall(self, name or type(request).__name__.removesuffix("Request"), timeout_s)
+        name = name or type(request).__name__.removesuffix("Request")
+        self.last_call = call = MemoryCall(self, name, timeout_s)
         call.write(request)
         call.close()
-        await self.service.serve(call)
+        await call.run(self.service, request)
         return call.answers
 
     async def call(self, request, timeout_s=PATIENCE_S):
@@ -132,11 +165,16 @@ class Site:
         self.credentials = Credentials(SERVER_USER, keys.server_secrets[0]) if keys else None
         self.service = None
 
-    async def start_service(self, access=None):
-        """Start another proxy."""
+    async def start_service(self, access=None, local_servers=None):
+        """Start another proxy. By default, it reaches the brokers through sockets."""
 
         async def run(task_status):
-            opening = open_service([self.name_server], access=access or self.access, tls=None)
+            opening = open_service(
+                [self.name_server],
+                access=access or self.access,
+                tls=None,
+                local_servers=local_servers,
+            )
             async with opening as service:
                 task_status.started(service)
                 await trio.sleep_forever()
@@ -188,7 +226,8 @@ async def open_site(folder, size=1, *, secured=False, **settings):
     async with trio.open_nursery() as nursery:
         ((host, port),) = await nursery.start(NameServer(config).run)
         async with _open_group(nursery, folder, size, f"{host}:{port}", access, settings) as site:
-            site.service = await site.start_service()
+            contexts = [member.broker.context for member in site.group.members.values()]
+            site.service = await site.start_service(local_servers=LocalServers(contexts))
             yield site
         nursery.cancel_scope.cancel()
 

@@ -75,7 +75,7 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
     failures = [RuntimeError("a bug")]
 
     @asynccontextmanager
-    async def open_service(name_servers, *, access, tls):
+    async def open_service(name_servers, *, access, tls, local_servers):
         if failures:
             raise failures.pop()
         yield Echo()

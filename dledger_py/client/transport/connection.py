@@ -34,7 +34,7 @@ import struct
 from collections.abc import AsyncIterator, Callable, Collection
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Generic, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import anyio
 import anyio.lowlevel
@@ -132,6 +132,17 @@ exception that it raises propagates out of the `open_connection` block. Use
 """
 
 
+class ResponseHandler(Protocol):
+    """Receives the outcome of a request. It must not block, raise or use the connection."""
+
+    sent_at: float
+    due: float
+
+    def set_response(self, frame: Frame) -> None: ...
+
+    def fail(self, error: Exception) -> None: ...
+
+
 @frozen
 class Reply(Generic[HeaderT]):
     """A server's response to a call."""
@@ -171,9 +182,10 @@ class Connection:
         self._credentials = credentials
         self._opaque = 0
         self._make_call, self._now = pending_call.for_running_loop()
-        self._pending: dict[int, pending_call.PendingCall] = {}
+        self._pending: dict[int, ResponseHandler] = {}
         self._out: list[bytes] = []
         self._out_bytes = 0
+        self._on_unsent: Callable[[], None] | None = None  # See `bypass_socket`.
         self._write_needed = anyio.Event()
         self._sweep_needed = anyio.Event()
         self._sweep_due = -math.inf  # A call with an earlier deadline must set `_sweep_needed`.
@@ -275,6 +287,28 @@ class Connection:
             self._pending.pop(opaque, None)
             raise
 
+    def try_start(
+        self, opaque: int, data: bytes, timeout_s: float, handler: ResponseHandler
+    ) -> bool:
+        """Like `exchange`, but report the outcome to *handler* instead of waiting for it.
+
+        Return False without sending anything if the connection is closed or congested.
+        """
+        pending = self._pending
+        if self._out_bytes > OUT_BYTES_MAX or len(pending) >= PENDING_MAX or self._reason:
+            return False
+        handler.sent_at = now = self._now()
+        handler.due = now + timeout_s
+        self._write_nowait(data)
+        if not pending:
+            self._sweep_needed.set()
+        pending[opaque] = handler
+        return True
+
+    def forget(self, opaque: int) -> None:
+        """Drop the handler of a request that was sent with `try_start`."""
+        self._pending.pop(opaque, None)
+
     async def send_oneway(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
         """Send *request* one-way. There is no response, and the request may be lost.
 
@@ -340,7 +374,7 @@ class Connection:
         if self._reason is not None:
             raise self._reason()
         if not self._out:
-            self._write_needed.set()
+            (self._on_unsent or self._write_needed.set)()
         self._out.append(data)
         self._out_bytes += len(data)
         self._requests += 1
@@ -359,6 +393,33 @@ class Connection:
             f"cannot send the request within {timeout_s:g} s: the connection to {self.address} "
             "is congested"
         )
+
+    # --- for a server in the same event loop -----------------------------------------------------
+
+    def socket_addresses(self) -> tuple[tuple[str, int], tuple[str, int]]:
+        """Return the local and the remote address of the open socket."""
+        local = self._stream.extra(SocketAttribute.local_address)
+        remote = self._stream.extra(SocketAttribute.remote_address)
+        return (str(local[0]), int(local[1])), (str(remote[0]), int(remote[1]))
+
+    def bypass_socket(self, on_unsent: Callable[[], None]) -> None:
+        """Call *on_unsent* instead of writing to the socket. The server must use `take_unsent`."""
+        self._on_unsent = on_unsent
+
+    def take_unsent(self) -> bytes:
+        """Remove and return the frames that are waiting to be sent."""
+        data = b"".join(self._out)
+        self._out.clear()
+        self._out_bytes = 0
+        if not self._capacity_freed.is_set():
+            self._capacity_freed.set()
+        return data
+
+    def deliver(self, frames: list[Frame]) -> None:
+        """Process frames as if they had been read from the socket."""
+        if self._reason is None:
+            self._received_at = self._now()
+            self._dispatch(frames)
 
     # --- the tasks -------------------------------------------------------------------------------
 
@@ -454,12 +515,8 @@ class Connection:
                 self._write_needed = anyio.Event()
                 await self._write_needed.wait()
                 self._idle = anyio.Event()
-            data = b"".join(self._out)
-            self._out.clear()
-            self._out_bytes = 0
+            data = self.take_unsent()
             self._sends += 1
-            if not self._capacity_freed.is_set():
-                self._capacity_freed.set()
             try:
                 await self._stream.send(data)
             except (*_STREAM_ENDED, ssl.SSLError) as error:

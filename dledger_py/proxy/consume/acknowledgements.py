@@ -6,7 +6,7 @@ Source: RocketMQ's AckMessageActivity.java, ChangeInvisibleDurationActivity.java
 ForwardMessageToDLQActivity.java.
 """
 
-from typing import Final
+from typing import ClassVar, Final
 
 import trio
 from attrs import define
@@ -14,13 +14,51 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
-from dledger_py.proxy.consume.receipts import ReceiptHandle, checked_invisible_ms, decode_receipt
+from dledger_py.proxy.consume.receipts import (
+    ReceiptHandle,
+    check_acknowledged,
+    checked_invisible_ms,
+    decode_receipt,
+)
 from dledger_py.proxy.consume.renewals import CONCURRENT_REQUESTS_MAX, Renewals
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
+from dledger_py.remoting.commands.pop import AckMessage
+from dledger_py.remoting.wire.frame import Frame
 
 ENTRIES_MAX: Final = 1_024  # per request, although clients send only one
+
+_SINGLE_OK_RESPONSE: Final = rpc.AckMessageResponse(
+    status=common_status([OK]), entries=[rpc.AckMessageResultEntry(status=OK)]
+).SerializeToString()
+"""A serialised success response for one entry. Parsing it is cheaper than building a new one."""
+
+
+@define(eq=False)
+class _Ack:
+    """The acknowledgement of one message. It implements `Translation`."""
+
+    code: ClassVar[int] = int(AckMessage.code)
+    body: ClassVar[bytes] = b""
+
+    broker: str
+    fields: dict[str, str]
+    message_id: str
+    receipt_handle: str
+
+    def respond(self, outcome: Frame | ProxyError) -> rpc.AckMessageResponse:
+        response = rpc.AckMessageResponse.FromString(_SINGLE_OK_RESPONSE)
+        result = response.entries[0]
+        result.message_id, result.receipt_handle = self.message_id, self.receipt_handle
+        try:
+            if isinstance(outcome, ProxyError):
+                raise outcome
+            check_acknowledged(outcome)
+        except ProxyError as error:
+            result.status.CopyFrom(error.status)
+            response.status.CopyFrom(common_status([result.status]))
+        return response
 
 
 @define(eq=False)
@@ -60,6 +98,25 @@ class AckMessageHandler:
             await work()
         status = common_status(result.status for result in results)
         return rpc.AckMessageResponse(status=status, entries=results)
+
+    def translate(self, caller: Caller, request: rpc.AckMessageRequest) -> _Ack | None:
+        """Prepare a call that has one valid and unexpired handle. See `Unary.translate`."""
+        entries = request.entries
+        if len(entries) != 1:
+            return None
+        entry, topic, group = entries[0], request.topic, request.group
+        text = entry.receipt_handle
+        try:
+            receipt = decode_receipt(text, group=group.name, topic=topic.name)
+        except ProxyError:
+            return None
+        broker = receipt.handle.broker_name
+        if not self.brokers.is_known(broker) or receipt.seems_expired(self.brokers):
+            return None
+        caller.topic(topic, SUB)
+        caller.group(group)
+        fields = self.renewals.end(caller, receipt).ack_fields()
+        return _Ack(broker, fields, entry.message_id, text)
 
     async def change(
         self, caller: Caller, request: rpc.ChangeInvisibleDurationRequest

@@ -32,7 +32,9 @@ def consumer_methods(proxy: ProxyContext) -> dict[str, Method]:
         "ReceiveMessage": Streaming(
             rpc.ReceiveMessageRequest, rpc.ReceiveMessageResponse, receive_handler.receive
         ),
-        "AckMessage": Unary(rpc.AckMessageRequest, rpc.AckMessageResponse, ack_handler.ack),
+        "AckMessage": Unary(
+            rpc.AckMessageRequest, rpc.AckMessageResponse, ack_handler.ack, ack_handler.translate
+        ),
         "ChangeInvisibleDuration": Unary(
             rpc.ChangeInvisibleDurationRequest,
             rpc.ChangeInvisibleDurationResponse,

@@ -18,7 +18,7 @@ from dledger_py.client.subscriptions import RETRY_PREFIX
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.proto import definition_pb2 as pb
-from dledger_py.proxy.statuses import ProxyError, Transient
+from dledger_py.proxy.statuses import ProxyError, Transient, to_proxy_error
 from dledger_py.remoting.commands.lite import (
     PopLiteMessage,
     lite_name_error,
@@ -34,6 +34,7 @@ from dledger_py.remoting.commands.pop import (
 )
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.frame import Frame
 
 INVISIBLE_MS_MAX: Final = 12 * 3_600_000  # the brokers' limit
 HANDLE_CHARS_MAX: Final = 512  # enough for seven numbers, a broker name and a lite topic
@@ -87,33 +88,41 @@ class ReceiptHandle:
 
         **Raises** Expired if the time has elapsed, and Transient if the broker does not respond.
         """
-        handle = self.handle
-        if handle.revive_qid == RENEWABLE:
+        if not self.seems_expired(brokers):
             return
-        broker, until_ms = handle.broker_name, handle.pop_ms + handle.invisible_ms
-        if brokers.clocks.now_ms(broker) < until_ms:
-            return
+        broker = self.handle.broker_name
         if not await brokers.read_clock(broker):
             raise Transient(
                 f"timed out checking with {broker} whether the receipt handle has expired"
             )
-        if until_ms <= brokers.clocks.now_ms(broker):
+        if self.seems_expired(brokers):
             raise Expired
 
-    async def ack(self, brokers: Brokers, caller: Caller) -> None:
+    def seems_expired(self, brokers: Brokers) -> bool:
+        """Check whether the invisible time has elapsed, without reading the broker's clock."""
         handle = self.handle
-        request = AckMessage(
-            consumer_group=self.group,
-            topic=self._storage_topic,
-            queue_id=handle.queue_id,
-            extra_info=handle.encode(),
-            offset=handle.offset,
-            lite_topic=self.lite_topic,
+        return (
+            handle.revive_qid != RENEWABLE
+            and handle.pop_ms + handle.invisible_ms <= brokers.clocks.now_ms(handle.broker_name)
         )
-        if (
-            await brokers.call(caller, handle.broker_name, request, accept=(0, *_NOT_FOUND_CODES))
-        ).code:
-            raise Expired
+
+    async def ack(self, brokers: Brokers, caller: Caller) -> None:
+        broker, fields = self.handle.broker_name, self.ack_fields()
+        check_acknowledged(await brokers.exchange(caller, broker, AckMessage.code, fields, b""))
+
+    def ack_fields(self) -> dict[str, str]:
+        """Return the encoded fields of the `AckMessage` request for this delivery."""
+        handle = self.handle
+        fields = {
+            "consumerGroup": self.group,
+            "topic": self._storage_topic,
+            "queueId": str(handle.queue_id),
+            "extraInfo": handle.encode(),
+            "offset": str(handle.offset),
+        }
+        if self.lite_topic is not None:
+            fields["liteTopic"] = self.lite_topic
+        return fields
 
     async def change(
         self, brokers: Brokers, caller: Caller, invisible_ms: int, *, suspend: bool = False
@@ -183,6 +192,12 @@ def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
     return ReceiptHandle(
         group=group, topic=topic, handle=handle, position=position, lite_topic=lite_topic or None
     )
+
+
+def check_acknowledged(response: Frame) -> None:
+    """**Raises** ProxyError unless the broker has accepted an acknowledgement."""
+    if response.code:
+        raise Expired() if response.code in _NOT_FOUND_CODES else to_proxy_error(response)
 
 
 def checked_invisible_ms(duration: Duration, *, min_ms: int) -> int:

@@ -33,12 +33,15 @@ _ENCODINGS: Final = frozenset(pb.Encoding.values())
 _find_control: Final = re.compile("[\x00-\x1f\x7f-\x9f]").search
 
 
-def properties_of(message: pb.Message, caller: Caller, clocks: BrokerClocks) -> dict[str, str]:
+def properties_of(
+    message: pb.Message, system: pb.SystemProperties, caller: Caller, clocks: BrokerClocks
+) -> dict[str, str]:
     """Validate a message, and return the properties to store with it.
+
+    `system` is the message's `system_properties`, which is expensive to look up again.
 
     **Raises** ProxyError if the message is invalid or uses an unsupported feature.
     """
-    system = message.system_properties
     properties = _user_properties(message, system)
     _check_supported(system, properties)
     message_id = system.message_id
@@ -82,7 +85,7 @@ def _user_properties(message: pb.Message, system: pb.SystemProperties) -> dict[s
             pb.MESSAGE_PROPERTIES_TOO_LARGE,
             f"too many user properties, max is {USER_PROPERTIES_MAX}",
         )
-    for key in sorted(user_properties):
+    for key in sorted(user_properties) if user_properties else ():
         value = properties[key] = user_properties[key]
         _check_property(key, value)
         size += len(key.encode()) + len(value.encode())
@@ -91,9 +94,9 @@ def _user_properties(message: pb.Message, system: pb.SystemProperties) -> dict[s
             raise ProxyError(pb.ILLEGAL_MESSAGE_TAG, "tag cannot contain '|'")
         properties[props.TAGS] = _checked_text(tag, "tag", pb.ILLEGAL_MESSAGE_TAG)
         size += len(tag.encode())
-    if keys := system.keys:
-        for key in keys[: USER_BYTES_MAX + 1]:
-            size += len(_checked_text(key, "key", pb.ILLEGAL_MESSAGE_KEY).encode()) or 1
+    keys = system.keys[: USER_BYTES_MAX + 1]  # Any more keys would exceed the size limit.
+    for key in keys:
+        size += len(_checked_text(key, "key", pb.ILLEGAL_MESSAGE_KEY).encode()) or 1
     if size > USER_BYTES_MAX:
         raise ProxyError(
             pb.MESSAGE_PROPERTIES_TOO_LARGE,
@@ -175,6 +178,6 @@ def _checked_bounded_text(text: str, label: str, code: pb.Code, chars_max: int) 
 def _checked_text(text: str, label: str, code: pb.Code) -> str:
     if text.isspace():
         raise ProxyError(code, f"{label} cannot be the char sequence of whitespace")
-    if _find_control(text):
+    if not text.isprintable() and _find_control(text):
         raise ProxyError(code, f"{label} cannot contain control character")
     return text

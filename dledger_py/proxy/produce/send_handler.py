@@ -13,7 +13,8 @@ Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
 from base64 import urlsafe_b64decode
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from functools import lru_cache
+from typing import ClassVar, Final
 
 import trio
 from attrs import define
@@ -33,11 +34,12 @@ from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.frame import Frame
 
 MESSAGES_MAX: Final = 1024  # per request, since each message may need a task
+ORDER_KEYS_MAX: Final = 4096  # the number of message groups whose queue is cached
 HANDLE_CHARS_MAX: Final = 2048  # the brokers' limit
 
-_SEND_CODE: Final = int(RequestCode.SEND_MESSAGE_V2)
 _DEFAULT_QUEUE_COUNT: Final = str(DEFAULT_TOPIC_QUEUES)
 _SINGLE_OK_RESPONSE: Final = rpc.SendMessageResponse(
     status=OK, entries=[rpc.SendResultEntry(status=OK)]
@@ -45,20 +47,43 @@ _SINGLE_OK_RESPONSE: Final = rpc.SendMessageResponse(
 """A serialised success response for one message. Parsing it is cheaper than building a new one."""
 
 
-@define
+@define(eq=False)
 class _Send:
-    """A validated message, and its entry in the response."""
+    """A validated message, and the request that stores it. It implements `Translation`."""
 
+    code: ClassVar[int] = int(RequestCode.SEND_MESSAGE_V2)
+
+    transactions: TransactionHandler
     body: bytes
-    properties: dict[str, str]
-    sys_flag: int
-    born_ms: int
-    entry: rpc.SendResultEntry
+    message_id: str
+    order_key: str | None
+    """The message group or lite topic within which the message is ordered, if any."""
+    is_half: bool
+    fields: dict[str, str]
+    broker: str = ""
+    """The broker group. This and the queue id in `fields` are set just before the send."""
 
-    @property
-    def order_key(self) -> str | None:
-        """The message group or lite topic within which the message is ordered, if any."""
-        return self.properties.get(props.SHARDING_KEY) or self.properties.get(props.LITE_TOPIC)
+    def respond(self, outcome: Frame | ProxyError) -> rpc.SendMessageResponse:
+        """Return the response to a call that has only this message."""
+        if isinstance(outcome, ProxyError):
+            raise outcome
+        response = rpc.SendMessageResponse.FromString(_SINGLE_OK_RESPONSE)
+        self.record(outcome, response.entries[0])
+        return response
+
+    def record(self, response: Frame, entry: rpc.SendResultEntry) -> None:
+        """Fill in the message's entry. **Raises** ProxyError if the broker reported an error."""
+        if response.code:
+            raise to_proxy_error(response)
+        fields = response.fields
+        entry.message_id = entry.transaction_id = self.message_id
+        entry.offset = offset = int(fields["queueOffset"])
+        if handle := fields.get("recallHandle"):
+            entry.recall_handle = handle
+        if self.is_half:
+            _host, _port, position = records.parse_offset_message_id(fields["msgId"])
+            location = HalfMessageLocation(broker=self.broker, offset=offset, position=position)
+            self.transactions.remember(self.fields["b"], self.message_id, location)
 
 
 @define(eq=False)
@@ -79,10 +104,22 @@ class SendMessageHandler:
         topic = await self.proxy.metadata.topic(caller.topic(first_message.topic, PUB))
         if len(messages) > 1:
             return await self._send_all(caller, topic, messages)
-        response = rpc.SendMessageResponse.FromString(_SINGLE_OK_RESPONSE)
-        send = self._validate(caller, topic, first_message, response.entries[0])
-        await self._store(caller, topic, send)
-        return response
+        send = self._validate(caller, topic, first_message)
+        return send.respond(await self._store(caller, topic, send))
+
+    def translate(self, caller: Caller, request: rpc.SendMessageRequest) -> _Send | None:
+        """Prepare a call that has one message, if the topic is cached. See `Unary.translate`."""
+        messages = request.messages
+        if len(messages) != 1:
+            return None
+        message = messages[0]
+        resource = message.topic
+        if (topic := self.proxy.metadata.cached_topic(resource.name)) is None:
+            return None
+        caller.topic(resource, PUB)
+        send = self._validate(caller, topic, message)
+        self._address(caller, topic, send)
+        return send
 
     async def recall(
         self, caller: Caller, request: rpc.RecallMessageRequest
@@ -103,59 +140,43 @@ class SendMessageHandler:
         if len(messages) > MESSAGES_MAX:
             raise ProxyError(pb.BAD_REQUEST, f"too many messages; the limit is {MESSAGES_MAX}")
         response = rpc.SendMessageResponse()
-        sequences: dict[str | int, list[_Send]] = {}
+        sequences: dict[str | int, list[tuple[_Send, rpc.SendResultEntry]]] = {}
         for number, message in enumerate(messages):
             if message.topic != messages[0].topic:
                 raise ProxyError(pb.MESSAGE_CORRUPTED, "topic in message is not same")
-            send = self._validate(caller, topic, message, response.entries.add(status=OK))
-            sequences.setdefault(send.order_key or number, []).append(send)
+            send = self._validate(caller, topic, message)
+            entry = response.entries.add(status=OK)
+            sequences.setdefault(send.order_key or number, []).append((send, entry))
         async with trio.open_nursery() as nursery:
             for sends in sequences.values():
                 nursery.start_soon(self._store_in_order, caller, topic, sends)
         response.status.CopyFrom(common_status(entry.status for entry in response.entries))
         return response
 
-    async def _store_in_order(self, caller: Caller, topic: Topic, sends: list[_Send]) -> None:
-        for number, send in enumerate(sends):
+    async def _store_in_order(
+        self, caller: Caller, topic: Topic, sends: list[tuple[_Send, rpc.SendResultEntry]]
+    ) -> None:
+        for number, (send, entry) in enumerate(sends):
             try:
-                await self._store(caller, topic, send)
+                send.record(await self._store(caller, topic, send), entry)
             except ProxyError as error:
-                for failed_send in sends[number:]:
-                    failed_send.entry.status.CopyFrom(error.status)
+                for _, failed_entry in sends[number:]:
+                    failed_entry.status.CopyFrom(error.status)
                 return
 
-    async def _store(self, caller: Caller, topic: Topic, send: _Send) -> None:
-        broker, queue_id = self._choose_queue(topic, send.order_key)
-        fields = {  # `commands.send` defines these single-letter keys.
-            "a": topic.name,
-            "b": topic.name,
-            "c": DEFAULT_TOPIC,
-            "d": _DEFAULT_QUEUE_COUNT,
-            "e": str(queue_id),
-            "f": str(send.sys_flag),
-            "g": str(send.born_ms),
-            "h": "0",
-            "i": props.encode(send.properties),
-        }
-        is_half = send.sys_flag & records.TRANSACTION_PREPARED
-        if is_half:
-            self.proxy.sessions.add_topic(caller, topic.name)
-        response = await self.proxy.brokers.exchange(caller, broker, _SEND_CODE, fields, send.body)
-        if response.code:
-            raise to_proxy_error(response)
-        entry = send.entry
-        entry.message_id = entry.transaction_id = send.properties[props.UNIQ_KEY]
-        entry.offset = int(response.fields["queueOffset"])
-        if handle := response.fields.get("recallHandle"):
-            entry.recall_handle = handle
-        if is_half:
-            _host, _port, position = records.parse_offset_message_id(response.fields["msgId"])
-            location = HalfMessageLocation(broker=broker, offset=entry.offset, position=position)
-            self.transactions.remember(topic.name, entry.transaction_id, location)
+    async def _store(self, caller: Caller, topic: Topic, send: _Send) -> Frame:
+        self._address(caller, topic, send)
+        brokers = self.proxy.brokers
+        return await brokers.exchange(caller, send.broker, send.code, send.fields, send.body)
 
-    def _validate(
-        self, caller: Caller, topic: Topic, message: pb.Message, entry: rpc.SendResultEntry
-    ) -> _Send:
+    def _address(self, caller: Caller, topic: Topic, send: _Send) -> None:
+        """Choose the queue for a message that is about to be sent."""
+        send.broker, queue_id = self._choose_queue(topic, send.order_key)
+        send.fields["e"] = str(queue_id)
+        if send.is_half:
+            self.proxy.sessions.add_topic(caller, topic.name)
+
+    def _validate(self, caller: Caller, topic: Topic, message: pb.Message) -> _Send:
         body, system = message.body, message.system_properties
         if not body:
             raise ProxyError(pb.MESSAGE_BODY_EMPTY, "message body cannot be empty")
@@ -164,7 +185,7 @@ class SendMessageHandler:
                 pb.MESSAGE_BODY_TOO_LARGE,
                 f"message body cannot exceed the max {topic.body_bytes_max}",
             )
-        properties = properties_of(message, caller, self.proxy.brokers.clocks)
+        properties = properties_of(message, system, caller, self.proxy.brokers.clocks)
         if topic.message_type != MIXED:
             topic.check_type(type_of(properties))
         if props.LITE_TOPIC in properties and topic.message_type != "LITE":
@@ -173,20 +194,38 @@ class SendMessageHandler:
                 f"topic {topic.name} has no lite topics, because its message type is not LITE",
             )
         sys_flag = records.COMPRESSED if system.body_encoding == pb.GZIP else 0
-        if props.TRANSACTION_PREPARED in properties:
+        if is_half := props.TRANSACTION_PREPARED in properties:
             sys_flag |= records.TRANSACTION_PREPARED
-        return _Send(body, properties, sys_flag, milliseconds(system.born_timestamp), entry)
+        fields = {  # `commands.send` defines these single-letter keys.
+            "a": topic.name,
+            "b": topic.name,
+            "c": DEFAULT_TOPIC,
+            "d": _DEFAULT_QUEUE_COUNT,
+            "e": "",
+            "f": str(sys_flag),
+            "g": str(milliseconds(system.born_timestamp)),
+            "h": "0",
+            "i": props.encode(properties),
+        }
+        order_key = properties.get(props.SHARDING_KEY) or properties.get(props.LITE_TOPIC)
+        message_id = properties[props.UNIQ_KEY]
+        return _Send(self.transactions, body, message_id, order_key, is_half, fields)
 
     def _choose_queue(self, topic: Topic, order_key: str | None) -> tuple[str, int]:
         queues = topic.writable
         if not queues:
             raise ProxyError(pb.FORBIDDEN, "no writable queue")
         if order_key:
-            return queues[consistent_hash(records.tags_code(order_key), len(queues))]
+            return queues[_queue_number(order_key, len(queues))]
         counter, has_leader = next(topic.round_robin_counter), self.proxy.brokers.has_leader
         if len(topic.queues) > 1 and not all(map(has_leader, topic.queues)):
             queues = tuple(queue for queue in queues if has_leader(queue[0])) or queues
         return queues[counter % len(queues)]
+
+
+@lru_cache(maxsize=ORDER_KEYS_MAX)
+def _queue_number(order_key: str, queues: int) -> int:
+    return consistent_hash(records.tags_code(order_key), queues)
 
 
 def consistent_hash(key: int, buckets: int) -> int:
