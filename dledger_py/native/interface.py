@@ -176,6 +176,17 @@ class HotPath(Protocol):
         Return the headers, their total size and the new size of the table. (http2.c)
         """
 
+    def read_grpc_send(
+        self, request: bytes, declined_keys: frozenset[bytes], /
+    ) -> tuple[str, bytes, str, str | None, int, int, str] | None:
+        """Parse and validate a `SendMessageRequest` with one normal or FIFO message.
+
+        This is equivalent to protobuf's parser followed by `SendMessageHandler._validate`, without
+        the checks that depend on the topic. A message is declined if it has a user property in
+        `declined_keys`. Return the topic, body, id, message group, `sys_flag`, born time and
+        encoded properties. (grpc_sends.c)
+        """
+
     def encode_integers(self, values: Sequence[object], body_length: int, /) -> bytes | None:
         """Encode an array of integers, like `peer_frames.encode_array`. (peer_headers.c)"""
 

@@ -15,6 +15,7 @@ static PyMethodDef functions[] = {
     {"encode_received_message", encode_received_message, METH_VARARGS, NULL},
     {"split_call_frames", split_call_frames, METH_VARARGS, NULL},
     {"decode_headers", decode_headers, METH_VARARGS, NULL},
+    {"read_grpc_send", read_grpc_send, METH_VARARGS, NULL},
     {"encode_integers", encode_integers, METH_VARARGS, NULL},
     {"decode_integers", decode_integers, METH_VARARGS, NULL},
     {"walk_entries", walk_entries, METH_VARARGS, NULL},

@@ -164,7 +164,8 @@ PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id);
 /* batches.c */
 bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code);
 
-/* http2.c */
+/* grpc_sends.c, http2.c */
+PyObject *read_grpc_send(PyObject *module, PyObject *arguments);
 PyObject *split_call_frames(PyObject *module, PyObject *arguments);
 PyObject *decode_headers(PyObject *module, PyObject *arguments);
 

@@ -58,7 +58,10 @@ class Caller:
         **Raises** ProxyError if the name is invalid, or if the caller may not perform any of the
         actions.
         """
-        name = resource.name
+        return self.topic_named(resource.name, actions)
+
+    def topic_named(self, name: str, actions: Actions) -> str:
+        """Like `topic`, for a name that is not part of a protobuf message."""
         check_topic(name)
         if self._users:
             self._require(self._users, on_topic(name, actions))

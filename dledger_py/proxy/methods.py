@@ -58,9 +58,9 @@ class Unary(Generic[RequestT]):
     request: type[RequestT]
     response: type[Message]
     handler: Callable[[Caller, RequestT], Awaitable[Message]]
-    translate: Callable[[Caller, RequestT], Translation | None] | None = None
-    """An alternative to `handler` that does not block. It may raise ProxyError like `handler`. If
-    it returns None, it has had no effect, and the call is passed to `handler`.
+    translate: Callable[[Caller, bytes], Translation | None] | None = None
+    """An alternative to `handler` that takes the serialised request and does not block. It may
+    raise the same errors. If it returns None, it has had no effect, and `handler` is called.
     """
 
     async def serve(self, caller: Caller, call: GrpcCall) -> None:

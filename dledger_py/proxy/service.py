@@ -18,7 +18,7 @@ from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.proxy.consume.methods import consumer_methods
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
-from dledger_py.proxy.methods import Method, Unary, decode
+from dledger_py.proxy.methods import Method, Unary
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.produce.send_handler import SendMessageHandler
 from dledger_py.proxy.produce.transactions import TransactionHandler
@@ -58,7 +58,7 @@ class MessagingService:
         try:
             if (caller := self._authenticator.try_authenticate(call)) is None:
                 return None
-            if (translation := translate(caller, decode(method.request, request))) is None:
+            if (translation := translate(caller, request)) is None:
                 return None
             return TasklessRequest(self.proxy.brokers, call, caller, method, translation)
         except ProxyError as error:

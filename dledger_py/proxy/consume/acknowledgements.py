@@ -21,6 +21,7 @@ from dledger_py.proxy.consume.receipts import (
     decode_receipt,
 )
 from dledger_py.proxy.consume.renewals import CONCURRENT_REQUESTS_MAX, Renewals
+from dledger_py.proxy.methods import decode
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
@@ -99,8 +100,9 @@ class AckMessageHandler:
         status = common_status(result.status for result in results)
         return rpc.AckMessageResponse(status=status, entries=results)
 
-    def translate(self, caller: Caller, request: rpc.AckMessageRequest) -> _Ack | None:
+    def translate(self, caller: Caller, data: bytes) -> _Ack | None:
         """Prepare a call that has one valid and unexpired handle. See `Unary.translate`."""
+        request = decode(rpc.AckMessageRequest, data)
         entries = request.entries
         if len(entries) != 1:
             return None

@@ -4,6 +4,9 @@ Invariant: no string from a client contains a property separator, so a client ca
 properties.
 
 Source: RocketMQ's SendMessageActivity.java, for the order of the checks and their error messages.
+
+See also: `native/grpc_sends.c` accepts common messages without this module, so a new rule must also
+be added there.
 """
 
 import re
@@ -27,21 +30,23 @@ TEXT_CHARS_MAX: Final = 8 * 1024  # for a trace context or a host name
 RECOVERY_S_MAX: Final = 3600
 DELAY_MS_MAX: Final = 100 * 365 * 86_400_000  # Brokers accept delays of up to a century.
 
+SPECIAL_KEYS: Final = frozenset(
+    key.encode() for key in (*RESERVED, TRACE_CONTEXT, props.SHARDING_KEY, props.MULTI_DISPATCH)
+)
+"""The user properties that are rejected or have a meaning, and that the compiled code declines."""
+
 _TYPES: Final = frozenset(pb.MessageType.values())
 _ENCODINGS: Final = frozenset(pb.Encoding.values())
 
 _find_control: Final = re.compile("[\x00-\x1f\x7f-\x9f]").search
 
 
-def properties_of(
-    message: pb.Message, system: pb.SystemProperties, caller: Caller, clocks: BrokerClocks
-) -> dict[str, str]:
+def properties_of(message: pb.Message, caller: Caller, clocks: BrokerClocks) -> dict[str, str]:
     """Validate a message, and return the properties to store with it.
-
-    `system` is the message's `system_properties`, which is expensive to look up again.
 
     **Raises** ProxyError if the message is invalid or uses an unsupported feature.
     """
+    system = message.system_properties
     properties = _user_properties(message, system)
     _check_supported(system, properties)
     message_id = system.message_id

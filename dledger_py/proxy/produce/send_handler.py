@@ -19,13 +19,15 @@ from typing import ClassVar, Final
 import trio
 from attrs import define
 
+from dledger_py import native
 from dledger_py.access.permissions import PUB
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import type_of
 from dledger_py.proxy.metadata import MIXED, Topic
-from dledger_py.proxy.produce.properties import milliseconds, properties_of
+from dledger_py.proxy.methods import decode
+from dledger_py.proxy.produce.properties import SPECIAL_KEYS, milliseconds, properties_of
 from dledger_py.proxy.produce.transactions import HalfMessageLocation, TransactionHandler
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -107,17 +109,24 @@ class SendMessageHandler:
         send = self._validate(caller, topic, first_message)
         return send.respond(await self._store(caller, topic, send))
 
-    def translate(self, caller: Caller, request: rpc.SendMessageRequest) -> _Send | None:
+    def translate(self, caller: Caller, data: bytes) -> _Send | None:
         """Prepare a call that has one message, if the topic is cached. See `Unary.translate`."""
-        messages = request.messages
-        if len(messages) != 1:
-            return None
-        message = messages[0]
-        resource = message.topic
-        if (topic := self.proxy.metadata.cached_topic(resource.name)) is None:
-            return None
-        caller.topic(resource, PUB)
-        send = self._validate(caller, topic, message)
+        compiled, cached_topic = native.compiled, self.proxy.metadata.cached_topic
+        if compiled and (parsed := compiled.read_grpc_send(data, SPECIAL_KEYS)):
+            name, body, message_id, group, sys_flag, born_ms, properties = parsed
+            if (topic := cached_topic(name)) is None:
+                return None
+            caller.topic_named(name, PUB)
+            _check_body(topic, body)
+            topic.check_type("FIFO" if group else "NORMAL")
+            fields = _fields(topic, sys_flag, born_ms, properties)
+            send = _Send(self.transactions, body, message_id, group, False, fields)
+        else:
+            messages = decode(rpc.SendMessageRequest, data).messages
+            if len(messages) != 1 or (topic := cached_topic(messages[0].topic.name)) is None:
+                return None
+            caller.topic_named(topic.name, PUB)
+            send = self._validate(caller, topic, messages[0])
         self._address(caller, topic, send)
         return send
 
@@ -178,14 +187,8 @@ class SendMessageHandler:
 
     def _validate(self, caller: Caller, topic: Topic, message: pb.Message) -> _Send:
         body, system = message.body, message.system_properties
-        if not body:
-            raise ProxyError(pb.MESSAGE_BODY_EMPTY, "message body cannot be empty")
-        if len(body) > topic.body_bytes_max:
-            raise ProxyError(
-                pb.MESSAGE_BODY_TOO_LARGE,
-                f"message body cannot exceed the max {topic.body_bytes_max}",
-            )
-        properties = properties_of(message, system, caller, self.proxy.brokers.clocks)
+        _check_body(topic, body)
+        properties = properties_of(message, caller, self.proxy.brokers.clocks)
         if topic.message_type != MIXED:
             topic.check_type(type_of(properties))
         if props.LITE_TOPIC in properties and topic.message_type != "LITE":
@@ -196,17 +199,9 @@ class SendMessageHandler:
         sys_flag = records.COMPRESSED if system.body_encoding == pb.GZIP else 0
         if is_half := props.TRANSACTION_PREPARED in properties:
             sys_flag |= records.TRANSACTION_PREPARED
-        fields = {  # `commands.send` defines these single-letter keys.
-            "a": topic.name,
-            "b": topic.name,
-            "c": DEFAULT_TOPIC,
-            "d": _DEFAULT_QUEUE_COUNT,
-            "e": "",
-            "f": str(sys_flag),
-            "g": str(milliseconds(system.born_timestamp)),
-            "h": "0",
-            "i": props.encode(properties),
-        }
+        fields = _fields(
+            topic, sys_flag, milliseconds(system.born_timestamp), props.encode(properties)
+        )
         order_key = properties.get(props.SHARDING_KEY) or properties.get(props.LITE_TOPIC)
         message_id = properties[props.UNIQ_KEY]
         return _Send(self.transactions, body, message_id, order_key, is_half, fields)
@@ -221,6 +216,29 @@ class SendMessageHandler:
         if len(topic.queues) > 1 and not all(map(has_leader, topic.queues)):
             queues = tuple(queue for queue in queues if has_leader(queue[0])) or queues
         return queues[counter % len(queues)]
+
+
+def _check_body(topic: Topic, body: bytes) -> None:
+    if not body:
+        raise ProxyError(pb.MESSAGE_BODY_EMPTY, "message body cannot be empty")
+    if len(body) > topic.body_bytes_max:
+        raise ProxyError(
+            pb.MESSAGE_BODY_TOO_LARGE, f"message body cannot exceed the max {topic.body_bytes_max}"
+        )
+
+
+def _fields(topic: Topic, sys_flag: int, born_ms: int, properties: str) -> dict[str, str]:
+    return {  # `commands.send` defines these single-letter keys.
+        "a": topic.name,
+        "b": topic.name,
+        "c": DEFAULT_TOPIC,
+        "d": _DEFAULT_QUEUE_COUNT,
+        "e": "",
+        "f": str(sys_flag),
+        "g": str(born_ms),
+        "h": "0",
+        "i": properties,
+    }
 
 
 @lru_cache(maxsize=ORDER_KEYS_MAX)
