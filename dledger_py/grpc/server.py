@@ -17,7 +17,6 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
-from math import inf
 from typing import Final
 
 import structlog
@@ -38,6 +37,7 @@ from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
 from dledger_py.runtime import system
 from dledger_py.runtime.addresses import join_address
+from dledger_py.runtime.alarm import Alarm
 from dledger_py.runtime.descriptors import ConnectionSlot, connection_budget
 from dledger_py.runtime.host import Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
@@ -103,9 +103,7 @@ class GrpcServer:
         self._unauthenticated: PendingConnections[Http2Connection] = PendingConnections()
         self._dirty: set[Http2Connection] = set()
         self._flusher = trio.lowlevel.ParkingLot()
-        # The timer that all calls without a task share, and the earliest of their deadlines.
-        self._expiry_timer = trio.CancelScope()
-        self._expiry_s = inf
+        self._expiry = Alarm()  # for the earliest deadline of the calls that have no task
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._log_limit = LogRateLimiter()
 
@@ -153,9 +151,8 @@ class GrpcServer:
         for stream in streams:
             if not stream.try_start(service):
                 stream.continue_in_task(service.serve)
-            elif stream.deadline < self._expiry_s:
-                self._expiry_s = stream.deadline
-                self._expiry_timer.deadline = stream.deadline
+            elif stream.deadline < self._expiry.deadline:
+                self._expiry.set(stream.deadline)
 
     def start_task(self, stream: Stream, serve: Callable[[GrpcCall], Awaitable[None]]) -> None:
         with suppress(RuntimeError):  # The nursery has closed, and `run` is about to end the call.
@@ -361,16 +358,14 @@ class GrpcServer:
     async def _expire(self) -> None:
         """End the calls that have no task once their deadlines have passed."""
         while True:
-            with self._expiry_timer:
-                await trio.sleep_forever()
-            now_s, self._expiry_s = trio.current_time(), inf
+            await self._expiry.wait()
+            now_s = trio.current_time()
             for connection in self._transports:
                 for stream in [call for call in connection.streams.values() if not call.has_task]:
                     if stream.deadline <= now_s:
                         stream.finish(TIMEOUT_TRAILERS)
-                    else:
-                        self._expiry_s = min(self._expiry_s, stream.deadline)
-            self._expiry_timer = trio.CancelScope(deadline=self._expiry_s)
+                    elif stream.deadline < self._expiry.deadline:
+                        self._expiry.set(stream.deadline)
             await trio.sleep(EXPIRY_INTERVAL_S)
 
     def _keep_alive(self, connection: Http2Connection, silent_s: float) -> None:

@@ -276,11 +276,7 @@ class Connection:
             await self._wait_capacity(timeout_s)
         now = self._now()
         call = self._make_call(now, now + timeout_s)
-        self._write_nowait(data)
-        if call.due < self._sweep_due:
-            self._sweep_due = -math.inf
-            self._sweep_needed.set()
-        self._pending[opaque] = call
+        self._send_request(opaque, data, call)
         try:
             return await call.wait()
         except BaseException:  # On success, the response has already removed the entry.
@@ -294,15 +290,11 @@ class Connection:
 
         Return False without sending anything if the connection is closed or congested.
         """
-        pending = self._pending
-        if self._out_bytes > OUT_BYTES_MAX or len(pending) >= PENDING_MAX or self._reason:
+        if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX or self._reason:
             return False
         handler.sent_at = now = self._now()
         handler.due = now + timeout_s
-        self._write_nowait(data)
-        if not pending:
-            self._sweep_needed.set()
-        pending[opaque] = handler
+        self._send_request(opaque, data, handler)
         return True
 
     def forget(self, opaque: int) -> None:
@@ -369,6 +361,13 @@ class Connection:
     def _fields(self, request: schema.Request[HeaderT], body: bytes) -> dict[str, str]:
         fields = schema.encode(request)
         return fields if self._credentials is None else self._credentials.signed(fields, body)
+
+    def _send_request(self, opaque: int, data: bytes, handler: ResponseHandler) -> None:
+        self._write_nowait(data)
+        if handler.due < self._sweep_due:
+            self._sweep_due = -math.inf
+            self._sweep_needed.set()
+        self._pending[opaque] = handler
 
     def _write_nowait(self, data: bytes) -> None:
         if self._reason is not None:
