@@ -35,7 +35,7 @@ Address = tuple[str, int]
 class LocalClient(Protocol):
     """The client's end of a connection. `client.transport.connection` describes the methods."""
 
-    def socket_addresses(self) -> tuple[Address, Address]: ...
+    def socket_addresses(self) -> tuple[Address, Address] | None: ...
     def bypass_socket(self, on_unsent: Callable[[], None]) -> None: ...
     def take_unsent(self) -> bytes: ...
     def deliver(self, frames: list[Frame]) -> None: ...
@@ -59,13 +59,11 @@ class LocalServers:
 
         Return False if the server is in the middle of sending, and the caller should try later.
         """
-        try:
-            source, destination = client.socket_addresses()
-        except OSError:  # The connection has just been reset.
+        if (addresses := client.socket_addresses()) is None:
             return True
         for owner in self.owners:
             for connection in owner.server.established():
-                if connection.remote == source and _addresses(connection) == (source, destination):
+                if connection.remote == addresses[0] and _addresses(connection) == addresses:
                     if connection.out or connection.blocked:
                         return False
                     local_socket = LocalSocket(owner.server, connection, client)

@@ -22,6 +22,7 @@ from dledger_py.proxy import app, service
 from dledger_py.proxy.config import GrpcSettings, ProxyConfig
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
+from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import TlsSettings
 from tests.grpc.wire import HELLO, Echo, Running, any_certificate, end, opening, request
 
@@ -56,7 +57,7 @@ def test_settings_that_prevent_the_proxy_from_running_are_explained():
 async def test_default_port_in_use_causes_only_a_warning(taken_port, monkeypatch, nursery):
     monkeypatch.setattr("dledger_py.broker.settings.config.DEFAULT_PORT", taken_port)
     with capture_logs() as lines:
-        await _start_proxy(BrokerConfig(), nursery)
+        await _start_proxy(BrokerConfig(), LocalServers(), nursery)
 
     assert ["proxy.not_started"] == [line["event"] for line in lines]
 

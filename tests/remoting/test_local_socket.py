@@ -11,6 +11,7 @@ from structlog.testing import capture_logs
 from dledger_py.client.errors import ConnectionLost
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.groups import GetGroup
+from dledger_py.remoting.connections import STOPPED
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.remoting.router import RequestContext, Response, handles, routes
 from dledger_py.remoting.server import Server, ServerLimits
@@ -96,6 +97,14 @@ async def test_only_the_clients_own_connection_is_attached(nursery):
 
         assert other.servers.try_attach(pair.client)
         assert not other.peer.is_local
+
+
+async def test_a_connection_that_was_reset_is_not_attached(nursery):
+    async with connected(nursery) as pair:
+        pair.server.close(pair.peer, STOPPED)
+
+        assert pair.servers.try_attach(pair.client)
+        assert not pair.peer.is_local
 
 
 async def test_attaching_waits_while_the_server_has_unsent_data(nursery):

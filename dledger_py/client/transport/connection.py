@@ -395,10 +395,13 @@ class Connection:
 
     # --- for a server in the same event loop -----------------------------------------------------
 
-    def socket_addresses(self) -> tuple[tuple[str, int], tuple[str, int]]:
-        """Return the local and the remote address of the open socket."""
-        local = self._stream.extra(SocketAttribute.local_address)
-        remote = self._stream.extra(SocketAttribute.remote_address)
+    def socket_addresses(self) -> tuple[tuple[str, int], tuple[str, int]] | None:
+        """Return the socket's local and remote address, or None if it is no longer connected."""
+        try:
+            local = self._stream.extra(SocketAttribute.local_address)
+            remote = self._stream.extra(SocketAttribute.remote_address)
+        except (OSError, anyio.TypedAttributeLookupError):
+            return None
         return (str(local[0]), int(local[1])), (str(remote[0]), int(remote[1]))
 
     def bypass_socket(self, on_unsent: Callable[[], None]) -> None:
