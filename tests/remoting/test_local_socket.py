@@ -16,6 +16,9 @@ from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.remoting.router import RequestContext, Response, handles, routes
 from dledger_py.remoting.server import Server, ServerLimits
 from dledger_py.remoting.wire.frame import encode_request
+from dledger_py.runtime.client_tls import ClientTls
+from tests.remoting.test_server_tls import trusting
+from tests.runtime.test_client_tls import settings_in
 
 ECHO = GetGroup(group="echo")
 
@@ -42,12 +45,14 @@ class Echo:
 
 
 @asynccontextmanager
-async def connected(nursery, on_request=None, **limits):
+async def connected(nursery, on_request=None, tls=None, **limits):
     echo = Echo(nursery)
-    server = Server(routes([echo]), [("127.0.0.1", 0)], limits=ServerLimits(**limits))
+    server = Server(routes([echo]), [("127.0.0.1", 0)], limits=ServerLimits(**limits), tls=tls)
     ((host, port),) = await nursery.start(server.run)
     with trio.fail_after(60):
-        async with open_connection(host, port, on_request=on_request) as client:
+        async with open_connection(
+            host, port, on_request=on_request, tls=tls and trusting()
+        ) as client:
             await client.call(ECHO, timeout_s=60)
             echo.bodies.clear()
             (peer,) = server.established()
@@ -89,6 +94,19 @@ async def test_a_frame_that_is_partly_in_the_socket_is_completed_first(nursery):
             await pair.client._stream.send(frame[20:])
 
         assert [b"first", b"second"] == pair.echo.bodies
+
+
+async def test_a_tls_connection_can_be_attached(nursery, tmp_path):
+    closed = trio.Event()
+    async with connected(nursery, tls=ClientTls(settings_in(tmp_path))) as pair:
+        pair.servers.try_attach(pair.client)
+        pair.peer.on_close(closed.set)
+        await check_echo(pair.client, b"secret")
+
+        assert pair.peer.is_local
+        assert pair.peer.tls is not None
+    with trio.fail_after(60):
+        await closed.wait()
 
 
 async def test_only_the_clients_own_connection_is_attached(nursery):
