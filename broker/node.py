@@ -246,7 +246,9 @@ async def _provide_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
         await trio.sleep_forever()
 
 
-async def _start_proxy(config: BrokerConfig, local_servers: LocalServers, nursery: trio.Nursery) -> None:
+async def _start_proxy(
+    config: BrokerConfig, local_servers: LocalServers, nursery: trio.Nursery
+) -> None:
     """Start the gRPC proxy. It runs outside the node, as a client of the whole cluster."""
     if (proxy := config.proxy_config()) is None:
         return

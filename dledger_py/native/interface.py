@@ -153,6 +153,8 @@ class HotPath(Protocol):
 
         An `attempt` of 0 stands for the record's own count. `special_properties` contains the names
         of the hidden properties, and maps those that must be declined to True. (grpc_messages.c)
+        """
+
     def split_call_frames(
         self, data: bytes, position: int, frames_max: int, /
     ) -> tuple[list[tuple[int, int, int, bytes]], int]:
