@@ -184,8 +184,8 @@ bench-console: $(READY)  ## Measure the console's pages with 10,000 topics, and 
 ROUNDS ?= 3
 BENCH_PEERS = --rounds $(ROUNDS) $(if $(PEERS),--peers $(PEERS)) \
 	$(if $(WORKLOADS),--workloads $(WORKLOADS)) $(if $(SCALE),--scale $(SCALE)) \
-	$(if $(OUT),--out $(OUT)) $(if $(CACHE),--cache $(CACHE))
-bench-peers: $(READY)  ## Compare performance with RocketMQ, Kafka, RabbitMQ and NATS. Options: ROUNDS, PEERS, WORKLOADS, SCALE, OUT
+	$(if $(OUT),--out $(OUT)) $(if $(CACHE),--cache $(CACHE)) $(if $(WARM_UP),--warm-up $(WARM_UP))
+bench-peers: $(READY)  ## Compare performance with RocketMQ, Kafka, RabbitMQ and NATS. Options: ROUNDS, PEERS, WORKLOADS (names, java or generator), SCALE, WARM_UP, OUT
 	$(BIN)/python -m bench.peers $(BENCH_PEERS)
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \

@@ -28,7 +28,7 @@ from attrs import frozen
 from bench.grpc_load import HOST, Channel, unverified_tls_context
 from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
-from bench.peers.measure import PROC, TICKS_PER_S, cpu_seconds, rss_mb
+from bench.peers.measure import FIXED_COMPILER_THREADS, CompilerThreads, cpu_seconds, rss_mb
 from bench.peers.rocketmq import HEAP
 from dledger_py.admin.groups import update as update_group
 from dledger_py.cluster.local import LocalCluster
@@ -83,7 +83,7 @@ class Launcher:
         }
         file.write_text(json.dumps(settings))
         command = [
-            *("java", *HEAP, "-XX:-UseDynamicNumberOfCompilerThreads", "-Duser.home=."),
+            *("java", *HEAP, FIXED_COMPILER_THREADS, "-Duser.home=."),
             *("-cp", f"{jars}/*", "org.apache.rocketmq.proxy.ProxyStartup", "-pc", str(file)),
         ]
         return await self._start(f"Apache {APACHE_VERSION}", port, command, "startup successfully")
@@ -121,15 +121,7 @@ def warm_up(proxy: Proxy, sends: float) -> None:
 
 
 def _cpu_without_jit_s(pid: int) -> float:
-    ticks = 0
-    for thread in (PROC / str(pid) / "task").iterdir():
-        try:
-            name, _, fields = (thread / "stat").read_text().rpartition(")")
-        except OSError:  # The thread has exited.
-            continue
-        if "CompilerThre" in name:
-            ticks += sum(map(int, fields.split()[11:13]))
-    return cpu_seconds(pid) - ticks / TICKS_PER_S
+    return cpu_seconds(pid) - CompilerThreads.of([pid]).cpu_seconds()
 
 
 def print_sends(proxies: list[Proxy], rounds: int) -> None:

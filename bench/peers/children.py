@@ -13,8 +13,8 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import trio
@@ -72,6 +72,15 @@ class Children:
         child.send_signal(signal.SIGKILL)  # Popen never signals a process that it has reaped.
         await _wait_exited(child)
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Stop all servers with SIGSTOP for the duration of the block."""
+        self._signal_all(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._signal_all(signal.SIGCONT)
+
     def check(self) -> None:
         """Raise PeerFailed if a server has exited."""
         for name, child in self._processes.items():
@@ -85,10 +94,13 @@ class Children:
         return "\n".join(self.tail(name) for name in self._processes)
 
     async def kill_all(self) -> None:
-        for child in self._processes.values():
-            child.send_signal(signal.SIGKILL)
+        self._signal_all(signal.SIGKILL)
         for child in self._processes.values():
             await _wait_exited(child)
+
+    def _signal_all(self, number: signal.Signals) -> None:
+        for child in self._processes.values():
+            child.send_signal(number)
 
 
 @asynccontextmanager

@@ -115,7 +115,7 @@ class Kafka:
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
-        """See `Peer.running`."""
+        """See `System.running`."""
         ports = PortReservations()
         try:
             async with open_children() as children:

@@ -7,6 +7,7 @@ spans 600 ticks.
 import os
 import time
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,12 @@ TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 
 PROC = Path("/proc")
+
+FIXED_COMPILER_THREADS: Final = "-XX:-UseDynamicNumberOfCompilerThreads"
+"""The JVM option that `CompilerThreads` requires. Without it, compiler threads start and exit."""
+
+_IDLE_FIELDS = (3, 4)
+"""The idle and iowait fields of the first line of /proc/stat."""
 
 _CPU_TIME_FIELDS = (0, 1, 2, 7)
 """The user, nice, system and steal fields of the first line of /proc/stat. Interrupt time is
@@ -49,6 +56,27 @@ class UsageDelta:
     """
 
 
+@frozen
+class CompilerThreads:
+    """The JIT compiler threads of some processes. A process that is not a JVM has none."""
+
+    _threads: Sequence[Path]
+
+    @classmethod
+    def of(cls, pids: Collection[int]) -> "CompilerThreads":
+        threads = []
+        for pid in pids:
+            for thread in (PROC / str(pid) / "task").iterdir():
+                with suppress(OSError):  # The thread has exited.
+                    # The kernel truncates names such as "C2 CompilerThread0".
+                    if b"CompilerThre" in (thread / "comm").read_bytes():
+                        threads.append(thread)
+        return cls(threads)
+
+    def cpu_seconds(self) -> float:
+        return sum(map(_cpu_seconds_at, self._threads))
+
+
 def sample_usage(pids: Collection[int]) -> Usage:
     """Take a sample of the CPU times."""
     own = os.times()
@@ -56,7 +84,7 @@ def sample_usage(pids: Collection[int]) -> Usage:
         at_s=time.monotonic(),
         cpu_s={pid: cpu_seconds(pid) for pid in pids},
         own_s=own.user + own.system,
-        machine_s=_machine_seconds(),
+        machine_s=_machine_seconds(_CPU_TIME_FIELDS),
     )
 
 
@@ -85,8 +113,12 @@ def usage_between(before: Usage, after: Usage, *, load_s: float) -> UsageDelta:
 
 def cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of a process. Raise OSError if it does not exist."""
+    return _cpu_seconds_at(PROC / str(pid))
+
+
+def _cpu_seconds_at(task: Path) -> float:
     # The second field is the name in parentheses, which may contain spaces and parentheses.
-    fields = (PROC / str(pid) / "stat").read_text().rpartition(")")[2].split()
+    fields = (task / "stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
 
 
@@ -96,6 +128,17 @@ def rss_mb(pid: int) -> float:
     return pages * PAGE_BYTES / 1e6
 
 
-def _machine_seconds() -> float:
+def anonymous_mb(pid: int) -> float:
+    """Return the resident memory of a process, excluding mapped files."""
+    resident, shared = map(int, (PROC / str(pid) / "statm").read_text().split()[1:3])
+    return (resident - shared) * PAGE_BYTES / 1e6
+
+
+def idle_seconds() -> float:
+    """Return the total time for which the cores have been idle or waiting for the disk."""
+    return _machine_seconds(_IDLE_FIELDS)
+
+
+def _machine_seconds(indexes: Sequence[int]) -> float:
     fields = (PROC / "stat").read_text().splitlines()[0].split()[1:]
-    return sum(int(fields[index]) for index in _CPU_TIME_FIELDS) / TICKS_PER_S
+    return sum(int(fields[index]) for index in indexes) / TICKS_PER_S

@@ -89,7 +89,7 @@ class Nats:
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
-        """See `Peer.running`."""
+        """See `System.running`."""
         version = await run_tool([str(self._binary), "--version"], timeout_s=REQUEST_TIMEOUT_S)
         ports = PortReservations()
         try:

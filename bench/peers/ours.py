@@ -1,16 +1,19 @@
 """Our own cluster: three brokers in one broker group, and a name server."""
 
 import importlib.metadata
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Literal
 
 from attrs import frozen
 
-from bench.peers.peer import NODES, PeerFailed, RunningCluster
+from bench.peers.peer import NODES, Endpoints, PeerFailed, RunningCluster
 from dledger_py.cluster.errors import ClusterError
+from dledger_py.cluster.layout import NAMESRV
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.cluster.state import read_state
 
 DURABILITY_GUARANTEES = {
     "sync": "written and fdatasync'ed on two of three nodes",
@@ -48,7 +51,7 @@ class DledgerPeer:
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
-        """See `Peer.running`."""
+        """See `System.running`."""
         cluster = LocalCluster(scratch, nodes=NODES, flush=self.flush)
         try:
             async with cluster.running():
@@ -73,9 +76,33 @@ class DledgerPeer:
                     find_leader=find_leader,
                     kill=kill,
                     settings={"flush": self.flush},
+                    endpoints=_endpoints(cluster),
+                    paused=partial(_paused, cluster),
                 )
         except ClusterError as error:
             raise PeerFailed(f"{error}\n{error.hint or ''}") from error
+
+
+@contextmanager
+def _paused(cluster: LocalCluster) -> Iterator[None]:
+    names = [*cluster.members, NAMESRV]
+    for name in names:
+        cluster.pause(name)
+    try:
+        yield
+    finally:
+        for name in names:
+            cluster.resume(name)
+
+
+def _endpoints(cluster: LocalCluster) -> Endpoints:
+    namesrv = read_state(cluster.directory).namesrv.process
+    assert namesrv is not None, "the name server of a running cluster has a process"
+    return Endpoints(
+        namesrv=cluster.namesrv_address,
+        namesrv_pid=namesrv.pid,
+        proxies={member.address: member.grpc_address for member in cluster.layout.members},
+    )
 
 
 def _pid(cluster: LocalCluster, node: str) -> int:

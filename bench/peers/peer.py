@@ -5,7 +5,7 @@ A system consists of three servers. The benchmark can start them, find the leade
 
 import shutil
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Protocol
 
@@ -27,6 +27,20 @@ class PeerMissing(Exception):
 
 class PeerFailed(Exception):
     """A system failed to start or crashed. Its remaining processes have been stopped."""
+
+
+class LoadFailed(Exception):
+    """The load generator or a Java client failed. The message contains the program's output."""
+
+
+@frozen(kw_only=True)
+class Endpoints:
+    """The servers that Apache's clients connect to first."""
+
+    namesrv: str
+    namesrv_pid: int
+    proxies: Mapping[str, str]
+    """The gRPC address of each broker that runs a proxy, keyed by the broker's client address."""
 
 
 @frozen(kw_only=True)
@@ -60,9 +74,13 @@ class RunningCluster:
     Some systems detect the failure so slowly that the workload would otherwise end before writes
     resume.
     """
+    endpoints: Endpoints | None = None
+    """The addresses for Apache's clients, if the system runs the Java loads."""
+    paused: Callable[[], AbstractContextManager[None]] = nullcontext
+    """Pauses all servers for the duration of a block, if the system tolerates that."""
 
 
-class Peer(Protocol):
+class System(Protocol):
     """A system in one particular configuration."""
 
     @property
@@ -78,24 +96,8 @@ class Peer(Protocol):
         """The durability guarantee for an acknowledged message."""
 
     @property
-    def dialect(self) -> str:
-        """The load generator's name for the system's protocol."""
-
-    @property
-    def batches(self) -> bool:
-        """Whether one request can carry several messages. If not, a batch is one large message."""
-
-    @property
     def baseline_name(self) -> str:
         """The name of our configuration with the closest durability guarantee."""
-
-    @property
-    def topics_max(self) -> int:
-        """The maximum number of topics in the many-topics workload.
-
-        If each topic is a Raft group, creating and removing a thousand topics takes minutes, which
-        is far longer than the measurement itself.
-        """
 
     async def prepare(self) -> None:
         """Download or build the system if that has not been done yet.
@@ -108,6 +110,26 @@ class Peer(Protocol):
 
         **Raises** PeerFailed if the cluster fails. The message includes the end of the relevant
         log.
+        """
+
+
+class Peer(System, Protocol):
+    """A system that the load generator can drive."""
+
+    @property
+    def dialect(self) -> str:
+        """The load generator's name for the system's protocol."""
+
+    @property
+    def batches(self) -> bool:
+        """Whether one request can carry several messages. If not, a batch is one large message."""
+
+    @property
+    def topics_max(self) -> int:
+        """The maximum number of topics in the many-topics workload.
+
+        If each topic is a Raft group, creating and removing a thousand topics takes minutes, which
+        is far longer than the measurement itself.
         """
 
 

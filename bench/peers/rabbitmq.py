@@ -54,7 +54,7 @@ class RabbitMQ:
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
-        """See `Peer.running`."""
+        """See `System.running`."""
         ports = PortReservations()
         try:
             async with open_children() as children:

@@ -45,7 +45,7 @@ class Relay:
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
-        """See `Peer.running`."""
+        """See `System.running`."""
         with closing(PortReservations()) as reservations:
             ports = [str(reservations.reserve_any()) for _ in range(NODES)]
             names = {f"127.0.0.1:{port}": port for port in ports}

@@ -2,12 +2,13 @@
 
     python -m bench.peers.report results.jsonl              # a table for the terminal
     python -m bench.peers.report results.jsonl --markdown   # docs/development/benchmark-results.md
+    python -m bench.peers.report a.jsonl b.jsonl --out DIR  # results.md and results.png for both
 
 Values are medians over the rounds. A ratio is our result divided by the other system's result in
 the same round, so anything that slows the machine down for a few minutes affects both results. The
 median of these ratios is shown. Each system is compared with whichever of our two flush policies
-has the closest durability. The exception is the first Markdown table, which compares all systems at
-their defaults.
+has the closest durability. The exception is the Markdown table that compares all systems at their
+defaults. The Java loads have their own tables, which come first (see `java.report`).
 """
 
 import argparse
@@ -16,13 +17,15 @@ import statistics
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from attrs import frozen
 from rich.console import Console
+from rich.markdown import Markdown
 from rich.table import Table
 
-Row = dict[str, Any]
+from bench.peers.java import report as java_report
+from bench.peers.rows import Row
 
 METRICS: Final = (
     "per_s", "p50_ms", "p99_ms", "p999_ms", "gap_ms", "server_us", "client_us", "rss_mb",
@@ -146,27 +149,48 @@ def skipped_and_failed(rows: Iterable[Row]) -> list[str]:
 
 def markdown(rows: Sequence[Row]) -> str:
     """Return the complete results section of docs/development/benchmark-results.md."""
+    parts = [_describe_run(rows), *java_report.summary(rows)]
+    parts += ["### Durability"] if parts[1:] else []
+    parts += [_durability_table(rows), *_generator_sections(_generator_rows(rows))]
+    parts += java_report.details(rows)
+    parts.append("### Skipped or failed measurements\n\n" + _bullet_list(skipped_and_failed(rows)))
+    return "\n\n".join(parts) + "\n"
+
+
+def _generator_rows(rows: Iterable[Row]) -> list[Row]:
+    return [row for row in rows if "workload" in row and not java_report.is_java(row)]
+
+
+def _generator_sections(rows: Sequence[Row]) -> list[str]:
+    if not rows:
+        return []
     parts = [
-        _describe_run(rows),
-        _durability_table(rows),
         "### Each system at its defaults",
         f"This table uses our default, `{OUR_DEFAULT}`, even for comparisons with systems that "
         "acknowledge a message before syncing it.",
         _summary_table(at_defaults(rows)),
         "### At equal durability",
         "From here on, each system is compared with `ours-sync` or `ours-async`, as shown in "
-        'the "Compared with" column of the first table.',
+        'the "Compared with" column of the durability table.',
         _summary_table(rows),
     ]
     results, workloads = medians(rows), _workload_titles(rows)
     for workload, title in workloads.items():
         parts.append(f"### {title}\n\n{_workload_table(rows, results, workload)}")
-    parts.append("### Skipped or failed measurements\n\n" + _bullet_list(skipped_and_failed(rows)))
-    return "\n\n".join(parts) + "\n"
+    return parts
 
 
 def print_table(rows: Sequence[Row], console: Console) -> None:
-    """Print one table with all medians and ratios."""
+    """Print the ratios for the Java loads, and all medians and ratios for the other workloads."""
+    for paragraph in java_report.summary(rows):
+        console.print(Markdown(paragraph))
+    if generator_rows := _generator_rows(rows):
+        console.print(_terminal_table(generator_rows))
+    for line in skipped_and_failed(rows):
+        console.print(line, markup=False)
+
+
+def _terminal_table(rows: Sequence[Row]) -> Table:
     table = Table(title="Medians (each ratio is our result divided by the other system's)")
     table.add_column("Workload")
     table.add_column("System")
@@ -177,9 +201,7 @@ def print_table(rows: Sequence[Row], console: Console) -> None:
         for number, (peer, cells) in enumerate(_table_rows(rows, results, workload)):
             table.add_row(title if number == 0 else "", peer, *cells)
         table.add_section()
-    console.print(table)
-    for line in skipped_and_failed(rows):
-        console.print(line, markup=False)
+    return table
 
 
 def write_all(rows: Sequence[Row], directory: Path) -> None:
@@ -192,7 +214,7 @@ def write_all(rows: Sequence[Row], directory: Path) -> None:
         print(f"cannot draw the chart: {error}; run pip install -e '.[bench]'", file=sys.stderr)
     else:
         picture.draw(medians(rows), _workload_titles(rows), directory / "results.png")
-    print(f"results.jsonl, results.md and results.png are in {directory}", file=sys.stderr)
+    print(f"the results are in {directory}", file=sys.stderr)
 
 
 _COLUMNS: Final = (
@@ -262,9 +284,10 @@ def _describe_run(rows: Sequence[Row]) -> str:
     machine: Row = next((row["machine"] for row in rows if "machine" in row), {})
     figures = measurement_rows(rows)
     noisy_count = sum(row.get("foreign_cpu", 0) > NOISE_THRESHOLD for row in figures)
-    rounds = max((row["round"] for row in figures), default=0)
+    rounds = max((int(result["rounds"]) for result in medians(rows).values()), default=0)
+    starts = " and ".join(row["machine"]["at"] for row in rows if "machine" in row)
     return (
-        f"The run started at {machine.get('at', '?')} on a machine with "
+        f"The run started at {starts or '?'} on a machine with "
         f"{machine.get('cores', '?')} cores ({machine.get('cpu', '?')}) and "
         f"{machine.get('memory_gb', '?')} GB of memory. It used Linux "
         f"{machine.get('kernel', '?')} and {machine.get('python', '?')}. All values are medians "
@@ -335,13 +358,17 @@ def _bullet_list(lines: Sequence[str]) -> str:
 
 
 def main() -> int:
-    """Show the results of earlier runs. Several files are merged into one run with more rounds."""
+    """Show the results of earlier runs. Several files are merged into one report."""
     parser = argparse.ArgumentParser(prog="bench.peers.report", description=__doc__)
     parser.add_argument("results", type=Path, nargs="+")
     parser.add_argument("--markdown", action="store_true")
+    parser.add_argument("--out", type=Path, help="write results.md and results.png here")
     options = parser.parse_args()
     rows = read(options.results)
-    if options.markdown:
+    if options.out:
+        options.out.mkdir(parents=True, exist_ok=True)
+        write_all(rows, options.out)
+    elif options.markdown:
         sys.stdout.write(markdown(rows))
     else:
         print_table(rows, Console(width=None if sys.stdout.isatty() else 220))

@@ -1,12 +1,14 @@
-"""Apache RocketMQ in DLedger mode, with three brokers in one Raft group and a name server.
+"""Apache RocketMQ in its deprecated DLedger mode: three brokers in a Raft group, and a name server.
 
 Maven downloads and caches RocketMQ on first use. DLedger responds when two of three nodes have the
 entry in their mapped file, and flushes every 10 ms in the background. `flushDiskType` has no effect
 in this mode, because this release's `DLedgerCommitLog` passes neither that setting nor a flush
-interval to DLedger. The benchmark therefore has only one RocketMQ configuration.
+interval to DLedger. This mode therefore has only one configuration.
+
+See also: `rocketmq_master`, which runs RocketMQ's usual set-up with the `Launcher` defined here.
 """
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 
@@ -35,7 +37,10 @@ SEQUENTIAL_WARM_UP_SENDS = 2_000
 Before JIT compilation, a broker is so slow that it rejects requests if 64 are in flight.
 """
 
+HOST = "127.0.0.1"
+CLUSTER = "DefaultCluster"
 GROUP = "broker-a"
+BROKER_CLASS = "org.apache.rocketmq.broker.BrokerStartup"
 
 
 @frozen(kw_only=True)
@@ -43,10 +48,10 @@ class RocketMQ:
     """RocketMQ in DLedger mode."""
 
     cache: Path
-    name: str = "rocketmq"
+    name: str = "rocketmq-dledger"
     durability: str = (
-        "in memory (mapped file) on two of three nodes (DLedger); flushed every 10 ms in the "
-        "background, regardless of flushDiskType"
+        "in memory (mapped file) on two of three nodes (the deprecated DLedger mode); flushed "
+        "every 10 ms in the background, regardless of flushDiskType"
     )
     dialect: str = "remoting"
     batches: bool = True
@@ -66,12 +71,19 @@ class RocketMQ:
 
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
-        """See `Peer.running`."""
+        """See `System.running`."""
         ports = PortReservations()
         try:
             async with open_children() as children:
-                namesrv = f"127.0.0.1:{ports.reserve_any()}"
-                addresses = self._start(children, scratch, ports, namesrv)
+                launcher = Launcher(
+                    children=children,
+                    ports=ports,
+                    scratch=scratch,
+                    jars=self._jars,
+                    jvm_options=HEAP,
+                )
+                namesrv = launcher.start_namesrv()
+                addresses = _start_brokers(launcher, namesrv)
 
                 async def registered_brokers() -> Mapping[int, str]:
                     return (await addresses_by_group(namesrv)).get(GROUP, {})
@@ -84,7 +96,7 @@ class RocketMQ:
                 async def find_leader(_topic: str = "") -> str:
                     brokers = await registered_brokers()
                     if 0 not in brokers:
-                        raise PeerFailed("rocketmq: the broker group has no leader")
+                        raise PeerFailed(f"{self.name}: the broker group has no leader")
                     return brokers[0]
 
                 async def kill(address: str) -> None:
@@ -92,7 +104,7 @@ class RocketMQ:
 
                 await wait_until(
                     all_registered,
-                    what="rocketmq: waiting for three brokers",
+                    what=f"{self.name}: waiting for three brokers",
                     explain=children.tails,
                 )
                 yield RunningCluster(
@@ -108,57 +120,75 @@ class RocketMQ:
         finally:
             ports.close()
 
-    def _start(
-        self, children: Children, scratch: Path, ports: PortReservations, namesrv: str
-    ) -> dict[str, str]:
-        """Start all servers, and return the brokers' names by address."""
-        (scratch / "namesrv.conf").write_text(
-            f"listenPort={namesrv.rpartition(':')[2]}\nbindAddress=127.0.0.1\n"
-            f"kvConfigPath={scratch}/kv.json\nconfigStorePath={scratch}/namesrv.properties\n"
-        )
-        main_class = "org.apache.rocketmq.namesrv.NamesrvStartup"
-        self._start_java(
-            children, "namesrv", main_class, scratch / "namesrv", scratch / "namesrv.conf"
-        )
-        names = [f"n{number}" for number in range(NODES)]
-        raft = {name: ports.reserve_any() for name in names}
-        peers = ";".join(f"{name}-127.0.0.1:{port}" for name, port in raft.items())
-        addresses = {}
-        for name in names:
-            port = ports.reserve_any_with_vip()
-            addresses[f"127.0.0.1:{port}"] = name
-            path = scratch / f"{name}.conf"
-            path.write_text(
-                _broker_config(name, scratch / name, port, ports.reserve_any(), namesrv, peers)
-            )
-            main_class = "org.apache.rocketmq.broker.BrokerStartup"
-            self._start_java(children, name, main_class, scratch / name, path)
-        return addresses
 
-    def _start_java(
-        self, children: Children, name: str, main_class: str, home: Path, config: Path
-    ) -> None:
-        classes = str(self._jars / "*")
-        properties = [f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
-        command = ["java", *HEAP, *properties, "-cp", classes, main_class, "-c", str(config)]
-        children.start(name, command, folder=home)
+@frozen(kw_only=True)
+class Launcher:
+    """Starts RocketMQ's servers. Each has its own directory in `scratch`."""
+
+    children: Children
+    ports: PortReservations
+    scratch: Path
+    jars: Path
+    jvm_options: Sequence[str]
+
+    def start_namesrv(self) -> str:
+        """Start the name server, and return its address."""
+        port = self.ports.reserve_any()
+        settings = {
+            "listenPort": port,
+            "kvConfigPath": self.scratch / "kv.json",
+            "configStorePath": self.scratch / "namesrv.properties",
+        }
+        config = self._write_config("namesrv", settings)
+        self.start_java("namesrv", "org.apache.rocketmq.namesrv.NamesrvStartup", "-c", str(config))
+        return f"{HOST}:{port}"
+
+    def configure_broker(
+        self, name: str, namesrv: str, settings: Mapping[str, object]
+    ) -> tuple[str, Path]:
+        """Write a broker's configuration file, and return the broker's address and the file."""
+        port, store = self.ports.reserve_any_with_vip(), self.scratch / name / "store"
+        shared_settings = {
+            "brokerClusterName": CLUSTER,
+            "brokerName": GROUP,
+            "brokerIP1": HOST,
+            "listenPort": port,
+            "namesrvAddr": namesrv,
+            "storePathRootDir": store,
+            "storePathCommitLog": store / "commitlog",
+        }
+        return f"{HOST}:{port}", self._write_config(name, {**shared_settings, **settings})
+
+    def start_java(self, name: str, main_class: str, *arguments: str) -> None:
+        home = self.scratch / name
+        options = [*self.jvm_options, f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
+        command = ["java", *options, "-cp", str(self.jars / "*"), main_class, *arguments]
+        self.children.start(name, command, folder=home, env={"ROCKETMQ_HOME": str(home)})
+
+    def _write_config(self, name: str, settings: Mapping[str, object]) -> Path:
+        self.scratch.mkdir(exist_ok=True)
+        path = self.scratch / f"{name}.conf"
+        lines = (f"{key}={value}\n" for key, value in {"bindAddress": HOST, **settings}.items())
+        path.write_text("".join(lines))
+        return path
 
 
-def _broker_config(name: str, home: Path, port: int, ha_port: int, namesrv: str, peers: str) -> str:
-    return f"""
-brokerClusterName=DefaultCluster
-brokerName={GROUP}
-brokerId=-1
-brokerIP1=127.0.0.1
-listenPort={port}
-haListenPort={ha_port}
-bindAddress=127.0.0.1
-namesrvAddr={namesrv}
-storePathRootDir={home}/store
-storePathCommitLog={home}/store/commitlog
-autoCreateTopicEnable=true
-enableDLegerCommitLog=true
-dLegerGroup={GROUP}
-dLegerPeers={peers}
-dLegerSelfId={name}
-"""
+def _start_brokers(launcher: Launcher, namesrv: str) -> dict[str, str]:
+    """Start the brokers in DLedger mode, and return their names by address."""
+    names = [f"n{number}" for number in range(NODES)]
+    peers = ";".join(f"{name}-{HOST}:{launcher.ports.reserve_any()}" for name in names)
+    addresses = {}
+    for name in names:
+        settings = {
+            "brokerId": -1,
+            "haListenPort": launcher.ports.reserve_any(),
+            "autoCreateTopicEnable": "true",
+            "enableDLegerCommitLog": "true",
+            "dLegerGroup": GROUP,
+            "dLegerPeers": peers,
+            "dLegerSelfId": name,
+        }
+        address, config = launcher.configure_broker(name, namesrv, settings)
+        addresses[address] = name
+        launcher.start_java(name, BROKER_CLASS, "-c", str(config))
+    return addresses

@@ -12,21 +12,18 @@ determines the number of messages, and later rounds use the same number.
 import json
 import shutil
 import subprocess
-import sys
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import trio
 from attrs import define, field, frozen
 
 from bench.peers.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
-from bench.peers.peer import Peer, PeerFailed, PeerMissing, RunningCluster
+from bench.peers.peer import LoadFailed, Peer, PeerFailed, PeerMissing, RunningCluster
+from bench.peers.rows import Row, describe_system, print_progress, problem_row
 from bench.peers.workloads import Workload, e2e_args, send_args
-
-Row = dict[str, Any]
 
 WARM_UP_S = 10.0
 """The warm-up time for each new cluster. The warm-up keeps 64 messages of 1 KiB in flight."""
@@ -68,10 +65,6 @@ RETRY_DELAY_S = 2.0
 """The pause before the second attempt, which is long enough for a few elections."""
 
 
-class LoadFailed(Exception):
-    """The load generator failed. The exception's message contains the generator's output."""
-
-
 @frozen(kw_only=True)
 class Plan:
     """The systems, workloads and parameters of a benchmark run."""
@@ -102,12 +95,12 @@ class Rounds:
         peers = [peer for peer in self.plan.peers if await self._try_prepare(peer)]
         for number in range(1, self.plan.rounds + 1):
             for peer in peers:
-                _print_progress(f"round {number} of {self.plan.rounds}: {peer.name}")
+                print_progress(f"round {number} of {self.plan.rounds}: {peer.name}")
                 scratch = Path(tempfile.mkdtemp(prefix="bench-peers-", dir=self.plan.scratch))
                 try:
                     await self._run_cluster(peer, number, scratch)
                 except PeerFailed as error:
-                    self._write_problem(peer, "failed", str(error), round=number)
+                    self.write(problem_row(peer, "failed", str(error)) | {"round": number})
                 finally:
                     shutil.rmtree(scratch, ignore_errors=True)
 
@@ -115,7 +108,7 @@ class Rounds:
         try:
             await peer.prepare()
         except PeerMissing as error:
-            self._write_problem(peer, "skipped", str(error))
+            self.write(problem_row(peer, "skipped", str(error)))
             return False
         return True
 
@@ -124,12 +117,7 @@ class Rounds:
         async with peer.running(scratch) as running:
             common_fields = {
                 "round": number,
-                "peer": peer.name,
-                "like": peer.baseline_name,
-                "at_defaults": peer.uses_default_settings,
-                "promise": peer.durability,
-                "version": running.version,
-                "settings": dict(running.settings),
+                **describe_system(peer, running),
                 "start_s": round(trio.current_time() - start_s, 1),
             }
             cluster = _Cluster(plan=self.plan, peer=peer, running=running, counts=self._counts)
@@ -144,11 +132,7 @@ class Rounds:
                 row = common_fields | await _measure_with_retry(cluster, workload)
                 row["took_s"] = round(trio.current_time() - start_s, 1)
                 self.write(row)
-                _print_progress(f"  {workload.title}: {_summarise(row)} ({row['took_s']:.0f} s)")
-
-    def _write_problem(self, peer: Peer, outcome: str, reason: str, **extra_fields: object) -> None:
-        _print_progress(f"{peer.name} {outcome}: {reason}")
-        self.write({"peer": peer.name, "promise": peer.durability, outcome: reason, **extra_fields})
+                print_progress(f"  {workload.title}: {_summarise(row)} ({row['took_s']:.0f} s)")
 
 
 @define(eq=False)
@@ -171,7 +155,7 @@ class _Cluster:
                 await self._run_generator(args)
         except LoadFailed as error:
             # The next phase retries, and fails if the problem persists.
-            _print_progress(f"  warm-up: {error}")
+            print_progress(f"  warm-up: {error}")
         workload = Workload(name="warm-up", title="", in_flight=64)
         args = send_args(workload, topic="WarmUp", topics=1, count=WARM_UP_MESSAGES, warm=0)
         start_s, attempts_left = trio.current_time(), WARM_UP_ATTEMPTS_MAX
@@ -338,7 +322,7 @@ async def _measure_with_retry(cluster: "_Cluster", workload: Workload) -> Row:
             return await cluster.measure(workload) | {"tries": tries}
         except (LoadFailed, PeerFailed) as error:
             failure = str(error)
-            _print_progress(f"  {workload.title}: {failure}")
+            print_progress(f"  {workload.title}: {failure}")
             await trio.sleep(RETRY_DELAY_S)
     return {"failed": failure, "tries": ATTEMPTS_MAX}
 
@@ -380,7 +364,3 @@ def _summarise(row: Row) -> str:
         f"{row['per_s']:,.0f}/s, p50 {row['p50_ms']:.2f} ms, "
         f"server CPU {row['server_us']:.0f} µs, background CPU {row['foreign_cpu']:.0%}"
     )
-
-
-def _print_progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

@@ -100,3 +100,16 @@ def test_a_sample_covers_each_process_and_the_machine() -> None:
     assert used_s == pytest.approx(after.cpu_s[pid], abs=0.05)
     assert after.machine_s - before.machine_s >= 0.25
     assert after.at_s > before.at_s
+
+
+def test_only_the_threads_of_a_jit_compiler_count_as_compilation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number, name in enumerate(["java", "C1 CompilerThre", "C2 CompilerThre"]):
+        thread = tmp_path / "7" / "task" / str(number)
+        thread.mkdir(parents=True)
+        (thread / "comm").write_text(f"{name}\n")
+        (thread / "stat").write_text(f"{number} ({name}) {'0 ' * 11}{10**number} 1")
+    monkeypatch.setattr(measure, "PROC", tmp_path)
+
+    assert 112 / measure.TICKS_PER_S == pytest.approx(measure.CompilerThreads.of([7]).cpu_seconds())

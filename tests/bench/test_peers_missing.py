@@ -3,7 +3,7 @@
 import os
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +17,7 @@ from bench.peers.nats import Nats
 from bench.peers.peer import Peer, PeerFailed, PeerMissing, RunningCluster
 from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.rocketmq import RocketMQ
+from bench.peers.rocketmq_master import RocketMQMaster
 from bench.peers.rounds import Plan, Rounds
 from dledger_py.runtime import system
 
@@ -28,6 +29,7 @@ CACHE = Path("cache")
     [
         (Nats(sync="default", cache=CACHE), "go is not installed: install Go"),
         (RocketMQ(cache=CACHE), "java is not installed: apt install default-jre-headless"),
+        (RocketMQMaster(flush="sync", cache=CACHE), "java is not installed: apt install default-j"),
         (Kafka(sync="default", cache=CACHE), "java is not installed: apt install default-jre"),
         (RabbitMQ(), "rabbitmq-server is not installed: apt install rabbitmq-server"),
     ],
@@ -104,6 +106,17 @@ async def test_servers_are_killed_when_the_block_exits(tmp_path: Path) -> None:
         await fail()
     with pytest.raises(ProcessLookupError):
         os.kill(pids[0], 0)
+
+
+async def test_paused_servers_continue_even_if_the_block_fails(tmp_path: Path) -> None:
+    async with open_children() as children:
+        children.start("sleeper", ["sleep", "1000"], folder=tmp_path)
+        pid = children.pid("sleeper")
+        with suppress(ZeroDivisionError), children.paused():
+            await trio.to_thread.run_sync(os.waitid, os.P_PID, pid, os.WSTOPPED)
+            raise ZeroDivisionError
+
+        assert await trio.to_thread.run_sync(os.waitid, os.P_PID, pid, os.WCONTINUED | os.WNOHANG)
 
 
 async def test_a_server_that_exits_is_reported_with_the_end_of_its_log(tmp_path: Path) -> None:
