@@ -176,9 +176,6 @@ bool find_tags_code(Span properties, int *code);
 
 /* The module's functions, which interface.py describes. */
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
-Function copy_due_records;
-Function parse_half, committed_record;
-Function encode_received_message;
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
-    append_units, plan_reads, extract_records, encode_integers, decode_integers, walk_entries,
-    add_identities;
+    copy_due_records, parse_half, committed_record, append_units, plan_reads, extract_records,
+    encode_received_message, encode_integers, decode_integers, walk_entries, add_identities;

@@ -11,12 +11,8 @@ the `DeferredResponse` from `context.deferred()`. Each call of an `async` handle
 task. This suits requests that wait for another client or for the disk, but is too expensive for
 frequent requests.
 
-    class FastSends:
-        @fast_path(RequestCode.SEND_MESSAGE_V2)
-        def try_handle(self, connection: ResponseWriter, frame: Frame) -> bool: ...
-
-A fast path is tried before the regular handler for its code. It serves common requests without
-creating an object per message. For any other request, it returns False and has no side effects.
+A `BulkHandler` sees the received bytes before they are split into frames. It serves common requests
+without creating an object per message, and leaves all others to the regular handlers.
 
 Invariants:
 - Routes are derived from the handlers. Startup fails if two methods handle the same request class.
@@ -45,7 +41,7 @@ from typing import (
 
 from attrs import define, field, frozen
 
-from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, RESPONSE, Frame, encode_head, render_fields
 from dledger_py.remoting.wire.schema import (
     Decode,
@@ -58,7 +54,6 @@ from dledger_py.remoting.wire.schema import (
 
 ReplyT = TypeVar("ReplyT", bound="Header | None")
 P = ParamSpec("P")
-TryHandleT = TypeVar("TryHandleT", bound=Callable[..., bool])
 
 
 class Refused(Exception):
@@ -251,9 +246,6 @@ def not_supported(code: int) -> Response[Any]:
 # --- routes -------------------------------------------------------------------------------------
 
 _HANDLES: Final = "__handles__"
-_FAST_PATH: Final = "__fast_path__"
-
-TryHandle = Callable[[ResponseWriter, Frame], bool]
 
 
 class BulkHandler(Protocol):
@@ -272,16 +264,6 @@ class BulkHandler(Protocol):
         Return the number of frames and the number of bytes consumed. The responses are sent after
         this call returns.
         """
-
-
-def fast_path(code: RequestCode) -> Callable[[TryHandleT], TryHandleT]:
-    """Mark a method as the fast path for *code*. It must return whether it handled the frame."""
-
-    def mark(method: TryHandleT) -> TryHandleT:
-        setattr(method, _FAST_PATH, code)
-        return method
-
-    return mark
 
 
 class _HandlerDecorator(Protocol[ReplyT]):
@@ -344,7 +326,6 @@ class Routes:
     """A server's routes, keyed by request code."""
 
     by_code: Mapping[int, Route] = field(factory=dict)
-    fast_path: Mapping[int, TryHandle] = field(factory=dict)
     bulk: BulkHandler | None = None
     admit: Callable[[Connection, Frame], None] | None = None
     """A check that runs before each handler and may raise `Refused`. The `bulk` handler does its
@@ -357,14 +338,11 @@ class Routes:
         **Raises** any unexpected exception from the handler, after responding with SYSTEM_ERROR.
         """
         route = self.by_code.get(frame.code)
-        try_handle = self.fast_path.get(frame.code)
         try:
             if self.admit is not None:
                 self.admit(connection, frame)
             if route is None:
                 respond(connection, frame, not_supported(frame.code))
-                return None
-            if try_handle is not None and try_handle(connection, frame):
                 return None
             result = route.method(route.decode(frame.fields), RequestContext(connection, frame))
         except (Refused, Malformed) as error:
@@ -392,18 +370,12 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
     handler.
     """
     methods: dict[type, Callable[[Any, RequestContext], Any]] = {}
-    fast_paths: dict[int, TryHandle] = {}
     bulk = None
     for handler in handlers:
         if hasattr(handler, "try_handle_bulk"):  # `isinstance` is slow for protocols.
             bulk = cast(BulkHandler, handler)
         for name in _marked_names(cast(Hashable, type(handler))):
-            code = getattr(getattr(type(handler), name, None), _FAST_PATH, None)
-            if code is not None:
-                fast_paths[code] = getattr(handler, name)
-            request = getattr(getattr(type(handler), name, None), _HANDLES, None)
-            if request is None:
-                continue
+            request = getattr(getattr(type(handler), name), _HANDLES)
             if request in methods:
                 raise TypeError(f"duplicate handler for {request.__name__}: {handler!r}")
             methods[request] = getattr(handler, name)
@@ -420,12 +392,9 @@ def routes(handlers: Iterable[object], *, required: Iterable[type[Request[Any]]]
         for variant in request_variants()
         if variant.request in methods
     }
-    return Routes(table, fast_paths, bulk)
+    return Routes(table, bulk)
 
 
 @cache  # This speeds up the tests, which start many brokers.
 def _marked_names(kind: Hashable) -> tuple[str, ...]:
-    attributes = ((name, getattr(kind, name, None)) for name in dir(kind))
-    return tuple(
-        name for name, value in attributes if hasattr(value, _HANDLES) or hasattr(value, _FAST_PATH)
-    )
+    return tuple(name for name in dir(kind) if hasattr(getattr(kind, name, None), _HANDLES))

@@ -4,27 +4,30 @@ from random import Random
 
 import pytest
 
-from dledger_py.remoting.router import fast_path
+from dledger_py.remoting.commands.offsets import GetEarliestTime
+from dledger_py.remoting.router import handles
 from dledger_py.remoting.server import Server, ServerLimits
 from dledger_py.remoting.wire.frame import Framer, encode_request
-from tests.remoting.test_server import MAX_OFFSET, serving, until
+from tests.remoting.test_server import serving, until
 
 LOOPBACK = (("127.0.0.1", 0),)
+CODE = GetEarliestTime.code
+FIELDS = {"topic": "orders", "queueId": "0"}
 
 
 class Collector:
     """A handler that never responds. In bulk mode, it declines every seventh request."""
 
-    bulk_codes = frozenset({MAX_OFFSET})
+    bulk_codes = frozenset({CODE})
 
     def __init__(self) -> None:
         self.seen: list[int] = []
         self.in_bulk = 0
 
-    @fast_path(MAX_OFFSET)
-    def try_handle(self, connection, frame) -> bool:
-        self.seen.append(frame.opaque)
-        return True
+    @handles(GetEarliestTime)
+    def handle(self, request: GetEarliestTime, context):
+        self.seen.append(context.frame.opaque)
+        return context.deferred()
 
     def try_handle_bulk(self, connection, received, requests_max) -> tuple[int, int]:
         requests = used = 0
@@ -38,7 +41,7 @@ class Collector:
 
 
 def requests(count: int) -> bytes:
-    return b"".join(encode_request(MAX_OFFSET, n, {}, bytes(900)) for n in range(1, count + 1))
+    return b"".join(encode_request(CODE, n, FIELDS, bytes(900)) for n in range(1, count + 1))
 
 
 async def test_order_is_preserved_however_the_reads_are_split() -> None:
@@ -64,14 +67,14 @@ async def test_frames_after_several_declined_frames_are_offered_again(monkeypatc
         client = await served.connect()
         await client.send(requests(1))
         await until(lambda: collector.seen)
-        await client.send(b"".join(encode_request(MAX_OFFSET, number) for number in numbers))
+        await client.send(b"".join(encode_request(CODE, number, FIELDS) for number in numbers))
         await until(lambda: len(collector.seen) == 9)
 
     assert ([1, *numbers], 3) == (collector.seen, collector.in_bulk)
 
 
 @pytest.mark.parametrize(
-    "limit", [{"outstanding_requests_max": 10}, {"outstanding_bytes_max": 9500}]
+    "limit", [{"outstanding_requests_max": 10}, {"outstanding_bytes_max": 9900}]
 )
 async def test_a_connection_is_paused_at_its_limit(limit) -> None:
     collector = Collector()

@@ -28,19 +28,15 @@ from dledger_py.remoting.router import (
     Refused,
     RequestContext,
     Response,
-    ResponseWriter,
-    fast_path,
     handles,
     routes,
 )
 from dledger_py.remoting.server import AddressUnavailable, Server, ServerLimits
-from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import (
     Frame,
     Framer,
     encode_frame,
     encode_request,
-    head_renderer,
 )
 from dledger_py.runtime.host import RealHost
 
@@ -114,33 +110,6 @@ class SlowHost(RealHost):
 
 def complete(deferred: DeferredResponse[SendReply]) -> None:
     deferred.respond(Response(SendReply(msg_id="m", queue_id=0, queue_offset=0)))
-
-
-@define(eq=False)
-class FastHandlers:
-    """Handles every second send on the fast path, and leaves the others to the normal path."""
-
-    taken: list[tuple[ResponseWriter, int, int]] = field(factory=list)
-
-    @fast_path(RequestCode.SEND_MESSAGE_V2)
-    def take(self, connection: ResponseWriter, frame: Frame) -> bool:
-        if frame.opaque % 2:
-            return False
-        if "b" not in frame.fields:
-            raise KeyError("b")
-        self.taken.append((connection, frame.opaque, frame.size))
-        return True
-
-    def answer(self) -> None:
-        """Respond to all accepted requests together."""
-        connection = self.taken[0][0]
-        render = head_renderer(b'{"msgId":"%s"}')
-        connection.respond_all(
-            len(self.taken),
-            sum(size for _, _, size in self.taken),
-            b"".join(render("m", opaque) for _, opaque, _ in self.taken),
-        )
-        self.taken.clear()
 
 
 @frozen
@@ -434,38 +403,6 @@ async def test_pending_requests_are_bounded() -> None:
                 completed += 1
             heard += [frame.opaque for frame in await client.receive_frames(completed - len(heard))]
         assert sorted(heard) == list(range(100))
-        await client.works()
-
-
-async def test_fast_path_requests_are_bounded_and_their_responses_are_batched() -> None:
-    fast_handlers = FastHandlers()
-    sends = [encode_request(310, opaque, SEND_FIELDS, b"body") for opaque in range(100)]
-    limits = ServerLimits(outstanding_requests_max=10, outstanding_bytes_max=10 * len(sends[0]))
-    async with serving(limits, (("127.0.0.1", 0),), fast_handlers) as served:
-        client, other = await served.connect(), await served.connect()
-        await client.send(*sends)
-        heard: list[Frame] = []
-        completed = 0
-        while len(heard) < 100:
-            await until(lambda: len(fast_handlers.taken) == 5)
-            assert len(served.handler.waiting) == completed + 5
-            await other.works()
-            for deferred in served.handler.waiting[completed:]:
-                complete(deferred)
-                completed += 1
-            fast_handlers.answer()
-            heard += await client.receive_frames(10)
-        assert sorted(frame.opaque for frame in heard) == list(range(100))
-        assert {frame.fields["msgId"] for frame in heard} == {"m"}
-        await client.works()
-
-
-async def test_fast_path_bug_gets_an_error_response() -> None:
-    async with serving(None, (("127.0.0.1", 0),), FastHandlers()) as served:
-        client = await served.connect()
-        await client.send(encode_request(310, 2, {}))
-        (answer,) = await client.receive_frames()
-        assert (answer.opaque, answer.code, answer.remark) == (2, 1, "KeyError: 'b'")
         await client.works()
 
 

@@ -176,49 +176,6 @@ def encode_record(
     return b"".join((head, body, name_length, name, _LENGTH_2.pack(properties_size), properties))
 
 
-def encode_plain_record(
-    queue_id: int,
-    flag: int,
-    sys_flag: int,
-    born_timestamp_ms: int,
-    born_host: bytes,
-    store_timestamp_ms: int,
-    store_host: bytes,
-    reconsume_times: int,
-    body: bytes,
-    body_crc: int,
-    topic: bytes,
-    properties: bytes,
-) -> bytes:
-    """Encode a typical message like `encode_record`, at two thirds of the cost.
-
-    The following requirements are not checked. `body_crc` must be the body's CRC-32 masked with
-    `BODY_CRC_MASK`. The hosts must be IPv4, and the IPv6 bits of `sys_flag` must be clear. `topic`
-    must have at most 127 bytes and be prefixed with its length byte. `properties` must have at most
-    32767 bytes.
-    """
-    body_size = len(body)
-    properties_size = len(properties)
-    head = _HEAD_V4.pack(
-        90 + body_size + len(topic) + properties_size,
-        MAGIC_V1,
-        body_crc,
-        queue_id,
-        flag,
-        0,
-        0,
-        sys_flag,
-        born_timestamp_ms,
-        born_host,
-        store_timestamp_ms,
-        store_host,
-        reconsume_times,
-        0,
-        body_size,
-    )
-    return b"".join((head, body, topic, _LENGTH_2.pack(properties_size), properties))
-
-
 def patch_offsets(
     buffer: bytearray, position: int, queue_offset: int, physical_offset: int
 ) -> None:
