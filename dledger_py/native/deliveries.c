@@ -105,8 +105,9 @@ static Outcome deliver(Copier *copier, Record record, long long deliver_ms) {
 static Outcome copy_next_record(Copier *copier, Span *rest) {
     Record record;
     Span topic;
-    long long position, queue_id, deliver_ms;
-    if (!take_plain_record(rest, &record, &position) ||
+    long long queue_id, deliver_ms;
+    const char *start = rest->at;
+    if (!take_record(rest, &record) || get_number(start + PREPARED_OFFSET_AT, 8) ||
         contains_any(record.properties, copier->slow_words) ||
         !find_property(record.properties, LITERAL("REAL_TOPIC\1"), &topic) ||
         topic.size > TOPIC_BYTES_MAX ||
@@ -114,7 +115,7 @@ static Outcome copy_next_record(Copier *copier, Span *rest) {
         !find_number(record.properties, LITERAL("TIMER_OUT_MS\1"), &deliver_ms))
         return DECLINED;
     Outcome outcome = look_up_destination(copier, topic);
-    if (outcome == DONE && position < copier->first_position)
+    if (outcome == DONE && (long long)get_number(start + POSITION_AT, 8) < copier->first_position)
         return DECLINED;
     if (outcome == DONE && deliver_ms >= 0)
         outcome = check_is_not_recalled(copier, record.properties, deliver_ms);

@@ -4,7 +4,8 @@
 
 #include "native.h"
 
-enum { HEADER_BYTES = 40, CRC_AT = 36, MAGIC = 0xD1ED, KIND_MAX = 2, PAYLOAD_MAX = 32 << 20 };
+enum { HEADER_BYTES = 40, ENTRY_CRC_AT = 36, MAGIC = 0xD1ED };
+enum { KIND_MAX = 2, PAYLOAD_MAX = 32 << 20 };
 
 /* The C equivalent of `formats.End`. */
 typedef struct {
@@ -27,10 +28,12 @@ static Py_ssize_t size_of_next(Span rest, const End *end) {
 }
 
 static Outcome check_crc(PyObject *crc32c, Span entry) {
-    int64_t crc = checksum(crc32c, (Span){entry.at, CRC_AT}, 0);
+    int64_t crc = checksum(crc32c, (Span){entry.at, ENTRY_CRC_AT}, 0);
     if (crc >= 0)
         crc = checksum(crc32c, (Span){entry.at + HEADER_BYTES, entry.size - HEADER_BYTES}, crc);
-    return crc < 0 ? FAILED : (uint64_t)crc == get_number(entry.at + CRC_AT, 4) ? DONE : DECLINED;
+    if (crc < 0)
+        return FAILED;
+    return (uint64_t)crc == get_number(entry.at + ENTRY_CRC_AT, 4) ? DONE : DECLINED;
 }
 
 PyObject *walk_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
@@ -47,7 +50,7 @@ PyObject *walk_entries(PyObject *Py_UNUSED(module), PyObject *arguments) {
         if (!size || check_crc(crc32c, (Span){entry, size}) != DONE)
             break;
         end = (End){end.index + 1, get_number(entry + 16, 8), end.position + size,
-                    get_number(entry + CRC_AT, 4)};
+                    get_number(entry + ENTRY_CRC_AT, 4)};
         if (!append_new(entries,
                         Py_BuildValue("KKinn", end.index, end.term, entry[2], at, at + size)))
             break;

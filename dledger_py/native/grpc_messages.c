@@ -5,10 +5,7 @@
 
 #include <stdio.h>
 
-/* The positions of the fields in a record with IPv4 hosts. */
-enum { MAGIC_AT = 4, QUEUE_ID_AT = 12, QUEUE_OFFSET_AT = 20, SYS_FLAG_AT = 36, BORN_MS_AT = 40 };
-enum { BORN_HOST_AT = 48, STORED_MS_AT = 56, STORE_HOST_AT = 64, RECONSUME_TIMES_AT = 72 };
-enum { COMPRESSED = 1, IPV6_HOSTS = 16 | 32, MD5_BYTES = 16 };
+enum { COMPRESSED = 1, MD5_BYTES = 16 };
 
 /* Protobuf field numbers, by message type. */
 enum { RESPONSE_MESSAGE = 2, RESOURCE_NAME = 2, ENTRY_KEY = 1, ENTRY_VALUE = 2 };
@@ -24,7 +21,6 @@ enum { NORMAL = 1, FIFO = 2, IDENTITY = 1, GZIP = 2, MD5 = 2 };
 /* The encoded fields of a message, without its body, must fit in this space. */
 enum { FIELDS_BYTES_MAX = 4096 };
 
-static const uint32_t MAGIC_V1 = 0xDAA320A7;
 static const int64_t TIME_MS_MAX = 253402300799999;
 
 /* A buffer that records an overflow instead of writing past its end. */
@@ -114,36 +110,6 @@ static Span take_until(Span *rest, char separator) {
     return piece;
 }
 
-static Outcome check_utf8(Span text) {
-    PyObject *decoded = PyUnicode_DecodeUTF8(text.at, text.size, NULL);
-    Py_XDECREF(decoded);
-    if (decoded || !PyErr_ExceptionMatches(PyExc_UnicodeDecodeError))
-        return decoded ? DONE : FAILED;
-    PyErr_Clear();
-    return DECLINED;
-}
-
-/* Locate the body and the properties like `decode_record`, in a V1 record with IPv4 hosts. */
-static Outcome split_record(Span record, Span *body, Span *properties) {
-    if (record.size < RECORD_OVERHEAD || (int64_t)get_number(record.at, 4) != record.size ||
-        get_number(record.at + MAGIC_AT, 4) != MAGIC_V1 ||
-        get_number(record.at + SYS_FLAG_AT, 4) & IPV6_HOSTS)
-        return DECLINED;
-    int64_t room = record.size - RECORD_OVERHEAD;
-    int64_t body_size = get_number(record.at + RECORD_HEAD_BYTES - 4, 4);
-    if (body_size > room)
-        return DECLINED;
-    *body = (Span){record.at + RECORD_HEAD_BYTES, body_size};
-    Span topic = {body->at + body_size + 1, (uint8_t)body->at[body_size]};
-    if (topic.size > room - body_size)
-        return DECLINED;
-    *properties = (Span){topic.at + topic.size + 2, get_number(topic.at + topic.size, 2)};
-    if (properties->size != room - body_size - topic.size)
-        return DECLINED;
-    Outcome outcome = check_utf8(topic);
-    return outcome == DONE ? check_utf8(*properties) : outcome;
-}
-
 static void remember(KnownProperties *known, Span key, Span value) {
     if (equals(key, LITERAL("TAGS")))
         known->tag = value;
@@ -231,7 +197,7 @@ static void write_system_properties(Writer *system, const char *record, KnownPro
 }
 
 PyObject *encode_received_message(PyObject *Py_UNUSED(module), PyObject *arguments) {
-    Span record, topic, receipt, body, properties;
+    Span record, topic, receipt;
     long long attempt;
     PyObject *special, *md5;
     if (!PyArg_ParseTuple(arguments, "y#s#s#LO!O", &record.at, &record.size, &topic.at, &topic.size,
@@ -242,10 +208,14 @@ PyObject *encode_received_message(PyObject *Py_UNUSED(module), PyObject *argumen
     clear(&message);
     clear(&system);
     clear(&scratch);
-    bool is_usual = 0 <= attempt && attempt <= INT32_MAX && receipt.size;
-    Outcome outcome = is_usual ? split_record(record, &body, &properties) : DECLINED;
-    if (outcome == DONE)
-        outcome = write_user_properties(&message, properties, special, &known, &scratch);
+    Record decoded;
+    Span rest = record;
+    if (attempt < 0 || attempt > INT32_MAX || !receipt.size || !take_record(&rest, &decoded) ||
+        rest.size)
+        return result_of(DECLINED, NULL);
+    Span body = decoded.body;
+    Outcome outcome =
+        write_user_properties(&message, decoded.properties, special, &known, &scratch);
     if (outcome == DONE)
         outcome = write_digest(&system, body, md5, &scratch);
     if (outcome != DONE)

@@ -41,8 +41,13 @@ enum {
     PROPERTIES_BYTES_MAX = 32767,
 };
 
-/* The bits of sysFlag that the C code accepts in a send. */
-enum { COMPRESSION_BITS = 0x701, TRANSACTION_PREPARED = 4 };
+/* The positions of the fields in a record with IPv4 hosts. */
+enum { MAGIC_AT = 4, CRC_AT = 8, QUEUE_ID_AT = 12, FLAG_AT = 16, QUEUE_OFFSET_AT = 20 };
+enum { POSITION_AT = 28, SYS_FLAG_AT = 36, BORN_MS_AT = 40, BORN_HOST_AT = 48, STORED_MS_AT = 56 };
+enum { STORE_HOST_AT = 64, RECONSUME_TIMES_AT = 72, PREPARED_OFFSET_AT = 76, BODY_SIZE_AT = 84 };
+
+/* The bits of sysFlag. The C code accepts only the first two kinds in a send. */
+enum { COMPRESSION_BITS = 0x701, TRANSACTION_PREPARED = 4, IPV6_BITS = 0x30 };
 
 /* Larger positions and offsets are declined, so that adding a size to them cannot overflow. */
 #define POSITION_MAX (1LL << 62)
@@ -141,7 +146,7 @@ bool import_crc32(void);
 int64_t checksum(PyObject *function, Span bytes, uint32_t so_far);
 int64_t body_crc(Span body);
 PyObject *encode_record(const Record *record);
-bool take_plain_record(Span *rest, Record *record, long long *position);
+bool take_record(Span *rest, Record *record);
 
 /* puts.c, offsets.c: broker/state/put_messages.py */
 enum { PUT_TAG = 1, PUT_VERSION = 1, PUT_HEAD_BYTES = 16, PUT_QUEUE_BYTES = 5, PUT_ROW_BYTES = 14 };
@@ -164,11 +169,6 @@ PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id);
 /* batches.c */
 bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code);
 
-/* grpc_sends.c, http2.c */
-PyObject *read_grpc_send(PyObject *module, PyObject *arguments);
-PyObject *split_call_frames(PyObject *module, PyObject *arguments);
-PyObject *decode_headers(PyObject *module, PyObject *arguments);
-
 /* properties.c */
 bool contains_any(Span properties, PyObject *words);
 bool find_property(Span properties, Span key, Span *value);
@@ -178,4 +178,5 @@ bool find_tags_code(Span properties, int *code);
 typedef PyObject *Function(PyObject *module, PyObject *arguments);
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
     copy_due_records, parse_half, committed_record, append_units, plan_reads, extract_records,
-    encode_received_message, encode_integers, decode_integers, walk_entries, add_identities;
+    encode_received_message, split_call_frames, decode_headers, read_grpc_send, encode_integers,
+    decode_integers, walk_entries, add_identities;

@@ -3,8 +3,6 @@
 
 #include "native.h"
 
-enum { CRC_AT = 8, QUEUE_OFFSET_AT = 20, SYS_FLAG_AT = 36, IPV6_HOSTS = 16 | 32 };
-
 typedef struct {
     long long number, position, size;
 } Wanted;
@@ -84,7 +82,7 @@ PyObject *plan_reads(PyObject *Py_UNUSED(module), PyObject *arguments) {
 static Outcome check_record(Span record) {
     int64_t body_size = get_number(record.at + RECORD_HEAD_BYTES - 4, 4);
     if ((int64_t)get_number(record.at, 4) != record.size ||
-        get_number(record.at + SYS_FLAG_AT, 4) & IPV6_HOSTS ||
+        get_number(record.at + SYS_FLAG_AT, 4) & IPV6_BITS ||
         RECORD_HEAD_BYTES + body_size > record.size)
         return DECLINED;
     int64_t crc = body_crc((Span){record.at + RECORD_HEAD_BYTES, body_size});

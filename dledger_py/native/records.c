@@ -65,16 +65,14 @@ PyObject *encode_record(const Record *record) {
 }
 
 /* Decode the first record of `rest`, like `decode_record`, and advance past it. Return false unless
- * `encode_record` could have produced it, apart from its offsets. The body's CRC is not checked. */
-bool take_plain_record(Span *rest, Record *record, long long *position) {
-    enum { IPV6_BITS = 0x30 };
+ * it is a V1 record with IPv4 hosts and valid UTF-8. The body's CRC is not checked. */
+bool take_record(Span *rest, Record *record) {
     if (rest->size < RECORD_OVERHEAD)
         return false;
     const char *at = rest->at;
-    int64_t size = get_number(at, 4), body_size = get_number(at + 84, 4);
+    int64_t size = get_number(at, 4), body_size = get_number(at + BODY_SIZE_AT, 4);
     if (size > rest->size || RECORD_OVERHEAD + body_size > size ||
-        get_number(at + 4, 4) != MAGIC_V1 || get_number(at + 36, 4) & IPV6_BITS ||
-        get_number(at + 76, 8))
+        get_number(at + MAGIC_AT, 4) != MAGIC_V1 || get_number(at + SYS_FLAG_AT, 4) & IPV6_BITS)
         return false;
     const char *after_body = at + RECORD_HEAD_BYTES + body_size;
     Span topic = {after_body + 1, (uint8_t)*after_body};
@@ -84,17 +82,16 @@ bool take_plain_record(Span *rest, Record *record, long long *position) {
     if (RECORD_OVERHEAD + body_size + topic.size + properties.size != size ||
         properties.size > PROPERTIES_BYTES_MAX || !is_utf8(topic) || !is_utf8(properties))
         return false;
-    *position = (long long)get_number(at + 28, 8);
     *record = (Record){
-        .body_crc = get_number(at + 8, 4),
-        .queue_id = (int32_t)get_number(at + 12, 4),
-        .flag = (int32_t)get_number(at + 16, 4),
-        .sys_flag = (int32_t)get_number(at + 36, 4),
-        .born_ms = (long long)get_number(at + 40, 8),
-        .born_host = {at + 48, HOST_BYTES},
-        .stored_ms = (long long)get_number(at + 56, 8),
-        .store_host = {at + 64, HOST_BYTES},
-        .reconsume_times = (int32_t)get_number(at + 72, 4),
+        .body_crc = get_number(at + CRC_AT, 4),
+        .queue_id = (int32_t)get_number(at + QUEUE_ID_AT, 4),
+        .flag = (int32_t)get_number(at + FLAG_AT, 4),
+        .sys_flag = (int32_t)get_number(at + SYS_FLAG_AT, 4),
+        .born_ms = (long long)get_number(at + BORN_MS_AT, 8),
+        .born_host = {at + BORN_HOST_AT, HOST_BYTES},
+        .stored_ms = (long long)get_number(at + STORED_MS_AT, 8),
+        .store_host = {at + STORE_HOST_AT, HOST_BYTES},
+        .reconsume_times = (int32_t)get_number(at + RECONSUME_TIMES_AT, 4),
         .body = {at + RECORD_HEAD_BYTES, body_size},
         .topic = topic,
         .properties = properties,
