@@ -298,9 +298,13 @@ class GrpcServer:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._flusher.park()
-            dirty_connections, self._dirty = self._dirty, set()
-            for connection in dirty_connections:
-                self._flush(connection)
+            self.flush()
+
+    def flush(self) -> None:
+        """Send the pending output without waiting for the writing task."""
+        dirty_connections, self._dirty = self._dirty, set()
+        for connection in dirty_connections:
+            self._flush(connection)
 
     def _flush(self, connection: Http2Connection) -> None:
         if (transport := self._transports.get(connection)) is None:

@@ -126,6 +126,9 @@ async def _run(
                     authenticates=config.access.enforces,
                     proxy_protocol_from=config.proxy_protocol_from,
                 )
+                if local_servers is not None:
+                    # Otherwise responses would wait while the broker starts its next round.
+                    local_servers.after_delivery = server.flush
                 await server.run(listener, stop)
 
 

@@ -53,6 +53,8 @@ class LocalServers:
     """The servers that run in this event loop."""
 
     owners: Sequence[ServerOwner] = ()
+    after_delivery: Callable[[], None] | None = None
+    """Called when a server has passed frames to a client, which may then have output to send."""
 
     def try_attach(self, client: LocalClient) -> bool:
         """Bypass the socket if one of the servers has established the client's connection.
@@ -66,7 +68,7 @@ class LocalServers:
                 if connection.remote == addresses[0] and _addresses(connection) == addresses:
                     if connection.out or connection.blocked:
                         return False
-                    local_socket = LocalSocket(owner.server, connection, client)
+                    local_socket = LocalSocket(self, owner.server, connection, client)
                     connection.socket, connection.is_local = cast(Socket, local_socket), True
                     client.bypass_socket(local_socket.mark_readable)
                     return True
@@ -76,7 +78,14 @@ class LocalServers:
 class LocalSocket:
     """Replaces the socket of an established connection, with the methods that it still needs."""
 
-    def __init__(self, server: Server, connection: InboundConnection, client: LocalClient) -> None:
+    def __init__(
+        self,
+        servers: LocalServers,
+        server: Server,
+        connection: InboundConnection,
+        client: LocalClient,
+    ) -> None:
+        self._servers = servers
         self._server = server
         self._connection = connection
         self._client = client
@@ -106,6 +115,8 @@ class LocalSocket:
     def send(self, data: bytes | memoryview) -> int:
         try:
             self._client.deliver(self._framer.feed(data))
+            if after_delivery := self._servers.after_delivery:
+                after_delivery()
         except Exception as error:
             log.exception("remoting.local_client_failed", conn=self._connection.id)
             raise OSError(errno.EPIPE, "the local client failed") from error

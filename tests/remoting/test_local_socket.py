@@ -66,6 +66,16 @@ async def check_echo(client, body):
     assert body == (await client.call(ECHO, body, timeout_s=60)).body
 
 
+async def test_the_client_can_flush_its_output_as_soon_as_a_response_arrives(nursery):
+    async with connected(nursery) as pair:
+        pending_calls = []
+        pair.servers.after_delivery = lambda: pending_calls.append(pair.client.statistics().pending)
+        assert pair.servers.try_attach(pair.client)
+        await check_echo(pair.client, b"x")
+
+    assert [0] == pending_calls
+
+
 @pytest.mark.parametrize("size", [1, 700_000])
 async def test_requests_bypass_the_socket_and_respect_the_quota(nursery, size):
     async with connected(nursery, outstanding_requests_max=2) as pair:
