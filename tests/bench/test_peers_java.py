@@ -47,7 +47,9 @@ def test_every_load_has_a_mode_that_the_java_program_defines():
 
 
 def test_loads_that_leave_work_behind_run_last():
-    assert ["grpc-push", "java-pop"] == [load.name for load, _ in schedule(JAVA_LOADS, 1)][-2:]
+    names = [load.name for load, _ in schedule(JAVA_LOADS, 1)]
+
+    assert ["grpc-push", "java-pop", "java-transaction"] == names[-3:]
 
 
 def test_the_first_load_of_each_library_may_warm_up_longer():

@@ -40,8 +40,11 @@ class JavaLoad:
     """Loads with a higher value run later.
 
     RocketMQ processes the checkpoints and acknowledgements of a pop again when the invisible time
-    ends, a minute later. That work must not be charged to a load that does not pop.
+    ends, a minute later. Once it has handled transactions, one of its threads spins whenever there
+    are none. Neither cost must be charged to another kind of load.
     """
+    pause_before_s: float = 0.0
+    """How long to wait before this load, if it follows one that pops."""
 
 
 JAVA_LOADS: Final = (
@@ -57,7 +60,12 @@ JAVA_LOADS: Final = (
         duration_factor=2.0,  # Sending and delivery must overlap for most of the burst.
     ),
     JavaLoad(
-        name="java-transaction", title="Transactions", mode="TRANSACTION", topic_type="TRANSACTION"
+        name="java-transaction",
+        title="Transactions",
+        mode="TRANSACTION",
+        topic_type="TRANSACTION",
+        run_order=3,
+        pause_before_s=90.0,
     ),
     JavaLoad(name="grpc-send", title="gRPC send", mode="SEND", library=GRPC),
     JavaLoad(

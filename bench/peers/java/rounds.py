@@ -108,8 +108,11 @@ class JavaRounds:
         ):
             for cluster in (theirs, ours):
                 await _create_topics_and_groups(cluster, self.plan.loads)
+            has_popped = False
             for load, warm_up_max_s in schedule(self.plan.loads, self.plan.warm_up_max_s):
                 print_progress(load.title)
+                await trio.sleep(load.pause_before_s if has_popped else 0)
+                has_popped = load.run_order > 0
                 try:
                     await self._run_load(
                         load, pair, warm_up_max_s, ours=ours, theirs=theirs, home=scratch
