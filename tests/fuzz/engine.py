@@ -10,7 +10,7 @@ from types import FunctionType
 
 import structlog
 
-TARGETS = ("http2", "remoting", "proxy_header", "sends", "peers", "sql")
+TARGETS = ("http2", "remoting", "proxy_header", "sends", "peers", "conversions", "sql")
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "fuzz"
