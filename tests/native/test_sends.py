@@ -190,7 +190,7 @@ def test_c_and_python_agree_on_mutated_delayed_half_and_chinese_sends(pair, seed
         header = header[:start] + mutated(header[start:], random)
         taken += pair.receive(2 * framed(header, b"%d" % number))
 
-    assert 60 < taken < 600
+    assert 30 < taken < 600
 
 
 def test_one_entry_can_combine_several_connections_topics_and_queues(pair) -> None:

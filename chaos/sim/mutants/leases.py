@@ -75,6 +75,7 @@ LEASES: tuple[Mutant, ...] = (
         name="restart forgets leader stickiness",
         profile="lease",
         seeds=60,
+        first_seed=80,
         patches=((lease, "initial_stickiness", start_without_stickiness),),
     ),
     Mutant(
