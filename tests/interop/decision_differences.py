@@ -14,6 +14,7 @@ Needs = set[tuple[str, str]]
 
 RETRY = "%RETRY%"
 READS, UPDATES = {(f"Cluster:{CLUSTER}", "Get")}, {(f"Cluster:{CLUSTER}", "Update")}
+LOOKS_UP = "Get (unless Sub is denied) Sub"
 CONSUMES = {("Topic:{topic}", "Sub"), ("Group:{group}", "Sub")}
 
 CODES_WITHOUT_RULE = {
@@ -54,6 +55,14 @@ CODES_WITHOUT_RULE = {
     Code.GET_SHARED_CLIENTS: UPDATES,
     Code.CALL_SHARED_CLIENT: UPDATES,
     Code.PREPARE_TO_LEAD: UPDATES,
+    Code.GET_BLOCKED_MESSAGE_GROUPS: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Get")},
+    Code.POP_LITE_MESSAGE: CONSUMES,
+    Code.GET_BROKER_LITE_INFO: READS,
+    Code.GET_PARENT_TOPIC_INFO: {("Topic:{topic}", "Get")},
+    Code.GET_LITE_TOPIC_INFO: {("Topic:{topic}", "Get")},
+    Code.GET_LITE_CLIENT_INFO: {("Topic:{topic}", "Get"), ("Group:{group}", "Get")},
+    Code.GET_LITE_GROUP_INFO: {("Group:{group}", "Get")},
+    Code.TRIGGER_LITE_DISPATCH: {("Group:{group}", "Update")},
 }
 """The permissions that we require for requests that Apache allows to every user or does not know.
 """
@@ -64,6 +73,7 @@ SENT_TO_CLIENTS = {
     Code.RESET_CONSUMER_CLIENT_OFFSET,
     Code.GET_CONSUMER_STATUS_FROM_CLIENT,
     Code.PUSH_REPLY_MESSAGE_TO_CLIENT,
+    Code.NOTIFY_UNSUBSCRIBE_LITE,
 }
 """The requests that no server handles. They need the same permissions as an unknown code."""
 
@@ -82,8 +92,9 @@ read another group's retry topic.
 
 def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
     """Return the permissions that we should require for a request, given those Apache requires."""
-    topics = _named(frame, "topic", "topicName", "t", *(("b",) if "a" in frame.fields else ()))
-    groups = _named(frame, "consumerGroup", "groupName", "c")
+    compact_topic = ("b",) if "a" in frame.fields else ()
+    topics = _named(frame, "parentTopic", "topic", "topicName", "t", *compact_topic)
+    groups = _named(frame, "consumerGroup", "group", "groupName", "c")
     topic, group = next(iter(topics), ""), next(iter(groups), "")
     match frame.code:
         case code if code in SENT_TO_CLIENTS:

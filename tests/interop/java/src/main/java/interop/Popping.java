@@ -44,6 +44,8 @@ final class Popping implements RPCHook {
     private final Map<String, String> keys = new ConcurrentHashMap<>();
     /** Keys whose acknowledgement was answered while the message was the consumer's own. */
     private final Set<String> acknowledged = ConcurrentHashMap.newKeySet();
+    /** Keys whose acknowledgement was sent in time, but whose response may have been lost. */
+    private final Set<String> requested = ConcurrentHashMap.newKeySet();
     private final Map<String, Integer> returns = new ConcurrentHashMap<>();
     private final ConcurrentLinkedQueue<String> wrong = new ConcurrentLinkedQueue<>();
     private final AtomicBoolean popping = new AtomicBoolean();
@@ -83,9 +85,12 @@ final class Popping implements RPCHook {
             }
             Thread.sleep(10);
         }
-        features.await(() -> acknowledged.containsAll(sent), () -> {
+        // A leader can commit an acknowledgement and be killed before it responds. That message is
+        // never redelivered, so only the group's offsets, which are checked last, can confirm it.
+        Set<String> settled = features.failover ? requested : acknowledged;
+        features.await(() -> settled.containsAll(sent), () -> {
             Set<String> missing = new HashSet<>(sent);
-            missing.removeAll(acknowledged);
+            missing.removeAll(settled);
             return "not acknowledged: " + missing;
         });
         for (DefaultMQPushConsumer each : consumers) {
@@ -143,12 +148,18 @@ final class Popping implements RPCHook {
         if (Security.SIGNER != null) {
             Security.SIGNER.doBeforeRequest(address, request);
         }
+        addIfAcknowledgedInTime(request, requested);
     }
 
     @Override public void doAfterResponse(
         String address, RemotingCommand request, RemotingCommand response) {
-        if (request.getCode() != RequestCode.ACK_MESSAGE || response == null
-            || response.getCode() != ResponseCode.SUCCESS) {
+        if (response != null && response.getCode() == ResponseCode.SUCCESS) {
+            addIfAcknowledgedInTime(request, acknowledged);
+        }
+    }
+
+    private void addIfAcknowledgedInTime(RemotingCommand request, Set<String> target) {
+        if (request.getCode() != RequestCode.ACK_MESSAGE) {
             return;
         }
         String handle = ((AckMessageRequestHeader) request.readCustomHeader()).getExtraInfo();
@@ -156,7 +167,7 @@ final class Popping implements RPCHook {
         long until = ExtraInfoUtil.getPopTime(words) + ExtraInfoUtil.getInvisibleTime(words);
         String key = keys.get(place(handle));
         if (key != null && System.currentTimeMillis() < until) {
-            acknowledged.add(key);
+            target.add(key);
         }
     }
 
