@@ -42,6 +42,8 @@ async def app(rocketmq, tmp_path):
                 driver=driver,
                 login={"endpoints": rocketmq.grpc_address},
                 schedule=Schedule(killed=False),
+                is_lite=False,
+                broker_groups=1,
                 opening=trio.Lock(),
             )
 
