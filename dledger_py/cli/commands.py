@@ -24,12 +24,13 @@ from dledger_py.cli.dev_command import dev
 from dledger_py.cli.events_command import events
 from dledger_py.cli.health_command import health
 from dledger_py.cli.log_commands import log
+from dledger_py.cli.migrate_group import migrate
 from dledger_py.cli.send_command import send
 from dledger_py.cli.server_commands import broker, namesrv, proxy
 
 COMMANDS = (
     *(dev, cluster, send, consume, use, health, events, console, admin, access, log),
-    *(export_definitions, import_definitions, broker, namesrv, proxy),
+    *(export_definitions, import_definitions, migrate, broker, namesrv, proxy),
 )
 
 for command in (backup, restore, rescue):

@@ -44,6 +44,9 @@ def describe(error: BaseException) -> tuple[int, str] | None:
     if cluster is not None and isinstance(error, cluster.ClusterError):
         is_not_running = isinstance(error, cluster.NotRunning)
         return (UNREACHABLE if is_not_running else FAILED), str(error)
+    migration = sys.modules.get("dledger_py.migration.errors")
+    if migration is not None and isinstance(error, migration.MigrationRefused):
+        return FAILED, str(error)
     if isinstance(error, OSError) and error.filename is not None:
         return FAILED, f"{error.filename}: {error.strerror}"
     return None

@@ -43,7 +43,7 @@ TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Getting started": ("dev", "cluster", "send", "consume"),
     "Cluster administration": (
         *("use", "health", "events", "console"),
-        *("admin", "access", "export", "import", "log"),
+        *("admin", "access", "export", "import", "migrate", "log"),
     ),
     "Servers": ("broker", "namesrv", "proxy"),
 }
