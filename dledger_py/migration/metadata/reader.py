@@ -1,0 +1,241 @@
+"""Combines the tables, request modes and users of Apache's store into one `Metadata` record."""
+
+from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from attrs import field, frozen
+
+from dledger_py.access.users import User
+from dledger_py.broker.state import names
+from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.request_modes import MODES, MODES_MAX, PULL, RequestMode
+from dledger_py.broker.state.topics import PERM_READ, TOPICS_MAX, TopicConfig
+from dledger_py.migration.errors import MigrationRefused, UnreadableStore
+from dledger_py.migration.metadata import definitions
+from dledger_py.migration.metadata.apache_json import read_config
+from dledger_py.migration.metadata.definitions import LIGHT_QUEUE_PREFIX, BrokerNames
+from dledger_py.migration.metadata.layouts import ApacheTables, read_tables
+from dledger_py.migration.metadata.notes import list_names
+from dledger_py.migration.metadata.queue_counts import queue_counts
+from dledger_py.migration.metadata.users import has_users, read_users
+from dledger_py.remoting.commands import groups as wire_groups
+from dledger_py.remoting.commands import topics as wire_topics
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_parsed
+from dledger_py.remoting.commands.lite import split_lite_queue_name
+from dledger_py.remoting.wire.schema import Int32
+
+_NO_NAMES: Final = BrokerNames(clusters=frozenset(), brokers=frozenset())
+
+
+@frozen(kw_only=True)
+class Metadata:
+    """Everything in Apache's store except for the messages."""
+
+    topics: Mapping[str, TopicConfig] = field(factory=dict)
+    """The topics to import. Apache's internal topics are excluded."""
+    groups: Mapping[str, GroupConfig] = field(factory=dict)
+    offsets: Mapping[tuple[str, str, int], int] = field(factory=dict)
+    """The consumer offsets, keyed by (group, topic, queue id).
+
+    They include offsets in internal and deleted topics, and may be outside a queue's range.
+    """
+    lite_offsets: Mapping[tuple[str, str, str], int] = field(factory=dict)
+    """The consumer offsets in lite topics, keyed by (group, parent topic, lite topic)."""
+    request_modes: Mapping[tuple[str, str], RequestMode] = field(factory=dict)
+    """The request modes, keyed by (topic, group)."""
+    users: Sequence[User] = ()
+    """The users. Their encrypted secrets differ between reads, because the nonces are random."""
+    notes: Sequence[str] = ()
+    """Sentences that describe what cannot be imported unchanged."""
+    broker_names: BrokerNames = _NO_NAMES
+
+    @property
+    def cluster_name(self) -> str | None:
+        """The name of the cluster, if the store identifies exactly one."""
+        return _only(self.broker_names.clusters)
+
+    @property
+    def broker_name(self) -> str | None:
+        """The name of the broker group, if the store identifies exactly one."""
+        return _only(self.broker_names.brokers)
+
+    def is_internal(self, topic: str) -> bool:
+        """Check whether Apache's broker uses the topic for its own purposes."""
+        return self.broker_names.is_internal(topic)
+
+
+@frozen(kw_only=True)
+class _StoredMode:
+    """An entry of `messageRequestMode.json`."""
+
+    mode: str = PULL
+    pop_share_queue_num: Int32 = 0
+
+
+def read_metadata(
+    store: Path,
+    *,
+    metadata_format: str | None = None,
+    key_file: Path | None = None,
+    acl_files: Sequence[Path] = (),
+    without_users: bool = False,
+) -> Metadata:
+    """Read the metadata in the store directory of a stopped broker.
+
+    `metadata_format` is a key of `layouts.LAYOUTS`, and is normally detected. `key_file` is the new
+    cluster's key, which encrypts the users' secrets. `acl_files` are `plain_acl.yml` files.
+
+    **Raises** MigrationRefused if a file is damaged, if the format is unclear, or if there are
+    users and neither `key_file` nor `without_users` is given.
+    """
+    config = store / "config"
+    if without_users and acl_files:
+        raise MigrationRefused("--plain-acl and --without-users cannot be used together")
+    tables = read_tables(config, metadata_format)
+    notes = tables.notes
+    users = () if without_users else read_users(config, acl_files, key_file, notes)
+    if without_users and has_users(config):
+        notes.append("The store's users and policies are not imported. They require --key-file.")
+
+    needs_queues = tables.may_lack_definitions or len(tables.topics) > TOPICS_MAX // 2
+    queues = queue_counts(store) if needs_queues else {}
+    consumed_topics = {topic for _group, topic, _queue_id in tables.offsets}
+    broker_names = definitions.derive_names(tables.topics, {*consumed_topics, *queues})
+    offsets, lite_offsets = _split_offsets(tables)
+    active_groups = {key[0] for key in (*offsets, *lite_offsets)}
+    if tables.may_lack_definitions:
+        _add_missing_definitions(tables, queues, active_groups, broker_names)
+    topics = definitions.convert_topics(
+        (topic for name, topic in tables.topics.items() if not broker_names.is_internal(name)),
+        queues,
+        notes,
+    )
+    groups = definitions.convert_groups(tables.groups.values(), active_groups, notes)
+    request_modes = _read_request_modes(config / "messageRequestMode.json", topics, notes)
+    _note_blocked_groups(tables, topics)
+    _note_static_topics(config / "topicQueueMapping.json", topics, notes)
+    return Metadata(
+        topics=topics,
+        groups=groups,
+        offsets=offsets,
+        lite_offsets=lite_offsets,
+        request_modes=request_modes,
+        users=users,
+        notes=tuple(notes),
+        broker_names=broker_names,
+    )
+
+
+def _only(candidates: Collection[str]) -> str | None:
+    return next(iter(candidates)) if len(candidates) == 1 else None
+
+
+def _split_offsets(
+    tables: ApacheTables,
+) -> tuple[dict[tuple[str, str, int], int], dict[tuple[str, str, str], int]]:
+    """Return the offsets in ordinary topics and the offsets in lite topics."""
+    offsets, lite_offsets = {}, {}
+    invalid_groups, light_queues = set(), set()
+    for (group, topic, queue_id), offset in tables.offsets.items():
+        if offset < 0 or queue_id < 0:  # A negative offset means that none is set.
+            continue
+        if names.group_name_error(group):
+            invalid_groups.add(group)
+        elif lite_name := split_lite_queue_name(topic):
+            lite_offsets[group, lite_name[0], lite_name[1]] = offset
+        elif topic.startswith(LIGHT_QUEUE_PREFIX):
+            light_queues.add(topic)
+        else:
+            offsets[group, topic, queue_id] = offset
+    if invalid_groups:
+        tables.notes.append(
+            "The offsets of these consumer groups are not imported, because their names are "
+            f"invalid: {list_names(invalid_groups)}."
+        )
+    if light_queues:
+        tables.notes.append(
+            "Light message queues are not supported, so the offsets in these queues are not "
+            f"imported: {list_names(light_queues)}. Their messages remain in the parent topics."
+        )
+    return offsets, lite_offsets
+
+
+def _add_missing_definitions(
+    tables: ApacheTables, queues: Mapping[str, int], groups: set[str], broker_names: BrokerNames
+) -> None:
+    """Define the topics that have consume queues and the groups that have offsets."""
+    counts = {
+        topic: count
+        for topic, count in queues.items()
+        if topic not in tables.topics
+        and not broker_names.is_internal(topic)
+        and not topic.startswith(LIGHT_QUEUE_PREFIX)
+    }
+    for _group, topic, queue_id in tables.offsets:
+        if topic in counts:  # A queue that never received a message may still have an offset.
+            counts[topic] = max(counts[topic], queue_id + 1)
+    for topic, count in counts.items():
+        tables.topics[topic] = wire_topics.TopicConfig(
+            topic_name=topic, read_queue_nums=count, write_queue_nums=count
+        )
+    if counts:
+        tables.notes.append(
+            "The broker did not save the settings of these topics, so they get the default "
+            f"settings and the queues that were in use: {list_names(counts)}."
+        )
+    missing = [name for name in groups - tables.groups.keys() if not names.is_system_group(name)]
+    tables.groups.update((name, wire_groups.GroupConfig(group_name=name)) for name in missing)
+    if missing:
+        tables.notes.append(
+            "The broker did not save the settings of these consumer groups, so they get the "
+            f"default settings: {list_names(missing)}."
+        )
+
+
+def _read_request_modes(
+    path: Path, topics: Collection[str], notes: list[str]
+) -> dict[tuple[str, str], RequestMode]:
+    """Read the request modes. Those of deleted topics are obsolete, and are skipped."""
+    document = read_config(path, notes) or {}
+    try:
+        table = decode_parsed(
+            dict[str, dict[str, _StoredMode]], document.get("messageRequestModeMap") or {}
+        )
+    except MalformedBody as error:
+        raise UnreadableStore(path, str(error)) from error
+    modes: dict[tuple[str, str], RequestMode] = {}
+    skipped = []
+    for topic in sorted(table.keys() & topics):
+        for group, stored in table[topic].items():
+            if stored.mode in MODES and len(modes) < MODES_MAX:
+                modes[topic, group] = RequestMode(stored.mode, stored.pop_share_queue_num)
+            else:
+                skipped.append(f"{topic}@{group}")
+    if skipped:
+        notes.append(
+            f"These request modes are not imported, because they are unknown or exceed the limit "
+            f"of {MODES_MAX}: {list_names(skipped)}."
+        )
+    return modes
+
+
+def _note_blocked_groups(tables: ApacheTables, topics: Collection[str]) -> None:
+    for group, bits_by_topic in sorted(tables.forbidden.items()):
+        blocked = [name for name, bits in bits_by_topic.items() if bits & PERM_READ]
+        if blocked := [name for name in blocked if name in topics]:
+            tables.notes.append(
+                f"Consumer group {group!r} is forbidden to read {list_names(blocked)}, but will be "
+                "able to after the import. Disable the group, or deny access with a policy."
+            )
+
+
+def _note_static_topics(path: Path, topics: Collection[str], notes: list[str]) -> None:
+    table = (read_config(path, notes) or {}).get("topicQueueMappingTable") or {}
+    if not isinstance(table, dict):
+        raise UnreadableStore(path, "topicQueueMappingTable must be an object")
+    if static_topics := table.keys() & topics:
+        notes.append(
+            "Static topics are not supported, so these topics become ordinary topics with this "
+            f"broker's physical queues, messages and offsets: {list_names(static_topics)}."
+        )
