@@ -41,6 +41,8 @@ BROKER_SETTINGS = {
     "mappedFileSizeConsumeQueue": 20 * 10_000,
     "maxHashSlotNum": 10_000,
     "maxIndexNum": 100_000,
+    # A slave that registers before its master only starts to replicate after its next registration.
+    "registerNameServerPeriod": 10_000,
     # By default, a slow machine or a nearly full disk makes the broker reject sends.
     "brokerFastFailureEnable": "false",
     "diskMaxUsedSpaceRatio": 95,
