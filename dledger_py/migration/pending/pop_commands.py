@@ -1,0 +1,135 @@
+"""Builds the commands that put Apache's unacknowledged messages in flight.
+
+A group's offset is lowered to its first unacknowledged message. The commands then pop exactly the
+unacknowledged messages and skip the others, up to Apache's offset. Their invisible time is zero,
+because Apache's handles are not valid here, so the leader redelivers them as soon as it starts.
+
+Invariant: Each command is accepted when it is applied. If the table of in-flight messages has no
+more room, the pops stop early, and the group receives the rest of the queue again.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from attrs import define, field
+
+from dledger_py.broker.state.commands.pops import Pop, PopMessages
+from dledger_py.broker.state.pops import (
+    CHECKPOINTS_MAX,
+    IN_FLIGHT_MAX,
+    MESSAGES_MAX,
+    Claim,
+    PopKey,
+    offsets_to_runs,
+)
+from dledger_py.migration.metadata import Metadata
+from dledger_py.migration.pending.evidence import SurveyedLog
+from dledger_py.migration.pending.pop_records import OrderedPop
+
+POPS_PER_COMMAND_MAX: Final = 128
+"""This keeps an entry below 256 KiB, even with the longest names and no consecutive offsets."""
+
+
+@define(eq=False)
+class PopCommands:
+    """The offsets and pops that reproduce the state of Apache's pop consumers."""
+
+    _metadata: Metadata
+    _log: SurveyedLog
+    offsets: dict[PopKey, int]
+    """The offsets that replace the saved ones."""
+    message_count: int = field(default=0, init=False)
+    notes: list[str] = field(factory=list, init=False)
+    _pops: list[Pop] = field(factory=list, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.offsets = {key: offset for key, offset in self.offsets.items() if self._exists(key)}
+
+    def add_unordered(self, key: PopKey, unacknowledged: Iterable[int]) -> None:
+        """Put a queue's unacknowledged messages in flight."""
+        if not self._exists(key):
+            return  # Apache also discards the checkpoints of deleted topics and groups.
+        first_offset, next_offset = self._log.queue_range(*key[1:])
+        offsets = sorted({offset for offset in unacknowledged if offset < next_offset})
+        if expired_count := sum(offset < first_offset for offset in offsets):
+            self.notes.append(
+                f"{_describe(key)} has unacknowledged messages that Apache's retention has "
+                f"already deleted ({expired_count} in total)."
+            )
+            del offsets[:expired_count]
+        if not offsets:
+            return
+        self.message_count += len(offsets)
+        end = self.offsets.get(key, self._metadata.offsets.get(key, offsets[0]))
+        end = min(end, next_offset)
+        self.offsets[key] = min(offsets[0], end)
+        # The group's ordinary pops will reach the messages at or after its offset.
+        offsets = [offset for offset in offsets if offset < end]
+        room = min(IN_FLIGHT_MAX, (CHECKPOINTS_MAX - len(self._pops)) * MESSAGES_MAX)
+        if len(offsets) > room:
+            self.notes.append(
+                f"{_describe(key)} has too many unacknowledged messages to put in flight, so it "
+                f"also receives the acknowledged messages from offset {offsets[room]} to {end - 1}."
+            )
+            offsets, end = offsets[:room], offsets[room]
+        for start in range(0, len(offsets), MESSAGES_MAX):
+            stop = start + MESSAGES_MAX
+            claim_end = offsets[stop] if stop < len(offsets) else end
+            self._add_pop(key, offsets[start:stop], claim_end, ordered=False)
+
+    def add_ordered(self, key: PopKey, pop: OrderedPop) -> None:
+        """Skip the messages that were acknowledged after a queue's first unacknowledged one.
+
+        Apache keeps the offset of an ordered consumer at its first unacknowledged message, so
+        nothing else is needed.
+        """
+        popped = pop.offsets()
+        offsets = [
+            offset for index, offset in enumerate(popped) if not pop.acknowledged_bits >> index & 1
+        ]
+        if not offsets or not self._exists(key) or key in self.offsets:
+            return
+        first_offset, next_offset = self._log.queue_range(*key[1:])
+        saved_offset = self._metadata.offsets.get(key)
+        if offsets[0] < first_offset or popped[-1] >= next_offset:
+            return
+        if saved_offset is None:
+            self.offsets[key] = saved_offset = offsets[0]
+        if saved_offset > offsets[0]:
+            return  # The offset was saved later than the pop.
+        self.message_count += len(offsets)
+        has_gaps = offsets != popped[-len(offsets) :]
+        has_room = len(offsets) <= MESSAGES_MAX and len(self._pops) < CHECKPOINTS_MAX
+        if saved_offset == offsets[0] and has_gaps and has_room:
+            self._add_pop(key, offsets, popped[-1] + 1, ordered=True)
+
+    def commands(self, stamped_ms: int) -> list[PopMessages]:
+        """Return the commands, which must follow the messages and the offsets."""
+        size = POPS_PER_COMMAND_MAX
+        return [
+            PopMessages(stamped_ms=stamped_ms, pops=tuple(self._pops[start : start + size]))
+            for start in range(0, len(self._pops), size)
+        ]
+
+    def _exists(self, key: PopKey) -> bool:
+        group, topic, queue_id = key
+        config = self._metadata.topics.get(topic)
+        return group in self._metadata.groups and config is not None and queue_id < config.queues
+
+    def _add_pop(self, key: PopKey, offsets: Sequence[int], end: int, *, ordered: bool) -> None:
+        group, topic, queue_id = key
+        claim = Claim(
+            topic=topic,
+            queue_id=queue_id,
+            first_offset=offsets[0],
+            next_offset=end,
+            runs=offsets_to_runs(offsets),
+        )
+        self._pops.append(
+            Pop(group=group, invisible_ms=0, ordered=ordered, attempt_id="", claims=(claim,))
+        )
+
+
+def _describe(key: PopKey) -> str:
+    group, topic, queue_id = key
+    return f"In queue {queue_id} of topic {topic!r}, consumer group {group!r}"
