@@ -1,14 +1,16 @@
 """Builds the commands that put Apache's unacknowledged messages in flight.
 
 A group's offset is lowered to its first unacknowledged message. The commands then pop exactly the
-unacknowledged messages and skip the others, up to Apache's offset. Their invisible time is zero,
-because Apache's handles are not valid here, so the leader redelivers them as soon as it starts.
+unacknowledged messages and skip the others, up to Apache's offset. Each message stays invisible
+for the rest of its invisible time. It is then redelivered, because Apache's handles are not valid
+here.
 
 Invariant: Each command is accepted when it is applied. If the table of in-flight messages has no
 more room, the pops stop early, and the group receives the rest of the queue again.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
+from itertools import groupby, pairwise
 from typing import Final
 
 from attrs import define, field
@@ -29,6 +31,11 @@ from dledger_py.migration.pending.pop_records import OrderedPop
 POPS_PER_COMMAND_MAX: Final = 128
 """This keeps an entry below 256 KiB, even with the longest names and no consecutive offsets."""
 
+TIMED_CHECKPOINTS_MAX: Final = CHECKPOINTS_MAX // 2
+"""Messages with different due times need separate checkpoints. Beyond this number, messages are due
+immediately instead, so that new pops find room in the table.
+"""
+
 
 @define(eq=False)
 class PopCommands:
@@ -36,6 +43,7 @@ class PopCommands:
 
     _metadata: Metadata
     _log: SurveyedLog
+    _now_ms: int
     offsets: dict[PopKey, int]
     """The offsets that replace the saved ones."""
     message_count: int = field(default=0, init=False)
@@ -45,12 +53,12 @@ class PopCommands:
     def __attrs_post_init__(self) -> None:
         self.offsets = {key: offset for key, offset in self.offsets.items() if self._exists(key)}
 
-    def add_unordered(self, key: PopKey, unacknowledged: Iterable[int]) -> None:
-        """Put a queue's unacknowledged messages in flight."""
+    def add_unordered(self, key: PopKey, due_times_ms: Mapping[int, int]) -> None:
+        """Put a queue's unacknowledged messages in flight, given their due times by offset."""
         if not self._exists(key):
             return  # Apache also discards the checkpoints of deleted topics and groups.
         first_offset, next_offset = self._log.queue_range(*key[1:])
-        offsets = sorted({offset for offset in unacknowledged if offset < next_offset})
+        offsets = sorted(offset for offset in due_times_ms if offset < next_offset)
         if expired_count := sum(offset < first_offset for offset in offsets):
             self.notes.append(
                 f"{_describe(key)} has unacknowledged messages that Apache's retention has "
@@ -72,10 +80,17 @@ class PopCommands:
                 f"also receives the acknowledged messages from offset {offsets[room]} to {end - 1}."
             )
             offsets, end = offsets[:room], offsets[room]
-        for start in range(0, len(offsets), MESSAGES_MAX):
-            stop = start + MESSAGES_MAX
-            claim_end = offsets[stop] if stop < len(offsets) else end
-            self._add_pop(key, offsets[start:stop], claim_end, ordered=False)
+        checkpoints = [
+            (invisible_ms, chunk)
+            for invisible_ms, same_time in groupby(
+                offsets, lambda offset: max(0, due_times_ms[offset] - self._now_ms)
+            )
+            for chunk in _chunks(list(same_time))
+        ]
+        if len(self._pops) + len(checkpoints) > TIMED_CHECKPOINTS_MAX:
+            checkpoints = [(0, chunk) for chunk in _chunks(offsets)]
+        for (invisible_ms, chunk), (_, following) in pairwise([*checkpoints, (0, [end])]):
+            self._add_pop(key, chunk, following[0], invisible_ms=invisible_ms, ordered=False)
 
     def add_ordered(self, key: PopKey, pop: OrderedPop) -> None:
         """Skip the messages that were acknowledged after a queue's first unacknowledged one.
@@ -101,13 +116,13 @@ class PopCommands:
         has_gaps = offsets != popped[-len(offsets) :]
         has_room = len(offsets) <= MESSAGES_MAX and len(self._pops) < CHECKPOINTS_MAX
         if saved_offset == offsets[0] and has_gaps and has_room:
-            self._add_pop(key, offsets, popped[-1] + 1, ordered=True)
+            self._add_pop(key, offsets, popped[-1] + 1, invisible_ms=0, ordered=True)
 
-    def commands(self, stamped_ms: int) -> list[PopMessages]:
+    def commands(self) -> list[PopMessages]:
         """Return the commands, which must follow the messages and the offsets."""
         size = POPS_PER_COMMAND_MAX
         return [
-            PopMessages(stamped_ms=stamped_ms, pops=tuple(self._pops[start : start + size]))
+            PopMessages(stamped_ms=self._now_ms, pops=tuple(self._pops[start : start + size]))
             for start in range(0, len(self._pops), size)
         ]
 
@@ -116,7 +131,9 @@ class PopCommands:
         config = self._metadata.topics.get(topic)
         return group in self._metadata.groups and config is not None and queue_id < config.queues
 
-    def _add_pop(self, key: PopKey, offsets: Sequence[int], end: int, *, ordered: bool) -> None:
+    def _add_pop(
+        self, key: PopKey, offsets: Sequence[int], end: int, *, invisible_ms: int, ordered: bool
+    ) -> None:
         group, topic, queue_id = key
         claim = Claim(
             topic=topic,
@@ -126,8 +143,18 @@ class PopCommands:
             runs=offsets_to_runs(offsets),
         )
         self._pops.append(
-            Pop(group=group, invisible_ms=0, ordered=ordered, attempt_id="", claims=(claim,))
+            Pop(
+                group=group,
+                invisible_ms=invisible_ms,
+                ordered=ordered,
+                attempt_id="",
+                claims=(claim,),
+            )
         )
+
+
+def _chunks(offsets: list[int]) -> list[list[int]]:
+    return [offsets[start : start + MESSAGES_MAX] for start in range(0, len(offsets), MESSAGES_MAX)]
 
 
 def _describe(key: PopKey) -> str:

@@ -57,6 +57,8 @@ class _InFlight(Struct, frozen=True, kw_only=True, rename="camel"):
     topic_id: str
     queue_id: _Long
     offset: _Long
+    pop_time: _Long
+    invisible_time: _Long
 
 
 class OrderedPop(Struct, frozen=True, kw_only=True):
@@ -76,8 +78,8 @@ decode_checkpoint: Final = msgspec.json.Decoder(Checkpoint).decode
 decode_acknowledgement: Final = msgspec.json.Decoder(Acknowledgement).decode
 
 
-def read_rocksdb_pops(store: Path) -> Iterator[tuple[PopKey, int]]:
-    """Yield the queue and offset of each unacknowledged message in the RocksDB variant.
+def read_rocksdb_pops(store: Path) -> Iterator[tuple[PopKey, int, int]]:
+    """Yield the queue, offset and due time of each unacknowledged message in `kvStore`.
 
     **Raises** `UnreadableStore`.
     """
@@ -90,7 +92,8 @@ def read_rocksdb_pops(store: Path) -> Iterator[tuple[PopKey, int]]:
                 message = msgspec.json.decode(value, type=_InFlight)
             except (msgspec.DecodeError, UnicodeDecodeError) as error:
                 raise UnreadableStore(folder, f"unknown format of a pop record: {error}") from error
-            yield (message.group_id, message.topic_id, message.queue_id), message.offset
+            key = (message.group_id, message.topic_id, message.queue_id)
+            yield key, message.offset, message.pop_time + message.invisible_time
 
 
 def read_ordered_pops(store: Path) -> dict[PopKey, OrderedPop]:

@@ -13,9 +13,9 @@ See also: `pop_commands` puts these messages in flight.
 **Source**: RocketMQ's `PopMessageProcessor.java` and `PopReviveService.java`.
 """
 
-from array import array
-from collections import defaultdict
 from collections.abc import Iterator
+from itertools import groupby
+from operator import itemgetter
 from pathlib import Path
 from typing import Final
 
@@ -63,7 +63,9 @@ class Pops:
         message = ("queue", "queue_offset", "first_offset", "pop_ms")
         self._popped = scratch.table("popped", *message, "due_ms", "position", "is_timer")
         self._acknowledged = scratch.table("acknowledged", *message)
-        self._ranges = scratch.table("ranges", "queue", "first_offset", "next_offset", "pop_ms")
+        self._ranges = scratch.table(
+            "ranges", "queue", "first_offset", "next_offset", "pop_ms", "position"
+        )
 
     def observe_revive(self, record: Record) -> None:
         """Note a record of the revive topic, whose saved offset is the last one processed."""
@@ -97,7 +99,7 @@ class Pops:
         # Apache retries a message only after its checkpoint has reached the revive topic.
         return self._scratch.number("SELECT min(due_ms) FROM popped WHERE NOT is_timer")
 
-    def unsaved_offsets(self, stopped_ms: int) -> dict[PopKey, int]:
+    def unsaved_offsets(self, log: SurveyedLog, stopped_ms: int) -> dict[PopKey, int]:
         """Return the offsets that the last pops had reached if the broker was killed.
 
         An offset advances only across consecutive checkpoints, because a gap could be a pop whose
@@ -107,33 +109,43 @@ class Pops:
             return {}
         keys = list(self._queue_numbers)
         offsets: dict[PopKey, int] = {}
-        for queue, first_offset, next_offset in self._scratch.rows(
-            "SELECT queue, first_offset, next_offset FROM ranges WHERE pop_ms >= ?"
+        for queue, first_offset, next_offset, position in self._scratch.rows(
+            "SELECT queue, first_offset, next_offset, position FROM ranges WHERE pop_ms >= ?"
             " ORDER BY first_offset",
             stopped_ms - UNSAVED_MS,
         ):
             key = keys[queue]
-            if first_offset <= offsets.get(key, self._offsets.get(key, first_offset)) < next_offset:
+            offset = offsets.get(key, self._offsets.get(key, first_offset))
+            if not first_offset <= offset < next_offset <= log.queue_range(*key[1:])[1]:
+                continue
+            # A message that follows its checkpoint belongs to a new topic with the same name.
+            unit = self._consume_queues.unit(*key[1:], first_offset)
+            if unit is None or unit.position < position:
                 offsets[key] = next_offset
         return offsets
 
-    def unacknowledged(self, log: SurveyedLog) -> dict[PopKey, "array[int]"]:
-        """Return each queue's unacknowledged offsets, unsorted, once `waiting` is final."""
-        offsets: dict[PopKey, array[int]] = defaultdict(lambda: array("q"))
-        for source in (self._unacknowledged_in_log(log), read_rocksdb_pops(self._store)):
-            for key, offset in source:
-                offsets[key].append(offset)
-        return offsets
+    def unacknowledged(self, log: SurveyedLog) -> Iterator[tuple[PopKey, dict[int, int]]]:
+        """Yield each queue with the due time of every unacknowledged offset.
 
-    def _unacknowledged_in_log(self, log: SurveyedLog) -> Iterator[tuple[PopKey, int]]:
+        The table `waiting` must be final.
+        """
+        messages = self._scratch.table("unacknowledged", "queue", "queue_offset", "due_ms")
+        for key, offset, due_ms in read_rocksdb_pops(self._store):
+            messages.add(self._queue_number(key), offset, due_ms)
         keys = list(self._queue_numbers)
-        for queue, offset, position, is_timer in self._scratch.rows(
-            "SELECT queue, queue_offset, position, is_timer FROM popped"
+        for queue, offset, due_ms, position, is_timer in self._scratch.rows(
+            "SELECT queue, queue_offset, due_ms, position, is_timer FROM popped"
             " WHERE NOT is_timer OR position IN (SELECT position FROM waiting)"
             " ORDER BY queue, queue_offset"
         ):
             if is_timer or not self._was_retried(log, keys[queue], offset, position):
-                yield keys[queue], offset
+                messages.add(queue, offset, due_ms)
+        rows = self._scratch.rows(
+            "SELECT queue, queue_offset, min(due_ms) FROM unacknowledged"
+            " GROUP BY queue, queue_offset ORDER BY queue, queue_offset"
+        )
+        for queue, queue_rows in groupby(rows, itemgetter(0)):
+            yield keys[queue], {offset: due_ms for _queue, offset, due_ms in queue_rows}
 
     def _was_retried(self, log: SurveyedLog, key: PopKey, offset: int, position: int) -> bool:
         """Check whether a retry of a message follows the checkpoint at this log position."""
@@ -158,7 +170,7 @@ class Pops:
         queue, offsets = self._queue_number(checkpoint.key), checkpoint.offsets()
         first_offset, pop_ms = checkpoint.first_offset, checkpoint.pop_ms
         if offsets:
-            self._ranges.add(queue, first_offset, max(offsets) + 1, pop_ms)
+            self._ranges.add(queue, first_offset, max(offsets) + 1, pop_ms, record.physical_offset)
         for index, offset in enumerate(offsets):
             if not checkpoint.acknowledged_bits >> index & 1:
                 self._popped.add(

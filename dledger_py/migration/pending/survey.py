@@ -119,7 +119,7 @@ class PendingMessages:
             notes=(*self._destinations.notes(), *transactions.notes(), *pop_commands.notes),
             topics=tuple(self._destinations.added_topics.values()),
             offsets=pop_commands.offsets,
-            commands=pop_commands.commands(self._now_ms),
+            commands=pop_commands.commands(),
         )
 
     def convert(self, record: Record) -> Iterable[Message]:
@@ -146,9 +146,10 @@ class PendingMessages:
     def _pop_commands(self, log: SurveyedLog) -> PopCommands:
         # The timer wheel keeps time even while nothing is written to the log.
         stopped_ms = max(log.last_stored_ms, self._delays.timer_progress.due_ms)
-        commands = PopCommands(self._metadata, log, self._pops.unsaved_offsets(stopped_ms))
-        for key, offsets in self._pops.unacknowledged(log).items():
-            commands.add_unordered(key, offsets)
+        offsets = self._pops.unsaved_offsets(log, stopped_ms)
+        commands = PopCommands(self._metadata, log, self._now_ms, offsets)
+        for key, due_times_ms in self._pops.unacknowledged(log):
+            commands.add_unordered(key, due_times_ms)
         for key, pop in read_ordered_pops(self._store).items():
             commands.add_ordered(key, pop)
         return commands
