@@ -70,6 +70,11 @@ def derive_names(
     return BrokerNames(clusters=frozenset(clusters), brokers=frozenset(brokers))
 
 
+def topic_capacity() -> int:
+    """Return the maximum number of topics that can be imported."""
+    return topics.TOPICS_MAX - RESERVED_ROWS
+
+
 def convert_topics(
     configs: Iterable[wire_topics.TopicConfig], used: Collection[str], notes: list[str]
 ) -> dict[str, TopicConfig]:
@@ -84,7 +89,7 @@ def convert_topics(
     ranked = sorted(
         converted, key=lambda name: (name not in used, names.is_retry_topic(name), name)
     )
-    if excess := ranked[topics.TOPICS_MAX - RESERVED_ROWS :]:
+    if excess := ranked[topic_capacity() :]:
         notes.append(
             f"A broker group can have at most {topics.TOPICS_MAX} topics, so these topics and "
             f"their messages are not imported: {list_names(excess)}."

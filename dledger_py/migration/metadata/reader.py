@@ -10,7 +10,7 @@ from dledger_py.access.users import User
 from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, PULL, RequestMode
-from dledger_py.broker.state.topics import PERM_READ, TOPICS_MAX, TopicConfig
+from dledger_py.broker.state.topics import PERM_READ, TopicConfig
 from dledger_py.migration.errors import MigrationRefused, UnreadableStore
 from dledger_py.migration.metadata import definitions
 from dledger_py.migration.metadata.apache_json import read_config
@@ -38,10 +38,9 @@ class Metadata:
     offsets: Mapping[tuple[str, str, int], int] = field(factory=dict)
     """The consumer offsets, keyed by (group, topic, queue id).
 
-    They include offsets in internal and deleted topics, and may be outside a queue's range.
+    They include offsets in internal and deleted topics, and may be outside a queue's range. A lite
+    topic appears as queue 0 of `%LMQ%$<parent>$<name>`.
     """
-    lite_offsets: Mapping[tuple[str, str, str], int] = field(factory=dict)
-    """The consumer offsets in lite topics, keyed by (group, parent topic, lite topic)."""
     request_modes: Mapping[tuple[str, str], RequestMode] = field(factory=dict)
     """The request modes, keyed by (topic, group)."""
     users: Sequence[User] = ()
@@ -98,12 +97,12 @@ def read_metadata(
     if without_users and has_users(config):
         notes.append("The store's users and policies are not imported. They require --key-file.")
 
-    needs_queues = tables.may_lack_definitions or len(tables.topics) > TOPICS_MAX // 2
+    needs_queues = tables.may_lack_definitions or len(tables.topics) > definitions.topic_capacity()
     queues = queue_counts(store) if needs_queues else {}
     consumed_topics = {topic for _group, topic, _queue_id in tables.offsets}
     broker_names = definitions.derive_names(tables.topics, {*consumed_topics, *queues})
-    offsets, lite_offsets = _split_offsets(tables)
-    active_groups = {key[0] for key in (*offsets, *lite_offsets)}
+    offsets = _usable_offsets(tables)
+    active_groups = {group for group, _topic, _queue_id in offsets}
     if tables.may_lack_definitions:
         _add_missing_definitions(tables, queues, active_groups, broker_names)
     topics = definitions.convert_topics(
@@ -119,7 +118,6 @@ def read_metadata(
         topics=topics,
         groups=groups,
         offsets=offsets,
-        lite_offsets=lite_offsets,
         request_modes=request_modes,
         users=users,
         notes=tuple(notes),
@@ -131,20 +129,15 @@ def _only(candidates: Collection[str]) -> str | None:
     return next(iter(candidates)) if len(candidates) == 1 else None
 
 
-def _split_offsets(
-    tables: ApacheTables,
-) -> tuple[dict[tuple[str, str, int], int], dict[tuple[str, str, str], int]]:
-    """Return the offsets in ordinary topics and the offsets in lite topics."""
-    offsets, lite_offsets = {}, {}
+def _usable_offsets(tables: ApacheTables) -> dict[tuple[str, str, int], int]:
+    offsets = {}
     invalid_groups, light_queues = set(), set()
     for (group, topic, queue_id), offset in tables.offsets.items():
         if offset < 0 or queue_id < 0:  # A negative offset means that none is set.
             continue
         if names.group_name_error(group):
             invalid_groups.add(group)
-        elif lite_name := split_lite_queue_name(topic):
-            lite_offsets[group, lite_name[0], lite_name[1]] = offset
-        elif topic.startswith(LIGHT_QUEUE_PREFIX):
+        elif topic.startswith(LIGHT_QUEUE_PREFIX) and not split_lite_queue_name(topic):
             light_queues.add(topic)
         else:
             offsets[group, topic, queue_id] = offset
@@ -158,7 +151,7 @@ def _split_offsets(
             "Light message queues are not supported, so the offsets in these queues are not "
             f"imported: {list_names(light_queues)}. Their messages remain in the parent topics."
         )
-    return offsets, lite_offsets
+    return offsets
 
 
 def _add_missing_definitions(
