@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
-.PHONY: docs bench-work-queues
+.PHONY: docs bench-work-queues test-migration
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -77,6 +77,10 @@ test-console: $(READY)  ## Test the console in Chromium and save screenshots in 
 test-integrations: $(READY)  ## Test the FastAPI, Flask and Celery examples with the released frameworks
 	$(INSTALL) '.[integrations]' --quiet
 	$(BIN)/python -m pytest tests/integrations/check_examples.py
+
+test-migration: $(READY)  ## Test migration from Apache's real servers, and our client against them (needs a JDK and mvn). Options: CHECKS, PYTEST_OPTIONS
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) \
+		$(foreach name,$(or $(CHECKS),*),tests/migration/apache/check_$(name)*.py)
 
 # Always build from scratch, because an incremental build does not check the links of unchanged pages.
 docs: $(SPHINX)  ## Build the manual and the API reference as a searchable site in build/docs

@@ -16,7 +16,7 @@ from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
 
 VERSIONS = tuple(os.environ.get("APACHE_VERSIONS", "4.9.7 5.3.3 5.5.0").split())
-"""The releases to test with. The broker and name server of 4.9.8 could not be fetched from Maven."""
+"""The releases to test with. Maven does not have the broker and name server of 4.9.8."""
 
 MODULES = ("rocketmq-namesrv", "rocketmq-broker", "rocketmq-tools")
 CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "dledger-bench"
