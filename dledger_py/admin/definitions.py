@@ -28,6 +28,7 @@ from dledger_py.admin.definition_files import (
 from dledger_py.admin.requester import decode_response, map_concurrently
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import (
+    CreateGroup,
     CreateGroups,
     GetAllGroups,
     GroupConfig,
@@ -38,12 +39,14 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body,
 from dledger_py.remoting.commands.operations import GetSystemTopics
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topics import (
+    CreateTopic,
     CreateTopics,
     GetAllTopics,
     TopicConfig,
     TopicConfigs,
     TopicTable,
 )
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
 BUILT_IN_GROUPS: Final = frozenset(
@@ -179,7 +182,7 @@ async def check(admin: Admin, import_plan: Plan) -> None:
     try:
         for address, changes in import_plan.changes.items():
             for request, body in _validation_requests(changes):
-                await admin.ask(address, request, encode_body(body))
+                await _try_batch(admin, address, request, body)
     except ResponseError as error:
         error.hint = "nothing was changed"
         raise
@@ -194,16 +197,52 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
     try:
         for address, changes in import_plan.changes.items():
             for batch in _batches(changes, TOPIC):
-                topics = TopicConfigs(topic_config_list=_topics(batch))
-                await admin.ask(address, CreateTopics(), encode_body(topics))
+                await _put_topics(admin, address, _topics(batch))
                 progress.advance(len(batch))
             for batch in _batches(changes, GROUP):
-                groups = GroupConfigs(group_config_list=_groups(batch))
-                await admin.ask(address, CreateGroups(), encode_body(groups))
+                await _put_groups(admin, address, _groups(batch))
                 progress.advance(len(batch))
     except ResponseError as error:
         error.hint = "other changes may have been applied; use --dry-run to list the remaining ones"
         raise
+
+
+async def _put_topics(admin: Admin, address: str, configs: tuple[TopicConfig, ...]) -> None:
+    if await _try_batch(admin, address, CreateTopics(), TopicConfigs(topic_config_list=configs)):
+        return
+    for config in configs:
+        request = CreateTopic(
+            topic=config.topic_name,
+            default_topic="TBW102",
+            read_queue_nums=config.read_queue_nums,
+            write_queue_nums=config.write_queue_nums,
+            perm=config.perm,
+            topic_filter_type=config.topic_filter_type,
+            topic_sys_flag=config.topic_sys_flag,
+            order=config.order,
+            attributes=",".join(f"{key}={value}" for key, value in config.attributes.items()),
+        )
+        await admin.ask(address, request)
+
+
+async def _put_groups(admin: Admin, address: str, configs: tuple[GroupConfig, ...]) -> None:
+    if await _try_batch(admin, address, CreateGroups(), GroupConfigs(group_config_list=configs)):
+        return
+    for config in configs:
+        await admin.ask(address, CreateGroup(), encode_body(config))
+
+
+async def _try_batch(
+    admin: Admin, address: str, request: CreateTopics | CreateGroups, body: object
+) -> bool:
+    """Send a batch. Return False if the broker does not support batches, as in RocketMQ 4."""
+    try:
+        await admin.ask(address, request, encode_body(body))
+    except ResponseError as error:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            raise
+        return False
+    return True
 
 
 async def _read_tables(

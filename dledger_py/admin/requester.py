@@ -1,7 +1,7 @@
 """Sends administrative requests, and chooses which member of a broker group to contact."""
 
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final, Self, TypeVar
@@ -289,24 +289,31 @@ class Requester:
         return await map_concurrently(addresses, lambda address: self.ask(address, request))
 
     async def ask(
-        self, address: str, request: Request[HeaderT], body: bytes = b""
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes = b"",
+        *,
+        accept: Collection[int] = (ResponseCode.SUCCESS,),
     ) -> Reply[HeaderT]:
         """Send one request to one server over a new connection, and return the response.
+
+        **Raises** ResponseError if the response code is not in *accept*.
 
         A request that needs a higher feature level is repeated for a short time, because a new
         broker group raises its level only after it has elected a leader.
         """
         for _ in range(FEATURE_LEVEL_RETRIES):
             try:
-                return await self._ask_once(address, request, body)
+                return await self._ask_once(address, request, body, accept)
             except ResponseError as error:
                 if error.code != ResponseCode.VERSION_NOT_SUPPORTED:
                     raise
             await anyio.sleep(FEATURE_LEVEL_PAUSE_S)
-        return await self._ask_once(address, request, body)
+        return await self._ask_once(address, request, body, accept)
 
     async def _ask_once(
-        self, address: str, request: Request[HeaderT], body: bytes
+        self, address: str, request: Request[HeaderT], body: bytes, accept: Collection[int]
     ) -> Reply[HeaderT]:
         host, port = parse_address(address)
         async with open_connection(
@@ -317,7 +324,7 @@ class Requester:
             tls=self._context,
         ) as connection:
             try:
-                return await connection.call(request, body, timeout_s=self.timeout_s)
+                return await connection.call(request, body, timeout_s=self.timeout_s, accept=accept)
             except ResponseError as error:
                 if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                     error.hint = (
