@@ -1,0 +1,294 @@
+"""The `dledger migrate live` commands, which guide an operator through a live migration."""
+
+import shlex
+from collections.abc import Awaitable, Callable, Mapping
+from datetime import datetime
+from functools import wraps
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+import click
+from attrs import evolve, frozen
+
+from dledger_py.cli.admin_group import run_admin
+from dledger_py.cli.connection import name_servers_option, security_options
+from dledger_py.cli.durations import Duration
+from dledger_py.cli.exits import DONE, FAILED
+from dledger_py.cli.migrate_group import migrate
+from dledger_py.cli.output import columns, print_json, print_table, printable, program, say
+
+if TYPE_CHECKING:
+    from dledger_py.migration.live.backlog import Remainder
+    from dledger_py.migration.live.cluster_view import Migration
+    from dledger_py.migration.live.ordered_topics import Ordering
+    from dledger_py.migration.live.status import Status
+
+T = TypeVar("T")
+
+SETTLE_S: Final = 60.0
+"""By default, Java clients fetch routes every 30 s and rebalance every 20 s."""
+
+REQUEST_TIMEOUT_S: Final = 15.0
+"""A broker waits up to ten seconds for a consumer when it relays a request."""
+
+_OPTIONS: Final = (
+    click.option("--from", "source", required=True, metavar="GROUP", help="The old broker group."),
+    click.option("--to", "target", required=True, metavar="GROUP", help="The new broker group."),
+    click.option(
+        "--ordered", multiple=True, metavar="TOPIC", help="Treat a topic as ordered. Repeatable."
+    ),
+    click.option(
+        "--unordered",
+        multiple=True,
+        metavar="TOPIC",
+        help="Move a topic without a pause, even if it appears to be ordered. Repeatable.",
+    ),
+    click.option(
+        "--abandon",
+        "abandoned",
+        multiple=True,
+        metavar="NAME",
+        help="Accept the loss of the unconsumed messages of a topic or consumer group. Repeatable.",
+    ),
+    click.option(
+        "--settle",
+        "settle_s",
+        type=Duration(max_days=1),
+        default=SETTLE_S,
+        show_default=True,
+        help="The time that your clients need to notice a changed route and to rebalance.",
+    ),
+)
+
+_PAUSED: Final = click.option(
+    "--producers-paused",
+    "is_paused",
+    is_flag=True,
+    help="Also move the ordered topics, whose producers you have paused.",
+)
+
+
+@frozen(kw_only=True)
+class _Arguments:
+    """The arguments that all steps share."""
+
+    name_servers: str
+    source: str
+    target: str
+    ordered: tuple[str, ...]
+    unordered: tuple[str, ...]
+    abandoned: tuple[str, ...]
+    settle_s: float
+
+    def run(self, step: "Callable[[Migration], Awaitable[T]]") -> T:
+        from dledger_py.migration.live.cluster_view import Migration
+
+        return run_admin(
+            self.name_servers,
+            lambda admin: step(
+                Migration(
+                    admin=evolve(admin, timeout_s=REQUEST_TIMEOUT_S),
+                    source=self.source,
+                    target=self.target,
+                    settle_s=self.settle_s,
+                    ordered=frozenset(self.ordered),
+                    unordered=frozenset(self.unordered),
+                    abandoned=frozenset(self.abandoned),
+                )
+            ),
+        )
+
+    def command(self, step: str, *flags: str) -> str:
+        """Return the command line for another step with the same arguments."""
+        words = [program(), "migrate", "live", *step.split()]
+        words += ["--from", self.source, "--to", self.target, "-n", self.name_servers]
+        security = security_options()
+        for option, values in (
+            ("--credentials-file", [security["credentials_file"]]),
+            ("--tls-ca", [security["tls"]]),
+            ("--ordered", self.ordered),
+            ("--unordered", self.unordered),
+            ("--abandon", self.abandoned),
+            ("--settle", [f"{self.settle_s:g}" if self.settle_s != SETTLE_S else None]),
+        ):
+            words += [word for value in values if value for word in (option, value)]
+        return shlex.join([*words, *flags])
+
+
+def _shared_options(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the options of `_Arguments`, and pass them to the command as its first argument."""
+
+    @wraps(command)
+    def run(**options: Any) -> None:
+        arguments = _Arguments(**{key: options.pop(key) for key in _Arguments.__annotations__})
+        if arguments.source == arguments.target:
+            raise click.UsageError("--from and --to must name different broker groups")
+        if both := sorted(set(arguments.ordered) & set(arguments.unordered)):
+            raise click.UsageError(f"{both[0]} cannot be both --ordered and --unordered")
+        command(arguments, **options)
+
+    decorated: Callable[..., None] = name_servers_option(run)
+    for option in reversed(_OPTIONS):
+        decorated = option(decorated)
+    return decorated
+
+
+@migrate.group()
+def live() -> None:
+    """Move the traffic of one broker group to another without downtime.
+
+    Both groups must be registered with the same name servers. Start with `status`. Every step
+    prints the next one, and is safe to repeat.
+    """
+
+
+@live.command()
+@_shared_options
+def prepare(arguments: _Arguments) -> None:
+    """Copy the definitions to the new group. Producers are not affected."""
+    from dledger_py.migration.live import steps
+
+    _show_ordered(arguments.run(lambda migration: steps.prepare(migration, _report)))
+    say(f"Next: {arguments.command('switch')}")
+
+
+@live.command()
+@_shared_options
+@_PAUSED
+def switch(arguments: _Arguments, is_paused: bool) -> None:
+    """Direct the producers to the new group.
+
+    Ordered topics are moved only with --producers-paused.
+    """
+    from dledger_py.migration.live import steps
+
+    left = arguments.run(lambda migration: steps.switch(migration, _report, is_paused=is_paused))
+    if left:
+        _ask_for_pause(left, arguments.command("switch", "--producers-paused"))
+    else:
+        say(f"Next: {arguments.command('status')}")
+
+
+@live.command()
+@click.argument("step", type=click.Choice(["switch", "prepare"]))
+@_shared_options
+@_PAUSED
+def undo(arguments: _Arguments, step: str, is_paused: bool) -> None:
+    """Undo a step. Give --from and --to as you did for that step.
+
+    `undo switch` directs the producers back to the old group. `undo prepare` hides the queues of
+    the new group from consumers, once they are drained.
+    """
+    from dledger_py.migration.live import steps
+
+    if step == "prepare":
+        arguments.run(lambda migration: steps.undo_prepare(migration, _report))
+    else:
+        left = arguments.run(
+            lambda migration: steps.undo_switch(migration, _report, is_paused=is_paused)
+        )
+        if left:
+            _ask_for_pause(left, arguments.command("undo switch", "--producers-paused"))
+            return
+    exchanged = evolve(arguments, source=arguments.target, target=arguments.source)
+    say(f"Do not stop {arguments.target} until the following command says that you can.")
+    say(f"Next: {exchanged.command('status')}")
+
+
+@live.command()
+@_shared_options
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(),
+    default=0,
+    help="Keep checking for this long while the old group is draining.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+def status(arguments: _Arguments, wait_s: float, as_json: bool) -> None:
+    """Show what is left on the old group, and whether it can be stopped.
+
+    The exit code is 0 only if the old group can be stopped. To confirm this, the command watches
+    the group for the --settle time. It changes nothing.
+    """
+    import trio
+
+    from dledger_py.migration.live.status import Phase, read_status
+
+    async def poll(migration: "Migration") -> "Status":
+        deadline = trio.current_time() + wait_s
+        while True:
+            progress = await read_status(migration)
+            if progress.phase is not Phase.DRAINING or trio.current_time() >= deadline:
+                return progress
+
+    progress = arguments.run(poll)
+    can_stop = progress.phase is Phase.DRAINED
+    next_command = {
+        Phase.UNPREPARED: arguments.command("prepare"),
+        Phase.PREPARED: arguments.command("switch"),
+        Phase.ORDERED_TOPICS_LEFT: arguments.command("switch", "--producers-paused"),
+        Phase.DRAINING: arguments.command("status", "--wait", "1h"),
+    }.get(progress.phase, "")
+    if as_json:
+        print_json({"can_stop": can_stop, **_as_json(progress), "next": next_command or None})
+    elif can_stop:
+        say(f"{arguments.source} is drained. You can stop it now.", style="green")
+    else:
+        _show(arguments, progress)
+        if progress.phase is Phase.ORDERED_TOPICS_LEFT:
+            _ask_for_pause(progress.ordered, next_command)
+        else:
+            _show_ordered(progress.ordered)
+            say(f"Next: {next_command}")
+    raise click.exceptions.Exit(DONE if can_stop else FAILED)
+
+
+def _report(sentence: str) -> None:
+    say(printable(sentence))
+
+
+def _show_ordered(ordered: "Mapping[str, Ordering]") -> None:
+    for topic, ordering in ordered.items():
+        _report(f"{topic} is treated as ordered, because {ordering.reason}.")
+
+
+def _ask_for_pause(ordered: "Mapping[str, Ordering]", command: str) -> None:
+    _show_ordered(ordered)
+    _report(f"Pause the producers of {', '.join(ordered)} now, and keep the consumers running.")
+    say(f"Next: {command}")
+
+
+def _show(arguments: _Arguments, progress: "Status") -> None:
+    from dledger_py.migration.live.cluster_view import listing
+
+    say(f"Do not stop {arguments.source} yet (phase: {progress.phase}).", style="yellow")
+    if progress.unprepared:
+        _report(f"{arguments.target} lacks these definitions: {listing(progress.unprepared)}.")
+    if progress.unmoved:
+        _report(f"{arguments.source} receives the writes of {listing(progress.unmoved)}.")
+    if progress.remainders:
+        print_table(
+            columns("Left", "Topic", "Consumer group", ">Count", "Notes"),
+            [_row(remainder) for remainder in progress.remainders],
+        )
+
+
+def _row(remainder: "Remainder") -> tuple[object, ...]:
+    notes = remainder.detail
+    if remainder.last_due_ms is not None:
+        due = datetime.fromtimestamp(remainder.last_due_ms / 1000).astimezone()
+        notes += f"; the last one is due at {due:%Y-%m-%d %H:%M:%S %Z}"
+    count = "unknown" if remainder.count is None else remainder.count
+    return remainder.kind, remainder.topic, remainder.group, count, notes
+
+
+def _as_json(progress: "Status") -> dict[str, object]:
+    from attrs import asdict
+
+    return {
+        "phase": progress.phase,
+        "unprepared": progress.unprepared,
+        "unmoved": progress.unmoved,
+        "ordered": {topic: ordering.reason for topic, ordering in progress.ordered.items()},
+        "left": [asdict(remainder) for remainder in progress.remainders],
+    }

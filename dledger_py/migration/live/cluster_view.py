@@ -1,0 +1,161 @@
+"""The operator's request, and a view of the two broker groups and the name servers."""
+
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
+
+from attrs import evolve, frozen
+
+from dledger_py.admin import Admin
+from dledger_py.admin.addresses import expand_names
+from dledger_py.admin.requester import decode_response, leader_of, map_concurrently
+from dledger_py.client.errors import ResponseError
+from dledger_py.migration.errors import MigrationRefused
+from dledger_py.migration.live.broker_group import BrokerGroup, read_broker_group
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
+from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute, GetSettings
+from dledger_py.remoting.commands.statistics import KeyValueTable
+from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE
+from dledger_py.remoting.wire.codes import ResponseCode
+
+ORDER_NAMESPACE: Final = "ORDER_TOPIC_CONFIG"
+"""The name servers' table of `orderTopicConf` entries, such as `broker-a:4;broker-b:4`."""
+
+NAMES_MAX: Final = 10
+"""The maximum number of names in a message, so that it fits on a few lines."""
+
+
+@frozen(kw_only=True)
+class Migration:
+    """A migration between two broker groups, with the operator's options."""
+
+    admin: Admin
+    source: str
+    target: str
+    settle_s: float
+    """The time that clients need to notice a changed route and to rebalance."""
+    ordered: frozenset[str] = frozenset()
+    unordered: frozenset[str] = frozenset()
+    abandoned: frozenset[str] = frozenset()
+    """The topics and consumer groups whose remaining messages may be lost."""
+
+    def reversed(self) -> "Migration":
+        return evolve(self, source=self.target, target=self.source)
+
+
+@frozen(kw_only=True)
+class ClusterView:
+    """The state of the cluster at one moment."""
+
+    migration: Migration
+    source: BrokerGroup
+    target: BrokerGroup
+    registered: Mapping[str, BrokerData]
+    order_entries: Mapping[str, Mapping[str, str]]
+    """The `orderTopicConf` entries, keyed by name server address and topic."""
+
+    def unmoved_topics(self) -> list[str]:
+        """Return the topics for which producers are still directed to the source."""
+        source = self.source
+        listed = {
+            topic
+            for entries in self.order_entries.values()
+            for topic, entry in entries.items()
+            if source.name in parse_order_entry(entry)
+        }
+        return [topic for topic in source.topics if source.is_writable(topic) or topic in listed]
+
+    def unprepared_topics(self) -> list[str]:
+        """Return the source's topics that the target lacks or hides from consumers."""
+        return [
+            topic
+            for topic, config in self.source.topics.items()
+            if (copy := self.target.all_topics.get(topic)) is None
+            or config.perm & PERM_READ & ~copy.perm
+        ]
+
+    async def routes(self, topic: str) -> list[TopicRoute]:
+        """Return the topic's route from each name server."""
+        admin, routes = self.migration.admin, []
+        for address in self.order_entries:
+            try:
+                reply = await admin.ask(address, GetRoute(topic=topic))
+            except ResponseError as error:
+                if error.code != ResponseCode.TOPIC_NOT_EXIST:
+                    raise
+                routes.append(TopicRoute())
+            else:
+                routes.append(decode_response(TopicRoute, reply.body, address))
+        return routes
+
+
+async def read_cluster(migration: Migration) -> ClusterView:
+    """Read the state of both broker groups and of all name servers.
+
+    **Raises** MigrationRefused if a name server does not list both groups, or if an option names
+    something that does not exist.
+    """
+    admin = migration.admin
+    order_entries = {}
+    for address in await expand_names(admin.name_servers):
+        reply = await admin.ask(address, GetClusterInfo())
+        registered = decode_response(ClusterInfo, reply.body, address).broker_addr_table
+        for name in (migration.source, migration.target):
+            if name not in registered:
+                raise MigrationRefused(
+                    f"broker group {name!r} is not registered with the name server {address} "
+                    f"(registered groups: {listing(sorted(registered)) or 'none'}); both groups "
+                    "must be running and must register with all name servers"
+                )
+        order_entries[address] = await _order_entries(admin, address)
+    source, target = await map_concurrently(
+        (migration.source, migration.target),
+        lambda name: read_broker_group(admin, name, leader_of(registered[name])),
+    )
+    topics = {*source.all_topics, *target.all_topics}
+    _check_names("topic", migration.ordered | migration.unordered, topics)
+    readers = {group for groups in source.offsets.values() for group in groups}
+    names = {*topics, *readers, *source.groups, *target.groups}
+    _check_names("topic or consumer group", migration.abandoned, names)
+    return ClusterView(
+        migration=migration,
+        source=source,
+        target=target,
+        registered=registered,
+        order_entries=order_entries,
+    )
+
+
+def offers_writes(route: TopicRoute, broker_group: str) -> bool:
+    """Check whether a route contains writable queues of the broker group."""
+    return any(
+        queues.broker_name == broker_group and queues.perm & PERM_WRITE and queues.write_queue_nums
+        for queues in route.queue_datas
+    )
+
+
+def parse_order_entry(entry: str) -> dict[str, str]:
+    """Return the queue counts of an `orderTopicConf` entry, keyed by broker group."""
+    parts = (part.partition(":") for part in entry.split(";") if part)
+    return {name: count for name, _, count in parts}
+
+
+def listing(names: Iterable[str]) -> str:
+    """Join names for a message, and abbreviate a long list."""
+    all_names = list(names)
+    more = f" and {len(all_names) - NAMES_MAX} more" if len(all_names) > NAMES_MAX else ""
+    return ", ".join(all_names[:NAMES_MAX]) + more
+
+
+def _check_names(kind: str, names: frozenset[str], existing: Collection[str]) -> None:
+    if unknown := sorted(names.difference(existing)):
+        raise MigrationRefused(f"neither broker group has a {kind} named {listing(unknown)}")
+
+
+async def _order_entries(admin: Admin, address: str) -> Mapping[str, str]:
+    try:
+        reply = await admin.ask(address, GetSettings(namespace=ORDER_NAMESPACE))
+    except ResponseError as error:
+        if error.code != ResponseCode.QUERY_NOT_FOUND:
+            raise
+        return {}
+    return decode_response(KeyValueTable, reply.body, address).table

@@ -1,0 +1,175 @@
+"""Copies the source's definitions to the target, without directing any producer to the target.
+
+Invariants:
+- The set of writable queues of a user's topic never changes here.
+- A new queue becomes visible to consumers only after each of the topic's consumer groups has an
+  offset in it. Without one, a Java consumer would start at the end of the queue.
+"""
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from attrs import evolve
+
+from dledger_py.admin import definitions
+from dledger_py.admin.requester import map_concurrently
+from dledger_py.client.errors import ResponseError
+from dledger_py.migration.errors import MigrationRefused
+from dledger_py.migration.live.broker_group import RETRY_PREFIX, BrokerGroup
+from dledger_py.migration.live.cluster_view import ClusterView, listing
+from dledger_py.migration.live.users import copy_users
+from dledger_py.remoting.commands.assignments import (
+    GetRequestModes,
+    RequestMode,
+    RequestModes,
+    SetRequestMode,
+)
+from dledger_py.remoting.commands.attribute_names import LITE_PARENT, ORDER_SCOPE
+from dledger_py.remoting.commands.groups import GroupConfig
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
+from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, TopicConfig
+from dledger_py.remoting.wire.codes import ResponseCode
+
+Report = Callable[[str], None]
+"""Shows one sentence to the operator."""
+
+COMPARED_SETTINGS: Final = (
+    *("messageDelayLevel", "maxMessageSize", "autoCreateTopicEnable"),
+    *("autoCreateSubscriptionGroup", "enablePropertyFilter", "fileReservedTime"),
+)
+"""The broker settings whose difference applications could notice."""
+
+
+async def copy_definitions(view: ClusterView, ordered: Collection[str], report: Report) -> None:
+    """Give the target what it needs to serve the source's clients.
+
+    The `ordered` topics get the order flag on the target, so that later steps recognise them even
+    if their consumers are offline.
+
+    **Raises** MigrationRefused if the target rejects a definition.
+    """
+    source, target = view.source, view.target
+    topics = [
+        _copy_of_topic(config, target, topic in ordered) for topic, config in source.topics.items()
+    ]
+    topics += [
+        evolve(config, perm=PERM_READ | PERM_WRITE, attributes={})
+        for group in source.groups
+        if (config := source.all_topics.get(RETRY_PREFIX + group))
+        and config.topic_name not in target.all_topics
+    ]
+    groups = [_copy_of_group(config, target, report) for config in source.groups.values()]
+    plan = target.plan(topics, groups)
+    try:
+        if not target.is_apache:
+            await definitions.check(target.admin, plan)
+    except ResponseError as error:
+        raise MigrationRefused(
+            f"{target.name} rejects a definition: {error.remark}. Nothing was changed. If this is "
+            f"a topic, create it on {target.name} with --perm 4 and supported settings, and run "
+            "the command again"
+        ) from error
+    await copy_users(source, target, report)
+    await definitions.apply(target.admin, plan)
+    target = await target.reread()
+    await _copy_request_modes(source, target, report)
+    await map_concurrently(source.topics, lambda topic: _start_at_beginning(source, target, topic))
+    await target.put_topics(
+        evolve(target.all_topics[topic], perm=target.all_topics[topic].perm | PERM_READ)
+        for topic, config in source.topics.items()
+        if config.perm & PERM_READ
+    )
+    report(
+        f"{target.name} has the definitions of {source.name} (topics: {len(source.topics)}, "
+        f"consumer groups: {len(source.groups)})."
+    )
+    _report_differences(source, target, report)
+
+
+def _copy_of_topic(config: TopicConfig, target: BrokerGroup, is_ordered: bool) -> TopicConfig:
+    """Return a topic's settings for the target. A new topic is neither readable nor writable."""
+    copy = target.all_topics.get(config.topic_name) or evolve(config, perm=0)
+    return evolve(
+        copy,
+        read_queue_nums=max(copy.read_queue_nums, config.read_queue_nums),
+        order=copy.order or is_ordered,
+    )
+
+
+def _copy_of_group(config: GroupConfig, target: BrokerGroup, report: Report) -> GroupConfig:
+    """Return a consumer group's settings for the target.
+
+    They replace any existing settings, which a consumer's heartbeat may have created from defaults.
+    """
+    if not target.is_apache or ORDER_SCOPE not in config.attributes:
+        return config
+    report(f"RocketMQ has no attribute {ORDER_SCOPE}, so {config.group_name} loses it.")
+    attributes = {key: value for key, value in config.attributes.items() if key != ORDER_SCOPE}
+    return evolve(config, attributes=attributes)
+
+
+async def _start_at_beginning(source: BrokerGroup, target: BrokerGroup, topic: str) -> None:
+    """Commit the first offset of the target's queues for each group that has no offset there."""
+    groups = [
+        group
+        for group in source.readers_of(topic)
+        if group in source.groups and LITE_PARENT not in source.groups[group].attributes
+    ]
+    queues = await target.queues(topic) if groups else {}
+    for group in groups:
+        committed = target.offsets.get(topic, {}).get(group, {})
+        for queue_id in range(target.all_topics[topic].read_queue_nums):
+            if queue_id not in committed:
+                request = UpdateConsumerOffset(
+                    consumer_group=group,
+                    topic=topic,
+                    queue_id=queue_id,
+                    commit_offset=queues[queue_id].min_offset,
+                )
+                await target.admin.ask(target.address, request)
+
+
+async def _copy_request_modes(source: BrokerGroup, target: BrokerGroup, report: Report) -> None:
+    modes = [
+        mode
+        for mode in await _request_modes(source) or ()
+        if mode.topic in source.topics and mode.consumer_group in source.groups
+    ]
+    existing = await _request_modes(target)
+    if existing is None:
+        if popping := sorted({mode.consumer_group for mode in modes if mode.mode == "POP"}):
+            raise MigrationRefused(
+                f"{target.name} does not support pop consumption, which {listing(popping)} use; "
+                "change these consumer groups to pull mode with setConsumeMode"
+            )
+        return
+    for mode in modes:
+        if mode not in existing:
+            await target.admin.ask(target.address, SetRequestMode(), encode_body(mode))
+            report(f"{mode.consumer_group} consumes {mode.topic} in {mode.mode.lower()} mode.")
+
+
+async def _request_modes(broker_group: BrokerGroup) -> list[RequestMode] | None:
+    """Return the request modes, or None for RocketMQ 4, which does not have any."""
+    try:
+        modes = await broker_group.query(GetRequestModes(), RequestModes)
+    except ResponseError as error:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            raise
+        return None
+    return [mode for groups in modes.message_request_mode_map.values() for mode in groups.values()]
+
+
+def _report_differences(source: BrokerGroup, target: BrokerGroup, report: Report) -> None:
+    for key in COMPARED_SETTINGS:
+        old, new = source.settings.get(key), target.settings.get(key)
+        if old and new and old != new:
+            report(f"Note: {key} is {old} on {source.name}, but {new} on {target.name}.")
+    if source.static_topics:
+        report(f"Note: static topics are not migrated: {listing(sorted(source.static_topics))}.")
+    if source.forbidden_groups:
+        report(
+            "Note: the topics that these consumer groups are forbidden to read are not copied: "
+            f"{listing(sorted(source.forbidden_groups))}."
+        )

@@ -1,0 +1,295 @@
+"""Tests live migration between two of our own broker groups."""
+
+import json
+import shlex
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+from attrs import define, evolve
+
+from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
+from dledger_py.access.settings import AccessSettings
+from dledger_py.admin import Admin
+from dledger_py.cli.main import main
+from dledger_py.migration.errors import MigrationRefused
+from dledger_py.migration.live import steps
+from dledger_py.migration.live.backlog import read_pending
+from dledger_py.migration.live.cluster_view import ORDER_NAMESPACE, Migration, read_cluster
+from dledger_py.migration.live.status import Phase, read_status
+from dledger_py.namesrv.app import NameServer
+from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.remoting.commands.access import AclInfo, CreateAcl, CreateUser, GetAcl, UserInfo
+from dledger_py.remoting.commands.assignments import (
+    GetRequestModes,
+    RequestMode,
+    RequestModes,
+    SetRequestMode,
+)
+from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
+from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
+from dledger_py.remoting.commands.routing import GetSetting, PutSetting
+from dledger_py.remoting.commands.send import SendMessage
+from tests.access.acls import acl
+from tests.broker.running_brokers import brokers
+from tests.proxy.harness import wait_registered
+
+
+@define
+class Site:
+    """The groups `old` and `new`. The former has the topic T, which the group G reads."""
+
+    migration: Migration
+    addresses: dict[str, str]
+    reports: list[str]
+
+    @property
+    def admin(self):
+        return self.migration.admin
+
+    async def ask(self, name, request, body=None):
+        return await self.admin.ask(
+            self.addresses[name], request, encode_body(body) if body else b""
+        )
+
+    async def create_topic(self, name, topic, **settings):
+        await self.admin.update_topic(
+            topic, broker_address=self.addresses[name], read_queues=2, write_queues=2, **settings
+        )
+
+    async def send(self, name, topic="T", properties=""):
+        request = SendMessage(
+            producer_group="P",
+            topic=topic,
+            queue_id=0,
+            default_topic="TBW102",
+            properties=properties,
+        )
+        await self.admin.ask(self.addresses[name], request, b"x")
+
+    async def commit(self, name, offset):
+        await self.ask(
+            name,
+            UpdateConsumerOffset(consumer_group="G", topic="T", queue_id=0, commit_offset=offset),
+        )
+
+    async def writers(self):
+        route = await self.admin.topic_route("T")
+        return [
+            queues.broker_name
+            for queues in route.queue_datas
+            if queues.perm & 2 and queues.write_queue_nums
+        ]
+
+    async def run(self, step, **options):
+        return await step(self.migration, self.reports.append, **options)
+
+    async def left(self, **options):
+        status = await read_status(evolve(self.migration, **options))
+        assert (status.phase is Phase.DRAINED) == (not status.remainders)
+        return sorted(map(str, status.remainders))
+
+
+@asynccontextmanager
+async def open_site(folder, names=("old", "new"), *, secured=False):
+    access, credentials = AccessSettings(), {}
+    if secured:
+        ClusterKeys.create(folder / "key")
+        access = AccessSettings(mode="enforcing", key_file=str(folder / "key"))
+        secret = ClusterKeys.read(folder / "key").server_secrets[0]
+        credentials = {"access_key": SERVER_USER, "secret_key": secret}
+    config = NamesrvConfig(listen="127.0.0.1:0", data_dir=folder, access=access)
+
+    async def run_group(name, task_status):
+        settings = {"broker_name": name, "namesrv": (namesrv,), "access": access}
+        (folder / name).mkdir()
+        async with brokers(folder / name, 1, **settings) as group:
+            await group.start()
+            await wait_registered(group)
+            task_status.started("{}:{}".format(*group.members["n0"].address))
+            await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        ((host, port),) = await nursery.start(NameServer(config).run)
+        namesrv = f"{host}:{port}"
+        addresses = {name: await nursery.start(run_group, name) for name in names}
+        admin = Admin(namesrv, **credentials)
+        site = Site(Migration(admin=admin, source="old", target="new", settle_s=0), addresses, [])
+        await site.create_topic("old", "T")
+        await site.ask("old", CreateGroup(), GroupConfig(group_name="G", retry_max_times=3))
+        await site.commit("old", 0)
+        yield site
+        nursery.cancel_scope.cancel()
+
+
+def send_while_waiting(monkeypatch, site, name, *, wait_number=1):
+    """Send a message while a step waits for the clients."""
+    waits = []
+
+    async def sleep(seconds):
+        waits.append(seconds)
+        if waits.count(0) == wait_number and seconds == 0:
+            await site.send(name)
+        await trio.sleep(seconds)
+
+    monkeypatch.setattr("anyio.sleep", sleep)
+
+
+async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_path):
+    async with open_site(tmp_path) as site:
+        mode = RequestMode(topic="T", consumer_group="G", mode="POP")
+        await site.ask("old", SetRequestMode(), mode)
+        await site.create_topic("old", "%RETRY%G")
+        assert Phase.UNPREPARED is (await read_status(site.migration)).phase
+
+        await site.run(steps.prepare)
+        target = (await read_cluster(site.migration)).target
+        assert (4, 6) == (target.topics["T"].perm, target.all_topics["%RETRY%G"].perm)
+        assert 3 == target.groups["G"].retry_max_times
+        assert {"G": {0: 0, 1: 0}} == target.offsets["T"]
+        modes = await target.query(GetRequestModes(), RequestModes)
+        assert {"T": {"G": mode}} == modes.message_request_mode_map
+        assert ["old"] == await site.writers()
+        assert Phase.PREPARED is (await read_status(site.migration)).phase
+
+        await site.run(steps.switch, is_paused=False)
+        await site.send("new")
+        await site.commit("new", 1)
+        await site.run(steps.prepare)
+        assert ["new"] == await site.writers()
+        assert 1 == (await target.reread()).offsets["T"]["G"][0]
+
+
+async def test_status_lists_everything_that_would_be_lost(tmp_path, monkeypatch):
+    async with open_site(tmp_path) as site:
+        await site.create_topic("old", "%DLQ%G")
+        await site.run(steps.switch, is_paused=False)
+        assert [] == await site.left()
+
+        await site.send("old")  # A producer with an outdated route is not rejected.
+        await site.send("old", "%DLQ%G")
+        assert ["dead letters in %DLQ%G (1)", "lag in T for G (1)"] == await site.left()
+        site.migration = evolve(site.migration, abandoned=frozenset({"G", "%DLQ%G"}))
+        assert [] == await site.left()
+
+        with monkeypatch.context() as patch:
+            send_while_waiting(patch, site, "old")
+            assert ["new messages in T (1)"] == await site.left()
+
+        await site.send("old", properties="DELAY\x0118\x02")
+        await site.send("old", properties="TIMER_DELAY_SEC\x013600\x02")
+        await site.send("old", properties="TRAN_MSG\x01true\x02PGROUP\x01P\x02UNIQ_KEY\x01A\x02")
+        assert ["delayed messages (1)", "half messages (1)", "timers (1)"] == await site.left()
+
+
+async def test_a_count_that_the_broker_does_not_report_is_unknown(tmp_path):
+    async with open_site(tmp_path) as site:
+        source = (await read_cluster(site.migration)).source
+        runtime = {key: value for key, value in source.runtime.items() if key != "timersPending"}
+
+        assert ["timers (unknown)"] == [
+            str(item) for item in await read_pending(evolve(source, runtime=runtime))
+        ]
+
+
+async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_path, monkeypatch):
+    async with open_site(tmp_path, ("old", "new", "other")) as site:
+        await site.create_topic("other", "T")
+        await site.ask("other", CreateGroup(), GroupConfig(group_name="G"))
+        await site.commit("other", 0)
+        await steps.prepare(evolve(site.migration, ordered=frozenset({"T"})), site.reports.append)
+        assert ["T"] == list(await site.run(steps.switch, is_paused=False))
+
+        with monkeypatch.context() as patch:
+            send_while_waiting(patch, site, "other")
+            with pytest.raises(MigrationRefused, match="still receive messages on other"):
+                await site.run(steps.switch, is_paused=True)
+        with pytest.raises(MigrationRefused, match="not fully consumed on other"):
+            await site.run(steps.switch, is_paused=True)
+        assert ["old", "other"] == await site.writers()
+
+        await site.commit("other", 1)
+        entry = PutSetting(namespace=ORDER_NAMESPACE, key="T", value="old:2;other:2")
+        await site.admin.ask_name_server(entry)
+        with monkeypatch.context() as patch:
+            send_while_waiting(patch, site, "old", wait_number=2)
+            with pytest.raises(MigrationRefused, match="has sent ordered messages to old"):
+                await site.run(steps.switch, is_paused=True)
+        assert not any("Resume" in report for report in site.reports)
+
+        await site.commit("old", 1)
+        await site.run(steps.switch, is_paused=True)
+        assert "Resume the producers of T now." == site.reports[-1]
+        assert ["new", "other"] == await site.writers()
+        reply = await site.admin.ask_name_server(GetSetting(namespace=ORDER_NAMESPACE, key="T"))
+        assert "new:2;other:2" == reply.header.value
+
+
+async def test_each_step_can_be_undone(tmp_path):
+    async with open_site(tmp_path) as site:
+        await site.run(steps.switch, is_paused=False)
+        await site.send("new")
+        with pytest.raises(MigrationRefused, match="run `undo switch` first"):
+            await site.run(steps.undo_prepare)
+
+        await site.run(steps.undo_switch, is_paused=False)
+        assert ["old"] == await site.writers()
+        with pytest.raises(MigrationRefused, match=r"not drained: lag in T for G \(1\)"):
+            await site.run(steps.undo_prepare)
+
+        await site.commit("new", 1)
+        await site.run(steps.undo_prepare)
+        view = await read_cluster(site.migration)
+        assert (0, 2) == (view.target.topics["T"].perm, view.source.topics["T"].write_queue_nums)
+
+        await site.run(steps.switch, is_paused=False)
+        assert ["new"] == await site.writers()
+
+
+async def test_users_must_exist_before_their_policies_are_copied(tmp_path):
+    async with open_site(tmp_path, secured=True) as site:
+        user = UserInfo(password="a secret of alice")
+        await site.ask("old", CreateUser(username="alice"), user)
+        await site.ask("old", CreateAcl(subject="User:alice"), acl("Allow Pub Topic:T"))
+        with pytest.raises(MigrationRefused, match="secret keys of these users: alice"):
+            await site.run(steps.prepare)
+
+        await site.ask("new", CreateUser(username="alice"), user)
+        await site.run(steps.prepare)
+        old, new = [await site.ask(name, GetAcl(subject="User:alice")) for name in ("old", "new")]
+        assert decode_body(AclInfo, old.body) == decode_body(AclInfo, new.body)
+
+
+async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
+    def run_in_thread(command):
+        with pytest.raises(SystemExit) as exit_info:
+            main(shlex.split(command)[1:])
+        return exit_info.value.code
+
+    async def run(command):
+        capsys.readouterr()
+        code = await trio.to_thread.run_sync(run_in_thread, command)
+        return code, "".join(capsys.readouterr())
+
+    async with open_site(tmp_path) as site:
+        options = f"--from old -n {site.admin.name_servers[0]} --settle 0"
+        command, outcomes = f"dledger migrate live status {options} --to new --ordered T", []
+        for _ in range(5):
+            code, output = await run(command)
+            outcomes.append((command.split()[3], code))
+            command = output.rpartition("Next: ")[2].partition("\n")[0]
+        expected = [("status", 1), ("prepare", 0), ("switch", 0), ("switch", 0), ("status", 0)]
+        assert expected == outcomes
+        assert "You can stop it now" in output
+
+        code, output = await run(f"dledger migrate live status {options} --to new --json")
+        assert json.loads(output[output.index("{\n") :])["can_stop"]
+        for wrong, message in (
+            ("--to nwe", "'nwe' is not registered"),
+            ("--to new --ordered U", "has a topic named U"),
+            ("--to old", "different broker groups"),
+        ):
+            code, output = await run(f"dledger migrate live switch {options} {wrong}")
+            assert code != 0
+            assert message in output
