@@ -14,7 +14,7 @@ from attrs import define, field
 from dledger_py import __version__
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.state.names import SCHEDULE_TOPIC
+from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
@@ -86,6 +86,7 @@ class RuntimeTable:
         return (
             table
             | self._levels()
+            | self._timers()
             | self._raft()
             | self._disk()
             | self._clock()
@@ -103,6 +104,15 @@ class RuntimeTable:
             )
             for queue_id in state.queues.queue_ids(topic)
         }
+
+    def _timers(self) -> dict[str, str]:
+        """Return the number of messages in the timing wheel. RocketMQ does not have this key."""
+        state, topic = self.broker.state, TIMER_TOPIC
+        count = sum(
+            state.queues.next_offset(topic, queue_id) - state.moves.cursor(topic, queue_id)
+            for queue_id in state.queues.queue_ids(topic)
+        )
+        return {"timersPending": str(count)}
 
     def _raft(self) -> dict[str, str]:
         """Return this member's Raft state, for `raftStatus`. RocketMQ does not have these keys."""
