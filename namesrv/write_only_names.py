@@ -45,7 +45,11 @@ def with_write_only_name(
     retry with another name. It is also unchanged if the topic has an ORDER_TOPIC_CONFIG entry,
     because producers may then use only the names in that entry.
     """
-    writable = [queues for queues in route.queue_datas if queues.perm & PERM_WRITE]
+    writable = [
+        queues
+        for queues in route.queue_datas
+        if queues.perm & PERM_WRITE and queues.write_queue_nums
+    ]
     if len(writable) != 1 or route.order_topic_conf or topic.startswith(_INTERNAL_PREFIXES):
         return route
     queues = writable[0]
