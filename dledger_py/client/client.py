@@ -157,6 +157,8 @@ class Client:
                 self._membership.handle_eviction(
                     frame.fields.get("consumerGroup", ""), frame.fields.get("liteTopic", "")
                 )
+            case RequestCode.RESET_CONSUMER_CLIENT_OFFSET:
+                self._membership.handle_reset(frame)
             case RequestCode.CHECK_TRANSACTION_STATE:
                 self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:
@@ -290,7 +292,8 @@ class Client:
             RequestCode.SEND_BATCH_MESSAGE,
             checked_topic(topic),
             ids[0],
-            _render(f"UNIQ_KEY\x01{ids[0]}\x02WAIT\x01true\x02"),
+            # RocketMQ 4 would overwrite the id of every message with an id given here.
+            _render("WAIT\x01true\x02"),
             body,
             group,
             queue,
@@ -673,7 +676,7 @@ class Client:
         `max_offset`. Queue selection and errors are the same as for `pull`.
         """
         queue = await self._puller.find(topic, queue_id, broker)
-        return await self._puller.search_offset(queue, at, self._timeout_s)
+        return await self._puller.search_offset(queue, at, PULL_GROUP, self._timeout_s)
 
     async def committed_offset(
         self, group: str, topic: str, queue_id: int, *, broker: str | None = None
@@ -713,7 +716,7 @@ class Client:
         message.
 
         **Raises** ResponseError with code 26 (SUBSCRIPTION_GROUP_NOT_EXIST) if the consumer group
-        does not exist.
+        does not exist. Brokers that reset offsets through the consumers do not check this.
         """
         return await self._puller.reset_offset(
             checked_group(group), checked_topic(topic), checked_position(to), self._timeout_s

@@ -41,6 +41,7 @@ from dledger_py.client.consume.assignment import QueueAssignment, Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.in_order import OrderedBuffer
 from dledger_py.client.consume.queue_reader import QueueReader
+from dledger_py.client.consume.send_back import send_back
 from dledger_py.client.errors import ClientError, ConsumerFailed
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.queues import Queue
@@ -57,8 +58,6 @@ from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
-from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.wire.message import parse_offset_message_id
 
 logger = logging.getLogger(__name__)
 
@@ -303,16 +302,14 @@ class Consumer:
             self._changed.set()
 
     async def _request_send_back(self, message: Message, level: int, times_max: int | None) -> None:
-        request = SendBack(
-            offset=parse_offset_message_id(message.offset_message_id)[2],
+        await send_back(
+            self._services,
+            message,
             group=self.group,
-            delay_level=level,
-            origin_msg_id=message.message_id,
-            origin_topic=message.topic,
-            max_reconsume_times=times_max,
-            broker_name=message.queue.broker,
+            level=level,
+            times_max=times_max,
+            timeout_s=SEND_BACK_TIMEOUT_S,
         )
-        await self._services.requester.request(message.queue, request, SEND_BACK_TIMEOUT_S)
 
     async def return_stragglers(self, reader: QueueReader) -> None:
         """Send back the unfinished messages that precede acknowledged ones in their queue.
@@ -323,7 +320,7 @@ class Consumer:
         if not self._assignment.has_retries():
             return  # Without a retry topic, the broker drops messages that are sent back.
 
-        async def send_back(message: Message) -> None:
+        async def return_one(message: Message) -> None:
             try:
                 await self._request_send_back(message, SHORTEST_DELAY_LEVEL, UNLIMITED_RETRIES)
             except ClientError as error:
@@ -338,7 +335,7 @@ class Consumer:
 
         async with anyio.create_task_group() as tasks:
             for message in reader.stragglers():
-                tasks.start_soon(send_back, message)
+                tasks.start_soon(return_one, message)
 
     def _deliver_again(
         self, message: Message, reader: QueueReader, after_s: float | None, *, failed: bool = True
@@ -456,7 +453,9 @@ async def open_consumer(
         consumer = Consumer(services, tasks, group, all_subscriptions, options, metrics)
         data = consumer_data(group, all_subscriptions, options, version)
         on_id_conflict = None if options.broadcast else consumer.fail
-        services.membership.join(data, consumer.rebalance_soon, on_id_conflict)
+        services.membership.join(
+            data, consumer.rebalance_soon, on_id_conflict, on_reset=consumer._assignment.reset
+        )
         tasks.start_soon(consumer.run, name=f"consumer {group}")
         try:
             with watched(services.pool.watch, consumer, group, subscriptions) as consumer._probe:

@@ -455,11 +455,16 @@ class PopConsumer:
 
     def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
         """Return the consumer's failure if repeating the pop cannot help."""
-        if (
-            isinstance(error, ResponseError)
-            and error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
-        ):
+        if isinstance(error, ConsumerFailed):
+            return error
+        code = error.code if isinstance(error, ResponseError) else None
+        if isinstance(error, ResponseError) and code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
             return subscription_refused(subscription.expression, error)
+        if code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            return ConsumerFailed(
+                f"a broker of topic {subscription.topic!r} does not support pop mode: {error}",
+                hint="pop mode requires RocketMQ 5 or later; use consumer() instead",
+            )
         return None
 
     def _pop_size(self, queue: Queue) -> int:

@@ -1,9 +1,10 @@
 """Reads any queue from any offset, without joining a consumer group."""
 
+import re
 from datetime import datetime
 from enum import Enum
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.client.consume.advice import check_tag_filter
 from dledger_py.client.errors import (
@@ -17,6 +18,7 @@ from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From, Selection, Sql
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.routes import RouteCache
+from dledger_py.client.transport.software import APACHE_5_2
 from dledger_py.remoting.commands.heartbeats import SQL_EXPRESSION, TAG_EXPRESSION
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.offsets import (
@@ -34,6 +36,7 @@ from dledger_py.remoting.commands.pull import (
 )
 from dledger_py.remoting.commands.resets import OffsetsByQueue, ResetOffsets
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.inner_batches import INNER_BATCH, unwrap
 from dledger_py.remoting.wire.message import MalformedRecord, Record, decode_records
 
 PULL_CODES = (
@@ -46,6 +49,9 @@ PULL_CODES = (
 
 LONG_POLL_MARGIN_S = 7.0
 """The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""
+
+_NO_COMMITTED_OFFSET = re.compile(r"consumer group <.*> not exist|has no committed offset")
+"""How Apache's brokers and dledger-py reject a client-side reset if a queue has no offset."""
 
 
 class PullStatus(Enum):
@@ -138,10 +144,19 @@ class Puller:
             )
         else:
             reply = await self._requester.request(queue, request, timeout_s, PULL_CODES)
+        # An inner batch can start before the offset, and can exceed the number of messages.
+        found = [
+            record
+            for record in unwrapped_records(queue, reply.body)
+            if record.queue_offset >= offset
+        ]
+        next_offset = reply.header.next_begin_offset
+        if 0 < max_messages < len(found):
+            found, next_offset = found[:max_messages], found[max_messages].queue_offset
         return PullResult(
             status=_STATUSES[ResponseCode(reply.code)],
-            messages=tuple(as_message(record, queue) for record in records(queue, reply.body)),
-            next_offset=reply.header.next_begin_offset,
+            messages=tuple(as_message(record, queue) for record in found),
+            next_offset=next_offset,
             min_offset=reply.header.min_offset,
             max_offset=reply.header.max_offset,
         )
@@ -156,12 +171,9 @@ class Puller:
         request = GetMaxOffset(topic=queue.topic, queue_id=queue.queue_id)
         return (await self._requester.request(queue, request, timeout_s)).header.offset
 
-    async def search_offset(self, queue: Queue, at: datetime, timeout_s: float) -> int:
+    async def search_offset(self, queue: Queue, at: datetime, group: str, timeout_s: float) -> int:
         """Return the offset of the first message stored at or after *at*, or the end offset."""
-        request = SearchOffset(
-            topic=queue.topic, queue_id=queue.queue_id, timestamp=as_timestamp_ms(at)
-        )
-        return (await self._requester.request(queue, request, timeout_s)).header.offset
+        return await search_offset(self._requester, queue, at, group, timeout_s)
 
     async def committed_offset(self, queue: Queue, group: str, timeout_s: float) -> int | None:
         """Return the offset that *group* has committed for *queue*, or None."""
@@ -193,22 +205,95 @@ class Puller:
     ) -> dict[Queue, int]:
         """Reset the offsets of *group* in all queues of *topic*, and return the new offsets."""
         at_ms = as_timestamp_ms(to) if isinstance(to, datetime) else {"first": 0, "last": -1}[to]
+        request = ResetOffsets(group=group, topic=topic, timestamp=at_ms, is_force=True)
         route = await self._routes.get(topic)
         new_offsets: dict[Queue, int] = {}
-        for queue in {queue.broker: queue for queue in route.read_queues}.values():
-            request = ResetOffsets(group=group, topic=topic, timestamp=at_ms, is_force=True)
-            reply = await self._requester.request(queue, request, timeout_s)
-            try:
-                table = decode_body(OffsetsByQueue, reply.body).offset_table
-            except MalformedBody as error:
-                raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
-            new_offsets |= {
-                Queue(
-                    message_queue.topic, message_queue.broker_name, message_queue.queue_id
-                ): offset
-                for message_queue, offset in table.items()
-            }
+        for broker in dict.fromkeys(queue.broker for queue in route.read_queues):
+            queues = [queue for queue in route.read_queues if queue.broker == broker]
+            offsets = await self._request_reset(queues[-1], request, timeout_s)
+            if offsets is None:
+                offsets = {queue: await self._find(queue, to, group, timeout_s) for queue in queues}
+                for queue, offset in offsets.items():
+                    await self.commit_offset(queue, group, offset, timeout_s)
+                offsets |= await self._request_reset(queues[-1], request, timeout_s) or {}
+            new_offsets |= offsets
         return new_offsets
+
+    async def _request_reset(
+        self, queue: Queue, request: ResetOffsets, timeout_s: float
+    ) -> dict[Queue, int] | None:
+        """Have the queue's broker group reset the offsets, and return them.
+
+        Return None if the broker resets offsets through the consumers and cannot do so, because
+        none is connected or because a queue has no committed offset yet.
+        """
+        accept = (ResponseCode.SUCCESS, ResponseCode.CONSUMER_NOT_ONLINE)
+        try:
+            reply = await self._requester.request(
+                queue, request, timeout_s, (*accept, ResponseCode.SYSTEM_ERROR)
+            )
+            if reply.code == ResponseCode.SYSTEM_ERROR:
+                if _NO_COMMITTED_OFFSET.search(reply.remark or ""):
+                    return None
+                reply = await self._requester.request(queue, request, timeout_s, accept)
+            if reply.code == ResponseCode.CONSUMER_NOT_ONLINE:
+                return None
+            table = decode_body(OffsetsByQueue, reply.body).offset_table
+        except MalformedBody as error:
+            raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+        return {
+            Queue(message_queue.topic, message_queue.broker_name, message_queue.queue_id): offset
+            for message_queue, offset in table.items()
+        }
+
+    async def _find(self, queue: Queue, position: From, group: str, timeout_s: float) -> int:
+        if isinstance(position, datetime):
+            return await self.search_offset(queue, position, group, timeout_s)
+        if position == "first":
+            return await self.min_offset(queue, timeout_s)
+        return await self.max_offset(queue, timeout_s)
+
+
+async def search_offset(
+    requester: QueueRequester, queue: Queue, at: datetime, group: str, timeout_s: float
+) -> int:
+    """Return the offset of the first message stored at or after *at*, or the end offset.
+
+    Apache's older releases return the message that is nearest in time, which may be an earlier one.
+    On those brokers, the client searches by pulling on behalf of *group*.
+    """
+    topic, queue_id = queue.topic, queue.queue_id
+    request = SearchOffset(topic=topic, queue_id=queue_id, timestamp=as_timestamp_ms(at))
+    offset = (await requester.request(queue, request, timeout_s)).header.offset
+    software = requester.software(queue)
+    if software is None or not software.is_apache_before(APACHE_5_2):
+        return offset
+    low = await requester.request(queue, GetMinOffset(topic=topic, queue_id=queue_id), timeout_s)
+    high = await requester.request(queue, GetMaxOffset(topic=topic, queue_id=queue_id), timeout_s)
+    offsets = range(max(0, low.header.offset), high.header.offset)
+    return await search_by_pulls(requester, queue, at, group, offsets, timeout_s)
+
+
+async def search_by_pulls(
+    requester: QueueRequester,
+    queue: Queue,
+    at: datetime,
+    group: str,
+    offsets: range,
+    timeout_s: float,
+) -> int:
+    """Like `search_offset`, but use a binary search. *timeout_s* applies to each pull."""
+    low, high = offsets.start, offsets.stop
+    while low < high:
+        middle = (low + high) // 2
+        request = pull_request(queue, middle, group=group, max_messages=1, selection="*", wait_s=0)
+        reply = await requester.request(queue, request, timeout_s, PULL_CODES)
+        pulled_records = records(queue, reply.body)
+        if pulled_records and pulled_records[0].store_timestamp_ms < as_timestamp_ms(at):
+            low = middle + 1
+        else:  # If the result is empty, search earlier offsets. Starting early is harmless.
+            high = middle
+    return low
 
 
 def pull_request(
@@ -236,6 +321,22 @@ def records(queue: Queue, body: bytes) -> list[Record]:
     """Decode the records in the body of a pull response."""
     try:
         return decode_records(body)
+    except MalformedRecord as error:
+        raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+
+
+def unwrapped_records(queue: Queue, body: bytes) -> list[Record]:
+    """Like `records`, but replace each inner batch with its messages.
+
+    As in the Java client, these messages keep the `INNER_BATCH` bits of their sysFlag.
+    """
+    stored = records(queue, body)
+    if not any(record.sys_flag & INNER_BATCH for record in stored):
+        return stored
+    try:
+        return [
+            evolve(inner, sys_flag=record.sys_flag) for record in stored for inner in unwrap(record)
+        ]
     except MalformedRecord as error:
         raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
 

@@ -3,9 +3,10 @@
 import json
 from datetime import UTC, datetime
 
+import anyio
 import pytest
 
-from dledger_py.client import Consumer, NoQueue, Queue, ResponseError
+from dledger_py.client import Consumer, NoQueue, Queue, ResponseError, connect
 from dledger_py.client.consume import assignment
 from dledger_py.client.subscriptions import From
 from dledger_py.remoting.wire.frame import Frame, encode_response
@@ -129,3 +130,20 @@ async def test_an_unknown_group_cannot_be_reset() -> None:
             ResponseError, match=r"26 \(SUBSCRIPTION_GROUP_NOT_EXIST\): no such group"
         ):
             await mq.reset_offset("g", "t", "first")
+
+
+@pytest.mark.rocketmq(server_side_reset=False)
+async def test_a_reset_through_the_consumers_moves_running_and_stopped_ones(rocketmq) -> None:
+    with anyio.fail_after(30):
+        async with connect(rocketmq.address) as mq:
+            await mq.send("Orders", b"x")
+            async with mq.consumer("billing", "Orders", from_="first") as messages:
+                (await anext(messages)).ack()
+                await mq.reset_offset("billing", "Orders", "first")
+                message = await anext(messages)
+                message.ack()
+            queue_id = message.queue.queue_id
+            assert await mq.committed_offset("billing", "Orders", queue_id) == 1
+
+            await mq.reset_offset("billing", "Orders", "first")
+            assert await mq.committed_offset("billing", "Orders", queue_id) == 0

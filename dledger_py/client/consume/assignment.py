@@ -159,6 +159,17 @@ class QueueAssignment:
         offset = to if isinstance(to, int) else await reader.find(to)
         self._reader(queue).seek(offset)  # The queue may have been revoked in the meantime.
 
+    def reset(self, offsets: Mapping[Queue, int]) -> None:
+        """Continue at the *offsets* that a broker has sent, and commit them immediately."""
+        for queue, offset in offsets.items():
+            reader = self._readers.get(queue) or self._retiring_readers.get(queue)
+            if reader is not None and not reader.stopped:
+                logger.info(
+                    "consumer group %s: %s was reset to offset %d", self.group, queue, offset
+                )
+                reader.seek(offset)
+                self._tasks.start_soon(self._commit_one, reader, name=f"commit {queue}")
+
     def _reader(self, queue: Queue) -> QueueReader:
         reader = self._readers.get(queue)
         if reader is None:

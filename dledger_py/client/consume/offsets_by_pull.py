@@ -7,10 +7,9 @@ minimum and maximum offsets. A binary search between them finds the offset for a
 from datetime import datetime
 from typing import Final
 
-from dledger_py.client.pull import PULL_CODES, PullReply, as_timestamp_ms, pull_request, records
+from dledger_py.client.pull import PULL_CODES, pull_request, search_by_pulls
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
-from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.queue_requests import QueueRequester
 
 OFFSET_PAST_END: Final = 2**53
@@ -24,20 +23,11 @@ async def find_by_pulls(
 
     **Raises** ClientError if a pull fails.
     """
-
-    async def pull(offset: int) -> Reply[PullReply]:
-        request = pull_request(queue, offset, group=group, max_messages=1, selection="*", wait_s=0)
-        return await requester.request(queue, request, timeout_s, PULL_CODES)
-
-    bounds = (await pull(OFFSET_PAST_END)).header
+    request = pull_request(
+        queue, OFFSET_PAST_END, group=group, max_messages=1, selection="*", wait_s=0
+    )
+    bounds = (await requester.request(queue, request, timeout_s, PULL_CODES)).header
     low, high = bounds.min_offset, bounds.max_offset
     if not isinstance(position, datetime):
         return low if position == "first" else high
-    while low < high:
-        middle = (low + high) // 2
-        pulled_records = records(queue, (await pull(middle)).body)
-        if pulled_records and pulled_records[0].store_timestamp_ms < as_timestamp_ms(position):
-            low = middle + 1
-        else:  # If the result is empty, search earlier offsets. Starting early is harmless.
-            high = middle
-    return low
+    return await search_by_pulls(requester, queue, position, group, range(low, high), timeout_s)

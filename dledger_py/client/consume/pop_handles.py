@@ -7,7 +7,7 @@ import anyio
 from attrs import define, evolve
 
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
-from dledger_py.client.errors import MalformedAnswer, ResponseError
+from dledger_py.client.errors import ConsumerFailed, MalformedAnswer, ResponseError
 from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
@@ -25,6 +25,7 @@ from dledger_py.remoting.commands.pop import (
 )
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.inner_batches import is_inner_batch
 from dledger_py.remoting.wire.message import Record
 from dledger_py.remoting.wire.schema import Malformed
 
@@ -189,6 +190,12 @@ def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, in
     indexes: dict[tuple[Origin, int], int] = {}
     handles = []
     for record in records(queue, reply.body):
+        if is_inner_batch(record.sys_flag):
+            raise ConsumerFailed(
+                f"topic {queue.topic!r} contains inner batches (queue type BatchCQ), whose "
+                "messages cannot be acknowledged individually in pop mode",
+                hint="use consumer() instead of pop_consumer()",
+            )
         text = record.property(property_text.POP_CK)
         if text is not None:
             handles.append((decode_handle(text), 0))

@@ -48,9 +48,9 @@ from dledger_py.client.messages import Message, MessageSource, as_message
 from dledger_py.client.pull import (
     LONG_POLL_MARGIN_S,
     PULL_CODES,
-    as_timestamp_ms,
     pull_request,
-    records,
+    search_offset,
+    unwrapped_records,
 )
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import RETRY_PREFIX, ConsumeOptions, From, Subscription
@@ -62,7 +62,6 @@ from dledger_py.remoting.commands.offsets import (
     GetMinOffset,
     OffsetReply,
     QueryConsumerOffset,
-    SearchOffset,
     UpdateConsumerOffset,
 )
 from dledger_py.remoting.commands.pull import PullReply
@@ -160,6 +159,7 @@ class QueueReader:
         self._unfinished: dict[int, Message] = {}
         self._unfinished_bytes = 0
         self._last_commit: int | None = None
+        self._has_committed = False
         self._commit_lock = anyio.Lock()
         self._capacity_freed = anyio.Event()
         self._scope = anyio.CancelScope()
@@ -337,7 +337,7 @@ class QueueReader:
     def _accept(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
         pulled_messages = [
             as_message(record, self.queue, self._consumer)
-            for record in records(self.queue, reply.body)
+            for record in unwrapped_records(self.queue, reply.body)
             # Earlier messages were already delivered, or belong to another reader.
             if record.queue_offset >= progress.next_offset
         ]
@@ -429,9 +429,8 @@ class QueueReader:
     async def _query_position(self, position: From) -> int:
         topic, queue_id = self.queue.topic, self.queue.queue_id
         if isinstance(position, datetime):
-            timestamp_ms = as_timestamp_ms(position)
-            return await self._query_offset(
-                SearchOffset(topic=topic, queue_id=queue_id, timestamp=timestamp_ms)
+            return await search_offset(
+                self._requester, self.queue, position, self._group, OFFSET_TIMEOUT_S
             )
         if position == "first":
             return await self._query_offset(GetMinOffset(topic=topic, queue_id=queue_id))
@@ -463,12 +462,15 @@ class QueueReader:
                 await self._commit()
 
     async def _commit(self) -> None:
-        if self._progress is None or self._broadcast:
+        offset = self.position
+        if offset is None or self._broadcast:
             return
         if self._locks is not None and not self._locks.owns(self.queue):
             return
-        offset = self._progress.commit_offset
-        if offset == self._last_commit:
+        # Apache's brokers report 0 for a group without an offset, but cannot reset such a group.
+        if offset == self._last_commit and (
+            offset or self._has_committed or not self._requester.is_apache(self.queue)
+        ):
             return
         request = UpdateConsumerOffset(
             consumer_group=self._group,
@@ -477,7 +479,7 @@ class QueueReader:
             commit_offset=offset,
         )
         await self._requester.request(self.queue, request, OFFSET_TIMEOUT_S)
-        self._last_commit = offset
+        self._last_commit, self._has_committed = offset, True
 
     def retire(self) -> None:
         """Stop reading and delivering. Messages that are being handled can still be completed."""

@@ -9,6 +9,8 @@ Invariants:
   and retrying.
 * A failed send raises `SendUncertain` if any attempt had an unknown outcome, and `SendRefused` if
   every attempt was rejected.
+* Apache's brokers do not deduplicate, and their slaves do not forward. A send to such a broker
+  group goes to its master, and is never repeated just because the master is slow.
 
 Requests are rendered from a per-queue template, because building and encoding a header object for
 every message costs three times as much.
@@ -20,15 +22,17 @@ selects the broker.
 import random
 from collections import defaultdict
 from collections.abc import Callable
+from enum import IntEnum
 from typing import Protocol
 
 import anyio
 import msgspec
-from attrs import define
+from attrs import define, evolve
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import (
     AUTH_ERRORS,
+    CallTimedOut,
     ClientClosed,
     ClientError,
     Indefinite,
@@ -43,14 +47,24 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.messages import Receipt
 from dledger_py.client.produce import queue_choice
+from dledger_py.client.produce.apache_features import (
+    FeatureAdapter,
+    UnsupportedFeature,
+    depends_on_release,
+)
 from dledger_py.client.produce.signed_sends import SendSigner
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport import pending_call, retry
+from dledger_py.client.transport import masters, pending_call, retry
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.member_choice import MemberChooser
+from dledger_py.client.transport.member_choice import AVOID_DURATION_S, MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import RetryDecision
-from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES, TopicRoute
+from dledger_py.client.transport.route_tables import (
+    DEFAULT_TOPIC,
+    DEFAULT_TOPIC_QUEUES,
+    BrokerGroup,
+    TopicRoute,
+)
 from dledger_py.client.transport.routes import RouteCache
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import ONE_WAY, Frame, request_renderer
@@ -109,6 +123,15 @@ def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
         raise SendUncertain(encoded.topic, encoded.unique_id, reason) from error
 
 
+class _Obstacle(IntEnum):
+    """A reason to prefer another broker group to one of Apache's, from weakest to strongest."""
+
+    NONE = 0
+    FAILED_RECENTLY = 1
+    NO_MASTER = 2
+    LACKS_FEATURE = 3
+
+
 class _Attempts:
     """The results of a send's attempts so far.
 
@@ -121,6 +144,12 @@ class _Attempts:
     only_unknown_topic = True
     reason = "the timeout expired before the first attempt"
     broker_to_avoid: str | None = None
+    uncertain_groups: tuple[BrokerGroup, ...] = ()
+    """The broker group of each attempt with an unknown outcome."""
+    unresponsive_groups: tuple[BrokerGroup, ...] = ()
+    """The broker groups that may still be working on an attempt."""
+    unsuitable_brokers: frozenset[str] = frozenset()
+    """The names of the broker groups that lack a feature which the message needs."""
 
     def record(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
         self.failures += 1
@@ -179,6 +208,9 @@ class Producer:
             defaultdict(dict)
         )
         self._refreshed_at: dict[str, float] = {}
+        self._features = FeatureAdapter()
+        self._avoid_until: dict[str, float] = {}
+        """Until when to prefer other broker groups, keyed by the address of a failed master."""
 
     async def send(self, encoded: EncodedSend, timeout_s: float) -> tuple[Frame, Queue]:
         """Retry until the message is stored or permanently rejected, or the timeout expires."""
@@ -193,9 +225,10 @@ class Producer:
             if route is None:
                 route = await self._find_route(encoded, attempts, remaining_s)
             if route is not None:
-                result = await self._attempt(encoded, route, attempts, budget_s)
+                result = await self._attempt(encoded, route, attempts, budget_s, deadline)
                 if result is not None:
                     return result
+            self._check_resend(encoded, attempts)
             elapsed_s = self._now() - deadline + timeout_s
             self._check_unknown_topic_timeout(encoded, attempts, elapsed_s)
             await self._pause(encoded.topic, route, attempts, deadline)
@@ -203,19 +236,18 @@ class Producer:
 
     async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
         """Send a one-way message, which has no response."""
+        deadline = self._now() + timeout_s
+        attempts = _Attempts()
         with anyio.move_on_after(timeout_s):
-            route = await self._routes.get(encoded.topic, publish=True)
-            queue = self._choose(encoded, route, None)
-            connection = await self._pool.get(self._members.address(route.groups[queue.broker]))
-            head = self._head(encoded, queue, connection.next_opaque(), ONE_WAY)
-            await connection.send_oneway_encoded(head + encoded.body)
-            return
-        raise SendRefused(
-            encoded.topic,
-            encoded.unique_id,
-            f"no broker was reachable within {timeout_s:g} s",
-            retryable=True,
-        )
+            while True:
+                route = await self._routes.get(encoded.topic, publish=True)
+                if await self._attempt_oneway(encoded, route, attempts, timeout_s):
+                    return
+                await self._pause(encoded.topic, route, attempts, deadline)
+        reason = f"no broker was reachable within {timeout_s:g} s"
+        if attempts.failures:
+            reason += f": {attempts.reason}"
+        raise SendRefused(encoded.topic, encoded.unique_id, reason, retryable=True)
 
     # --- one attempt -----------------------------------------------------------------------------
 
@@ -240,30 +272,79 @@ class Producer:
                 )
         return None
 
-    async def _attempt(
+    async def _attempt_oneway(
         self, encoded: EncodedSend, route: TopicRoute, attempts: _Attempts, budget_s: float
+    ) -> bool:
+        """Write the message, or return False if one of Apache's groups could not receive it."""
+        queue = self._choose(encoded, route, attempts.broker_to_avoid)
+        if self._pool.has_met_apache:
+            queue = self._avoid_obstacles(encoded, route, attempts, queue)
+        group = route.groups[queue.broker]
+        address = self._members.address(group)
+        try:
+            connection = self._pool.get_if_open(address)
+            if connection is None or connection.software is None or connection.software.is_apache:
+                connection, encoded = await self._prepare(
+                    encoded, group, attempts, budget_s, must_identify=address != group.leader
+                )
+        except UnsupportedFeature as error:
+            self._handle_missing_feature(encoded, route, attempts, group, error)
+            return False
+        except Unreachable as error:
+            await masters.identify_by_peers(self._pool, group, address)
+            if not error.retryable or not masters.is_apache(self._pool, group):
+                raise
+            self._avoid_group(group, attempts)
+            attempts.record(str(error), uncertain=False)
+            return False
+        head = self._head(encoded, queue, connection.next_opaque(), ONE_WAY)
+        await connection.send_oneway_encoded(head + encoded.body)
+        return True
+
+    async def _attempt(
+        self,
+        encoded: EncodedSend,
+        route: TopicRoute,
+        attempts: _Attempts,
+        budget_s: float,
+        deadline: float,
     ) -> tuple[Frame, Queue] | None:
         try:
             queue = self._choose(encoded, route, attempts.broker_to_avoid)
         except NoRoute as error:
             attempts.record(str(error), uncertain=False)
             return None
+        if self._pool.has_met_apache:
+            queue = self._avoid_obstacles(encoded, route, attempts, queue)
         group = route.groups[queue.broker]
         address = self._members.address(group)
+        connection = self._pool.get_if_open(address)
         try:
-            connection = self._pool.get_if_open(address) or await self._connect(address, budget_s)
-            opaque = connection.next_opaque()
+            if connection is None or connection.software is None or connection.software.is_apache:
+                connection, encoded = await self._prepare(
+                    encoded, group, attempts, budget_s, must_identify=attempts.uncertain
+                )
+                opaque = connection.next_opaque()
+                if masters.is_apache(self._pool, group):
+                    address, budget_s = masters.master_of(group), deadline - self._now()
+                else:
+                    connection.extend_if_apache(opaque, deadline - self._now())
+            else:
+                opaque = connection.next_opaque()
             data = self._head(encoded, queue, opaque) + encoded.body
             frame = await connection.exchange(opaque, data, budget_s)
-        except ClientClosed:
+        except (ClientClosed, SendUncertain):
             raise
+        except UnsupportedFeature as error:
+            self._handle_missing_feature(encoded, route, attempts, group, error)
+            return None
         except ClientError as error:
-            attempts.broker_to_avoid = queue.broker
-            self._members.failed(group, address)
-            if isinstance(error, TlsFailed):
-                attempts.record_auth_error(encoded, error, len(route.addresses))
-            else:
-                attempts.record(str(error), uncertain=isinstance(error, Indefinite))
+            self._handle_failure(encoded, route, attempts, group, address, error)
+            was_silent = connection is not None and connection.was_silent
+            if isinstance(error, CallTimedOut) or (was_silent and isinstance(error, Indefinite)):
+                attempts.unresponsive_groups += (group,)
+                with anyio.move_on_after(deadline - self._now()):
+                    await masters.identify_by_peers(self._pool, group, address)
             return None
         decision = retry.classify_send(frame.code)
         if decision is not RetryDecision.DONE:
@@ -276,6 +357,82 @@ class Producer:
         if route.inherited or group.leader is None:
             await self._refresh_provisional_route(route)
         return frame, queue
+
+    async def _prepare(
+        self,
+        encoded: EncodedSend,
+        group: BrokerGroup,
+        attempts: _Attempts,
+        budget_s: float,
+        *,
+        must_identify: bool,
+    ) -> tuple[Connection, EncodedSend]:
+        """Connect to a broker group that may be Apache's, and adapt the message to it.
+
+        **Raises** Unreachable, UnsupportedFeature, or SendUncertain if the group turns out to be
+        Apache's and the message must not be sent again.
+        """
+        needs_feature = depends_on_release(encoded.properties)
+        if (must_identify or needs_feature) and self._pool.software(group.addresses) is None:
+            member = await self._connect(self._members.address(group), budget_s)
+            await masters.identify(member, min(budget_s, retry.ATTEMPT_TIMEOUT_S))
+            self._check_resend(encoded, attempts)
+        software = self._pool.software(group.addresses)
+        if software is None or not software.is_apache:
+            return await self._connect(self._members.address(group), budget_s), encoded
+        budget_s = min(budget_s, retry.ATTEMPT_TIMEOUT_S)
+        connection = await self._connect(masters.master_of(group), budget_s)
+        if needs_feature:
+            if connection.software is None:  # The broker may have been upgraded or replaced.
+                await masters.identify(connection, budget_s)
+            if connection.software is not None and connection.software.is_apache:
+                properties = await self._features.adapt(
+                    encoded.properties, connection.software, connection, budget_s
+                )
+                encoded = evolve(encoded, properties=properties)
+        return connection, encoded
+
+    def _handle_failure(
+        self,
+        encoded: EncodedSend,
+        route: TopicRoute,
+        attempts: _Attempts,
+        group: BrokerGroup,
+        address: str,
+        error: ClientError,
+    ) -> None:
+        self._avoid_group(group, attempts)
+        if not masters.is_apache(self._pool, group):
+            self._members.failed(group, address)
+        if isinstance(error, TlsFailed):
+            attempts.record_auth_error(encoded, error, len(route.addresses))
+            return
+        attempts.record(str(error), uncertain=isinstance(error, Indefinite))
+        if isinstance(error, Indefinite):
+            attempts.uncertain_groups += (group,)
+
+    def _avoid_group(self, group: BrokerGroup, attempts: _Attempts) -> None:
+        attempts.broker_to_avoid = group.name
+        if group.leader is not None:
+            self._avoid_until[group.leader] = self._now() + AVOID_DURATION_S
+
+    def _handle_missing_feature(
+        self,
+        encoded: EncodedSend,
+        route: TopicRoute,
+        attempts: _Attempts,
+        group: BrokerGroup,
+        error: UnsupportedFeature,
+    ) -> None:
+        attempts.record(f"broker group {group.name!r} cannot accept it: {error}", uncertain=False)
+        attempts.unsuitable_brokers |= {group.name}
+        candidates = {
+            queue.broker
+            for queue in route.write_queues
+            if encoded.queue_id in (None, queue.queue_id)
+        }
+        if encoded.key is not None or candidates <= attempts.unsuitable_brokers:
+            raise attempts.final_error(encoded, retryable=False) from None
 
     def _handle_rejection(
         self,
@@ -299,10 +456,15 @@ class Producer:
         ):
             raise attempts.final_error(encoded, retryable=False)
         attempts.broker_to_avoid = queue.broker
-        if retry.member_failed(frame.code):
-            self._members.failed(route.groups[queue.broker], address)
+        group = route.groups[queue.broker]
+        if decision is RetryDecision.UNCERTAIN:
+            attempts.uncertain_groups += (group,)
+        if retry.member_failed(frame.code) and not masters.is_apache(self._pool, group):
+            self._members.failed(group, address)
 
     async def _connect(self, address: str, budget_s: float) -> Connection:
+        if (connection := self._pool.get_if_open(address)) is not None:
+            return connection
         try:
             with anyio.fail_after(budget_s):
                 return await self._pool.get(address)
@@ -330,6 +492,32 @@ class Producer:
                 random.randrange(1024)
             )
         return round_robin.choose(queues, broker_to_avoid)
+
+    def _avoid_obstacles(
+        self, encoded: EncodedSend, route: TopicRoute, attempts: _Attempts, queue: Queue
+    ) -> Queue:
+        """Return *queue*, or the next queue in a broker group that is more likely to succeed."""
+        if encoded.key is not None:
+            return queue
+        least = self._obstacle(route.groups[queue.broker], attempts)
+        for _ in route.write_queues:
+            if least is _Obstacle.NONE:
+                break
+            other = self._choose(encoded, route, None)
+            if (obstacle := self._obstacle(route.groups[other.broker], attempts)) < least:
+                queue, least = other, obstacle
+        return queue
+
+    def _obstacle(self, group: BrokerGroup, attempts: _Attempts) -> _Obstacle:
+        if group.name in attempts.unsuitable_brokers:
+            return _Obstacle.LACKS_FEATURE
+        if group.leader is None:
+            obstacle = _Obstacle.NO_MASTER
+        elif group.leader in self._avoid_until and self._now() < self._avoid_until[group.leader]:
+            obstacle = _Obstacle.FAILED_RECENTLY
+        else:
+            return _Obstacle.NONE
+        return obstacle if masters.is_apache(self._pool, group) else _Obstacle.NONE
 
     def _head(self, encoded: EncodedSend, queue: Queue, opaque: int, flag: int = 0) -> bytes:
         """Return the encoded frame without its body."""
@@ -364,6 +552,15 @@ class Producer:
         return _FIELDS % (*names[:2], *template, *queue_and_flag, batch, names[2])
 
     # --- between attempts ------------------------------------------------------------------------
+
+    def _check_resend(self, encoded: EncodedSend, attempts: _Attempts) -> None:
+        """Fail the send if another attempt could store too many copies on Apache's brokers."""
+        pool = self._pool
+        copies = sum(masters.is_apache(pool, group) for group in attempts.uncertain_groups)
+        if copies >= retry.APACHE_UNCERTAIN_ATTEMPTS_MAX or any(
+            masters.is_apache(pool, group) for group in attempts.unresponsive_groups
+        ):
+            raise attempts.final_error(encoded, retryable=True)
 
     def _check_unknown_topic_timeout(
         self, encoded: EncodedSend, attempts: _Attempts, elapsed_s: float

@@ -13,7 +13,8 @@ async def recall(receipt: Receipt, services: Services, timeout_s: float) -> None
         raise TypeError(f"recall() expects the Receipt returned by send(), got {receipt!r}")
     if receipt.recall_handle is None:
         raise ValueError(
-            f"cannot recall message {receipt.message_id}: it was not sent with a delay"
+            f"cannot recall message {receipt.message_id}: it was not sent with a delay, or its "
+            "broker does not support recalls (RocketMQ before 5.3.2)"
         )
     queue = Queue(receipt.topic, receipt.broker, receipt.queue_id)
     request = RecallMessage(topic=receipt.topic, recall_handle=receipt.recall_handle)

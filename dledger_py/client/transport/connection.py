@@ -16,7 +16,8 @@ Invariants:
   connection is aborted. The server is silent if it has sent nothing since the call was made, or has
   sent nothing for `LIVENESS_WINDOW_S`. Aborting ends long polls to a dead server, and prevents
   undelivered requests from arriving late. With a stable address, aborting also lets the next
-  attempt reach another member.
+  attempt reach another member. Apache's brokers do not deduplicate, so a late response is worth
+  waiting for, and their connections are aborted only after `APACHE_SILENCE_TIMEOUT_S`.
 * When the connection breaks, every pending call fails with `ConnectionLost`, and its outcome is
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
 * If the server violates the protocol, the connection closes immediately with `GarbageReceived`.
@@ -61,6 +62,7 @@ from dledger_py.client.errors import (
 )
 from dledger_py.client.transport import pending_call
 from dledger_py.client.transport.other_protocols import detect_protocol
+from dledger_py.client.transport.software import Software
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import (
     CA_HINT,
@@ -92,6 +94,12 @@ SILENCE_TIMEOUT_S = 2.0
 """A timeout aborts the connection only if the call has waited at least this long.
 
 The Java client is stricter and closes the socket whenever a synchronous call times out.
+"""
+
+APACHE_SILENCE_TIMEOUT_S = 45.0
+"""How long one of Apache's servers must have been silent before a timeout aborts its connection.
+
+This exceeds the time between two heartbeats plus the default timeout of a send.
 """
 
 LIVENESS_WINDOW_S = 1.0
@@ -177,6 +185,12 @@ class Connection:
         self.local_host = str(stream.extra(SocketAttribute.local_address)[0])
         self.is_closing = False
         """Whether the server has announced that it will close this connection soon."""
+        self.software: Software | None = None
+        """The server's software, which is known once the first response has arrived."""
+        self.on_identified: Callable[[Software], None] | None = None
+        self.was_silent = False
+        """Whether the connection was aborted because the server did not respond."""
+        self._apache_deadlines: dict[int, float] = {}
         self._stream = stream
         self._on_request = on_request
         self._credentials = credentials
@@ -296,6 +310,11 @@ class Connection:
         handler.due = now + timeout_s
         self._send_request(opaque, data, handler)
         return True
+
+    def extend_if_apache(self, opaque: int, timeout_s: float) -> None:
+        """Allow the call *timeout_s* from now if the server turns out to be one of Apache's."""
+        if self.software is None:
+            self._apache_deadlines[opaque] = self._now() + timeout_s
 
     def forget(self, opaque: int) -> None:
         """Drop the handler of a request that was sent with `try_start`."""
@@ -495,6 +514,8 @@ class Connection:
         pending_calls = self._pending
         for frame in frames:
             if frame.flag & 1:
+                if self.software is None:
+                    self._identify(Software.of(frame))
                 call = pending_calls.pop(frame.opaque, None)
                 if call is not None:  # The call may have been cancelled or timed out.
                     call.set_response(frame)
@@ -502,6 +523,15 @@ class Connection:
                 self._serve(frame)
         if not self._capacity_freed.is_set():
             self._capacity_freed.set()
+
+    def _identify(self, software: Software) -> None:
+        self.software = software
+        for opaque, due in self._apache_deadlines.items():
+            if software.is_apache and opaque in self._pending:
+                self._pending[opaque].due = due
+        self._apache_deadlines.clear()
+        if self.on_identified is not None:
+            self.on_identified(software)
 
     def _serve(self, frame: Frame) -> None:
         if self._on_request is None:
@@ -543,8 +573,11 @@ class Connection:
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
                 is_quiet = self._received_at < max(call.sent_at, now - LIVENESS_WINDOW_S)
                 is_silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
+            silent_s = now - self._received_at
+            if self.software is not None and self.software.is_apache:
+                is_silent &= silent_s >= APACHE_SILENCE_TIMEOUT_S
             if is_silent:
-                silent_s = now - self._received_at
+                self.was_silent = True
                 reason = f"{self.address} has been silent for {silent_s:.1f} s"
                 self.abort(lambda: ConnectionLost(reason))  # noqa: B023 - the loop exits here
                 tasks_scope.cancel()

@@ -16,7 +16,7 @@ Invariants:
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 import anyio
 from attrs import Factory, frozen
@@ -29,6 +29,7 @@ from dledger_py.client.errors import (
     ResponseError,
     format_response,
 )
+from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.routes import RouteCache
@@ -39,6 +40,9 @@ from dledger_py.remoting.commands.heartbeats import (
     ProducerData,
     encode_heartbeat,
 )
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.resets import OffsetsByQueue
+from dledger_py.remoting.wire.frame import Frame
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +63,7 @@ class _Membership:
     on_change: Callable[[], None]
     on_id_conflict: Callable[[ClientIdTaken], None] | None
     on_eviction: Callable[[str], None] | None
+    on_reset: Callable[[Mapping[Queue, int]], None] | None
     joined_at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
@@ -119,12 +124,14 @@ class Heartbeats:
         on_change: Callable[[], None],
         on_id_conflict: Callable[[ClientIdTaken], None] | None = None,
         on_eviction: Callable[[str], None] | None = None,
+        on_reset: Callable[[Mapping[Queue, int]], None] | None = None,
     ) -> None:
         """Join a consumer group.
 
         *on_change* is called when a consumer joins or leaves the group. *on_id_conflict* is called
         when another client uses the same client id. *on_eviction* is called with the name of a lite
-        topic that another client has taken over.
+        topic that another client has taken over. *on_reset* is called with the new offsets when a
+        broker resets them through the consumers.
         """
         if data.group_name in self._memberships:
             raise ValueError(
@@ -132,7 +139,7 @@ class Heartbeats:
                 "consumer between tasks, or call connect() again for a second one"
             )
         self._memberships[data.group_name] = _Membership(
-            data, on_change, on_id_conflict, on_eviction, anyio.current_time()
+            data, on_change, on_id_conflict, on_eviction, on_reset, anyio.current_time()
         )
 
     def handle_group_change(self, group: str) -> None:
@@ -145,6 +152,23 @@ class Heartbeats:
         membership = self._memberships.get(group)
         if membership is not None and membership.on_eviction is not None:
             membership.on_eviction(lite_topic)
+
+    def handle_reset(self, frame: Frame) -> None:
+        """Handle a broker's request to continue from new offsets."""
+        membership = self._memberships.get(frame.fields.get("group", ""))
+        if membership is None or membership.on_reset is None:
+            return
+        try:
+            table = decode_body(OffsetsByQueue, frame.body).offset_table
+        except MalformedBody as error:
+            logger.warning("received a malformed offset reset: %s", error)
+            return
+        membership.on_reset(
+            {
+                Queue(queue.topic, queue.broker_name, queue.queue_id): offset
+                for queue, offset in table.items()
+            }
+        )
 
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying."""

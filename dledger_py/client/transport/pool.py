@@ -7,7 +7,8 @@ pool does not back off, because callers decide when to retry (see `retry`).
 """
 
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 
 import anyio
 from anyio.abc import ByteStream
@@ -23,6 +24,7 @@ from dledger_py.client.transport.connection import (
     open_stream,
     parse_address,
 )
+from dledger_py.client.transport.software import Software
 from dledger_py.client.transport.tasks import Starter
 
 FLUSH_TIMEOUT_S = 1.0
@@ -53,6 +55,9 @@ class Pool:
         self.credentials = credentials
         self.tls = tls
         self.watch: Watch | None = None
+        self.has_met_apache = False
+        """Whether any of Apache's servers has ever responded."""
+        self._software: dict[str, Software] = {}
         self._tasks = tasks
         self._on_request = on_request
         self._dial = environment.dial
@@ -67,6 +72,17 @@ class Pool:
         if connection is None or connection.closed or connection.is_closing:
             return None
         return connection
+
+    def software(self, addresses: Iterable[str]) -> Software | None:
+        """Return the software of the first of these servers that has ever responded, or None."""
+        for address in addresses:
+            if (software := self._software.get(address)) is not None:
+                return software
+        return None
+
+    def _record_software(self, address: str, software: Software) -> None:
+        self._software[address] = software
+        self.has_met_apache |= software.is_apache
 
     def addresses(self) -> tuple[str, ...]:
         """Return all addresses that have an open connection."""
@@ -129,6 +145,7 @@ class Pool:
                 tls=self.tls,
             )
             async with connection_context as connection:
+                connection.on_identified = partial(self._record_software, address)
                 self._dials.pop(address, None)
                 self._connections[address] = dial.connection = connection
                 dial.done.set()

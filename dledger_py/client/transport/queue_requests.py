@@ -2,6 +2,9 @@
 
 This module handles reads, offset queries and commits, all of which are safe to repeat. An attempt
 that receives no response is therefore retried. Sends are handled by `producer`.
+
+In Apache's broker groups, only reads may go to a slave. Other requests go to the master, and are
+not repeated while the master may still be executing them.
 """
 
 import random
@@ -13,19 +16,41 @@ from dledger_py.client.errors import (
     CallTimedOut,
     ClientClosed,
     ClientError,
+    ConnectionLost,
     NoRoute,
     ResponseError,
     Unreachable,
 )
 from dledger_py.client.queues import Queue
-from dledger_py.client.transport import retry
+from dledger_py.client.transport import masters, retry
 from dledger_py.client.transport.connection import HeaderT, Reply
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import RetryDecision
 from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.client.transport.routes import RouteCache
+from dledger_py.client.transport.software import Software
+from dledger_py.remoting.commands.clients import CheckClientConfig
+from dledger_py.remoting.commands.offsets import (
+    GetMaxOffset,
+    GetMinOffset,
+    QueryConsumerOffset,
+    SearchOffset,
+)
+from dledger_py.remoting.commands.pull import PullMessage
+from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.wire.schema import Request
+
+_READS = (PullMessage, GetMinOffset, GetMaxOffset, SearchOffset, QueryMessage, CheckClientConfig)
+
+
+def _needs_master(request: object, group: BrokerGroup) -> bool:
+    """Check whether one of Apache's slaves must not receive *request*."""
+    if isinstance(request, QueryConsumerOffset):
+        # A slave's offsets are several seconds old. They are good only for starting a consumer
+        # while there is no master.
+        return group.leader is not None or request.set_zero_if_not_found is False
+    return not isinstance(request, _READS)
 
 
 class QueueRequester:
@@ -37,6 +62,17 @@ class QueueRequester:
         self._routes = routes
         self._members = members
 
+    def software(self, queue: Queue) -> Software | None:
+        """Return the software of the queue's broker group, or None if no member has responded."""
+        route = self._routes.get_cached(queue.topic)
+        group = None if route is None else route.groups.get(queue.broker)
+        return None if group is None else self._pool.software(group.addresses)
+
+    def is_apache(self, queue: Queue) -> bool:
+        """Check whether the queue is known to be on Apache's brokers."""
+        software = self.software(queue)
+        return software is not None and software.is_apache
+
     async def request_once(
         self,
         queue: Queue,
@@ -44,11 +80,13 @@ class QueueRequester:
         timeout_s: float,
         accept: tuple[int, ...] = (0,),
         body: bytes = b"",
+        master_timeout_s: float | None = None,
     ) -> Reply[HeaderT]:
         """Send the request once, and return the response.
 
         If the request fails and another member might succeed, the client switches to that member
-        and refreshes the route. The error is still raised.
+        and refreshes the route. The error is still raised. *master_timeout_s* replaces *timeout_s*
+        for a request that only an Apache master can execute.
         """
         route = await self._routes.get(queue.topic)
         group = route.groups.get(queue.broker)
@@ -59,20 +97,32 @@ class QueueRequester:
             )
         address = self._members.address(group)
         try:
+            if (
+                address != group.leader
+                and self._pool.software(group.addresses) is None
+                and _needs_master(request, group)
+            ):
+                await masters.identify(await self._pool.get(address), retry.ATTEMPT_TIMEOUT_S)
+            if masters.is_apache(self._pool, group) and _needs_master(request, group):
+                address, timeout_s = masters.master_of(group), master_timeout_s or timeout_s
             connection = self._pool.get_if_open(address) or await self._pool.get(address)
             return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
         except ClientClosed:
             raise
         except ResponseError as error:
             if retry.member_failed(error.code):
-                await self._avoid_member(queue.topic, group, address)
+                await self._handle_failure(queue.topic, group, address, error)
             raise
-        except ClientError:
-            await self._avoid_member(queue.topic, group, address)
+        except ClientError as error:
+            await self._handle_failure(queue.topic, group, address, error)
             raise
 
-    async def _avoid_member(self, topic: str, group: BrokerGroup, address: str) -> None:
-        self._members.failed(group, address)
+    async def _handle_failure(
+        self, topic: str, group: BrokerGroup, address: str, error: ClientError
+    ) -> None:
+        may_be_healthy = isinstance(error, ResponseError | ConnectionLost)
+        if not (may_be_healthy and masters.is_apache(self._pool, group)):
+            self._members.failed(group, address)
         try:
             await self._routes.refresh(topic, self._routes.get_cached(topic))
         except ClientClosed:
@@ -102,7 +152,9 @@ class QueueRequester:
             with anyio.move_on_after(remaining_s):
                 try:
                     budget_s = min(remaining_s, retry.ATTEMPT_TIMEOUT_S)
-                    return await self.request_once(queue, request, budget_s, accept, body)
+                    return await self.request_once(
+                        queue, request, budget_s, accept, body, remaining_s
+                    )
                 except ResponseError as error:
                     if classify(error.code) is RetryDecision.GIVE_UP:
                         raise

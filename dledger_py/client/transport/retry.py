@@ -4,7 +4,8 @@ Invariants:
 
 * A response code says whether the request was executed. `GIVE_UP` and `TRY_AGAIN` mean that it was
   not executed, and `DONE` means that it was. `UNCERTAIN` means that the outcome is unknown.
-  Retrying is then safe only because every attempt of a send carries the same unique id.
+  Retrying is then safe only because every attempt of a send carries the same unique id. Apache's
+  brokers ignore that id, so `APACHE_UNCERTAIN_ATTEMPTS_MAX` limits such retries.
 * One deadline covers all attempts of a call, and the number of attempts is unlimited. A call
   therefore survives an election if its timeout is long enough.
 * Delays start at 20 ms and double up to 200 ms. An election takes a few hundred milliseconds, so
@@ -35,6 +36,12 @@ the whole call, including all attempts.
 
 CALL_TIMEOUT_S = 10.0
 """The default timeout for a call, which is long enough for several elections."""
+
+APACHE_UNCERTAIN_ATTEMPTS_MAX = 2
+"""How many attempts of one send may end with an unknown outcome at Apache's brokers.
+
+Each of them can store a copy. One repetition lets a send survive a lost connection or master.
+"""
 
 UNKNOWN_TOPIC_TIMEOUT_S = 3.0
 """How long to keep retrying when a topic is unknown. A newly started name server has no routes
@@ -67,6 +74,12 @@ _SEND_DECISIONS = {
     215: RetryDecision.TRY_AGAIN,  # Flow control rejected the request.
     1500: RetryDecision.TRY_AGAIN,  # The server is shutting down.
 }
+
+
+STORED_CODES = tuple(
+    code for code, decision in _SEND_DECISIONS.items() if decision is RetryDecision.DONE
+)
+"""The response codes of a send whose message was stored."""
 
 
 def classify_send(code: int) -> RetryDecision:

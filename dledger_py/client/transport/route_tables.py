@@ -2,7 +2,7 @@
 
 A route lists broker *groups*. Unlike the Java producer, this client writes to a group even if the
 route lists no leader (broker id 0). This works because followers forward writes, and an election
-usually finishes long before the next route refresh.
+usually finishes long before the next route refresh. Apache's groups differ (see `masters`).
 """
 
 from collections.abc import Mapping

@@ -1,0 +1,121 @@
+"""Returns a failed message to the brokers, for a retry or as a dead letter.
+
+A send-back request names the message by its position in the broker's log. That does not work on
+Apache's brokers in two cases: the messages of an inner batch share one position, and a broker whose
+write permission has been removed rejects the request. The client then sends a copy of the message
+to the group's retry topic, as the Java client does.
+
+Source: DefaultMQPushConsumerImpl.sendMessageBack, SendMessageProcessor.handleRetryAndDLQ.
+"""
+
+from typing import Final
+
+from dledger_py.client.consume.assignment import Services
+from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
+from dledger_py.client.messages import Message
+from dledger_py.client.subscriptions import RETRY_PREFIX
+from dledger_py.client.transport import retry
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
+from dledger_py.remoting.commands.send import SendMessage
+from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.wire import properties as property_text
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.inner_batches import INNER_BATCH
+from dledger_py.remoting.wire.message import (
+    COMPRESSED,
+    COMPRESSION_TYPE_MASK,
+    parse_offset_message_id,
+)
+
+PRODUCER_GROUP: Final = "CLIENT_INNER_PRODUCER"
+"""The producer group with which the Java client sends its copies."""
+
+FIRST_RETRY_LEVEL: Final = 3
+"""The delay level that brokers choose for a first retry."""
+
+DEFAULT_RETRIES_MAX: Final = 16
+"""The retry limit for a copy if the consumer has none. It is the default of consumer groups."""
+
+_NOT_COPIED: Final = frozenset(
+    {
+        property_text.TRANSACTION_PREPARED,
+        property_text.DELAY,
+        property_text.TIMER_DELAY_SEC,
+        property_text.TIMER_DELAY_MS,
+        property_text.TIMER_DELIVER_MS,
+        property_text.TIMER_OUT_MS,
+    }
+)
+
+
+async def send_back(
+    services: Services,
+    message: Message,
+    *,
+    group: str,
+    level: int,
+    times_max: int | None,
+    timeout_s: float,
+) -> None:
+    """Return *message*. A *level* of 0 lets the broker choose, and -1 makes a dead letter.
+
+    **Raises** ClientError if no broker accepted the message.
+    """
+    request = SendBack(
+        offset=parse_offset_message_id(message.offset_message_id)[2],
+        group=group,
+        delay_level=level,
+        origin_msg_id=message.message_id,
+        origin_topic=message.topic,
+        max_reconsume_times=times_max,
+        broker_name=message.queue.broker,
+    )
+    requester = services.requester
+    if not message.sys_flag & INNER_BATCH:
+        try:
+            await requester.request(message.queue, request, timeout_s)
+            return
+        except ResponseError as error:
+            is_read_only = error.code == ResponseCode.NO_PERMISSION
+            is_apache = requester.is_apache(message.queue)
+            if not is_apache or not is_read_only or isinstance(error, AccessDenied):
+                raise
+    await _send_copy(services, message, request, timeout_s)
+
+
+async def _send_copy(
+    services: Services, message: Message, request: SendBack, timeout_s: float
+) -> None:
+    topic = RETRY_PREFIX + request.group
+    route = await services.routes.refresh(topic, services.routes.get_cached(topic))
+    if not route.write_queues:
+        raise NoRoute(topic, "the topic has no writable queues")
+    queue = min(route.write_queues, key=lambda queue: queue.broker != message.queue.broker)
+    times, level = message.reconsume_times + 1, request.delay_level
+    times_max = request.max_reconsume_times
+    if times_max is None:
+        times_max = DEFAULT_RETRIES_MAX
+    properties = {
+        property_text.ORIGIN_MESSAGE_ID: message.message_id,
+        **{name: value for name, value in message.properties.items() if name not in _NOT_COPIED},
+        property_text.RETRY_TOPIC: message.topic,
+    }
+    if level < 0 or times > times_max:
+        times_max = 0  # The broker moves a message that exceeds its limit to the dead letters.
+    else:
+        properties[property_text.DELAY] = str(level or FIRST_RETRY_LEVEL + message.reconsume_times)
+        times_max = times + 1  # Releases differ in whether they allow the limit to be reached.
+    copy = SendMessage(
+        producer_group=PRODUCER_GROUP,
+        topic=topic,
+        queue_id=queue.queue_id,
+        default_topic=DEFAULT_TOPIC,
+        sys_flag=message.sys_flag & (COMPRESSED | COMPRESSION_TYPE_MASK),
+        born_timestamp=int(message.born_at.timestamp() * 1000),
+        properties=property_text.encode(properties),
+        reconsume_times=times,
+        max_reconsume_times=times_max,
+    )
+    await services.requester.request(
+        queue, copy, timeout_s, retry.STORED_CODES, body=message.stored_body
+    )
