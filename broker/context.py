@@ -49,7 +49,7 @@ from dledger_py.broker.store.message_reader import (
     MessageReader,
     StoredTimes,
 )
-from dledger_py.broker.store.queue_files import QueueFiles
+from dledger_py.broker.store.queue_files import DIRECTORY_NAME, QueueFiles
 from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.broker.transaction.half_messages import HalfMessages
 from dledger_py.ledger.config import split_address
@@ -298,7 +298,7 @@ def open_context(
     settings = LiveSettings(start=config, files=environment.files, host=environment.host)
     config = settings.config
     state = ReplicatedState()
-    queues = ConsumeQueues(QueueFiles(config.data_dir / "consumequeue", queue_files_max()))
+    queues = ConsumeQueues(QueueFiles(config.data_dir / DIRECTORY_NAME, queue_files_max()))
     ledger = Ledger(
         config.ledger_config(),
         BrokerStateMachine(state, queues),

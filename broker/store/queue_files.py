@@ -27,6 +27,9 @@ from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, position_in_file, queue_file_name
 from dledger_py.broker.indexed_dict import IndexedDict
 
+DIRECTORY_NAME: Final = "consumequeue"
+"""The name of the consume queues' directory within a data directory."""
+
 OPEN_FILES_MAX: Final = 256
 """The maximum number of open queue files. A process can usually open 1024 files, and that allowance
 is shared with sockets and log segments.

@@ -6,6 +6,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     group_commands,
     member_commands,
     message_commands,
+    migrate_import_command,
     migrate_live_commands,
     offset_commands,
     policy_commands,

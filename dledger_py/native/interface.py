@@ -212,3 +212,33 @@ class HotPath(Protocol):
         The intact entries are appended to `entries`. Return the values of `at`, `index`, `term`,
         `position` and `crc` after those entries. (entries.c)
         """
+
+    def survey_apache_records(
+        self,
+        span: tuple[bytearray, int, int, int, int, int],
+        counters: dict[bytes, Any] | None,
+        special_words: tuple[bytes, ...],
+        /,
+    ) -> tuple[int, int, int]:
+        """Check and count the ordinary records at the start of a span, like `Survey._add`.
+
+        Without `counters`, only check them. See `commit_log.TakeRun` for the result.
+        (apache_records.c)
+        """
+
+    def copy_apache_records(
+        self,
+        span: tuple[bytearray, int, int, int, int, int],
+        topics: dict[bytes, str],
+        special_words: tuple[bytes, ...],
+        messages: list[Any],
+        bytes_max: int,
+        first_ms: int,
+        last_ms: int,
+        /,
+    ) -> tuple[int, int, int]:
+        """Append the ordinary records at the start of a span to `messages`, like `Copy._add`.
+
+        Stop after `bytes_max`, or at a store time outside the given range. CRCs are not checked.
+        (apache_records.c)
+        """

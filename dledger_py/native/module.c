@@ -22,6 +22,8 @@ static PyMethodDef functions[] = {
     {"add_identities", add_identities, METH_VARARGS, NULL},
     {"parse_half", parse_half, METH_VARARGS, NULL},
     {"committed_record", committed_record, METH_VARARGS, NULL},
+    {"survey_apache_records", survey_apache_records, METH_VARARGS, NULL},
+    {"copy_apache_records", copy_apache_records, METH_VARARGS, NULL},
     {NULL, NULL, 0, NULL},
 };
 

@@ -144,6 +144,7 @@ typedef struct {
 
 bool import_crc32(void);
 int64_t checksum(PyObject *function, Span bytes, uint32_t so_far);
+int64_t continue_crc32(Span bytes, uint32_t so_far);
 int64_t body_crc(Span body);
 PyObject *encode_record(const Record *record);
 bool take_record(Span *rest, Record *record);
@@ -179,4 +180,4 @@ typedef PyObject *Function(PyObject *module, PyObject *arguments);
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
     copy_due_records, parse_half, committed_record, append_units, plan_reads, extract_records,
     encode_received_message, split_call_frames, decode_headers, read_grpc_send, encode_integers,
-    decode_integers, walk_entries, add_identities;
+    decode_integers, walk_entries, add_identities, survey_apache_records, copy_apache_records;

@@ -28,6 +28,9 @@ int64_t checksum(PyObject *function, Span bytes, uint32_t so_far) {
     return value;
 }
 
+/* Continue a CRC-32. Return -1 if an exception was raised. */
+int64_t continue_crc32(Span bytes, uint32_t so_far) { return checksum(crc32, bytes, so_far); }
+
 /* Return the CRC of a message body, or -1 if an exception was raised. */
 int64_t body_crc(Span body) {
     int64_t crc = checksum(crc32, body, 0);
