@@ -358,6 +358,12 @@ def test_users_need_a_key_file_unless_they_are_left_out(store):
     assert has_note(metadata, "users and policies are not imported")
 
 
+def test_an_unreadable_database_of_users_is_not_treated_as_absent(store):
+    (store / "config" / "users").symlink_to("users")  # Even root cannot read a loop.
+    with pytest.raises(UnreadableStore, match="users: cannot read the directory"):
+        read_metadata(store)
+
+
 def test_a_user_never_gains_a_permission(store, key_file):
     users = {name: {"password": SECRET} for name in ("allowed", "denied", "in valid")}
     acls = {

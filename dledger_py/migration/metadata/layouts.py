@@ -17,6 +17,7 @@ from attrs import define, field, frozen
 
 from dledger_py.migration.errors import MigrationRefused, UnreadableStore
 from dledger_py.migration.metadata.apache_json import backup_path, read_config
+from dledger_py.migration.metadata.directories import list_directory
 from dledger_py.migration.metadata.rocksdb import Database, is_database, open_database
 from dledger_py.remoting.commands import json_bodies
 from dledger_py.remoting.commands.groups import GroupConfig
@@ -138,7 +139,7 @@ def _is_newer(config: Path, other: str, preferred: str, preferred_changed_ms: in
 
 def _modified_s(config: Path, layout: str) -> float:
     paths = [config / name for name in LAYOUTS[layout].names]
-    files = (file for path in paths for file in (path, backup_path(path), *path.glob("*")))
+    files = (file for path in paths for file in (path, backup_path(path), *list_directory(path)))
     return max((file.stat().st_mtime for file in files if file.is_file()), default=0)
 
 

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from dledger_py.migration.errors import UnreadableStore
+from dledger_py.migration.metadata.directories import list_directory
 from dledger_py.migration.metadata.rocksdb import is_database, open_database
 
 
@@ -21,9 +22,10 @@ def queue_counts(store: Path) -> dict[str, int]:
 
 def _queues_in_files(store: Path) -> Iterator[tuple[str, int]]:
     for directory in ("consumequeue", "batchconsumequeue"):
-        for queue in (store / directory).glob("*/*/"):
-            if queue.name.isdecimal() and next(queue.glob("*"), None):
-                yield queue.parent.name, int(queue.name)
+        for topic in list_directory(store / directory):
+            for queue in list_directory(topic):
+                if queue.name.isdecimal() and list_directory(queue):
+                    yield topic.name, int(queue.name)
 
 
 def _queues_in_rocksdb(store: Path) -> Iterator[tuple[str, int]]:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from attrs import frozen
 
 from dledger_py.migration.errors import MigrationRefused, UnreadableStore
+from dledger_py.migration.metadata.directories import list_directory
 
 if TYPE_CHECKING:
     from rocksdict import Rdict
@@ -52,7 +53,7 @@ class Database:
 def is_database(path: Path) -> bool:
     """Check whether a directory contains a RocksDB database, which may be damaged."""
     patterns = ("CURRENT", "MANIFEST-*", "*.sst", "[0-9]*.log")
-    return any(next(path.glob(pattern), None) for pattern in patterns)
+    return any(file.match(pattern) for file in list_directory(path) for pattern in patterns)
 
 
 @contextmanager
