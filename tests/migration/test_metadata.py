@@ -270,6 +270,24 @@ def test_rocksdb_replaces_older_json_files_and_unsaved_definitions_are_recovered
     assert has_note(metadata, "did not save", "'auto'")
 
 
+def test_the_commit_log_defines_topics_only_if_a_crash_may_have_lost_their_queues(store):
+    log_queues = [("flushed", 2), ("lost", 1), ("rmq_sys_wheel_timer", 0)]
+    assert ["orders"] == list(read_metadata(store).with_topics_of(log_queues).topics)
+
+    write_v2(store)
+    database = Rdict(str(store / "consumequeue"), Options(raw_mode=True))
+    family = database.create_column_family("offset", Options(raw_mode=True))
+    family[b"\0\0\0\7\1flushed\1max\1\0\0\0\2"] = bytes(16)
+    family.close()
+    database.close()
+    assert ["flushed"] == list(read_metadata(store).with_topics_of(log_queues).topics)
+
+    (store / "abort").touch()
+    metadata = read_metadata(store).with_topics_of(log_queues)
+    assert {"flushed": 3, "lost": 2} == {t.name: t.queues for t in metadata.topics.values()}
+    assert has_note(metadata, "no saved settings", "'lost'")
+
+
 @pytest.mark.parametrize("evidence", ["version", "modification time"])
 def test_the_operator_chooses_if_the_json_files_are_newer(store, evidence):
     write_v2(store, "saved")

@@ -20,6 +20,14 @@ def queue_counts(store: Path) -> dict[str, int]:
     return counts
 
 
+def may_have_lost_queues(store: Path) -> bool:
+    """Check whether the broker crashed with its consume queues in RocksDB.
+
+    That database has no write-ahead log, because the broker rebuilds it from the commit log.
+    """
+    return (store / "abort").exists() and is_database(store / "consumequeue")
+
+
 def _queues_in_files(store: Path) -> Iterator[tuple[str, int]]:
     for directory in ("consumequeue", "batchconsumequeue"):
         for topic in list_directory(store / directory):

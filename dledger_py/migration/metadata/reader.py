@@ -1,23 +1,23 @@
 """Combines the tables, request modes and users of Apache's store into one `Metadata` record."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 from dledger_py.access.users import User
 from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, PULL, RequestMode
-from dledger_py.broker.state.topics import PERM_READ, TopicConfig
+from dledger_py.broker.state.topics import PERM_READ, QUEUES_MAX, TopicConfig
 from dledger_py.migration.errors import MigrationRefused, UnreadableStore
 from dledger_py.migration.metadata import definitions
 from dledger_py.migration.metadata.apache_json import read_config
 from dledger_py.migration.metadata.definitions import LIGHT_QUEUE_PREFIX, BrokerNames
 from dledger_py.migration.metadata.layouts import ApacheTables, read_tables
 from dledger_py.migration.metadata.notes import list_names
-from dledger_py.migration.metadata.queue_counts import queue_counts
+from dledger_py.migration.metadata.queue_counts import may_have_lost_queues, queue_counts
 from dledger_py.migration.metadata.users import has_users, read_users
 from dledger_py.remoting.commands import groups as wire_groups
 from dledger_py.remoting.commands import topics as wire_topics
@@ -48,6 +48,8 @@ class Metadata:
     notes: Sequence[str] = ()
     """Sentences that describe what cannot be imported unchanged."""
     broker_names: BrokerNames = _NO_NAMES
+    may_lack_topics: bool = False
+    """Whether some topics may be recorded only in the commit log (see `with_topics_of`)."""
 
     @property
     def cluster_name(self) -> str | None:
@@ -62,6 +64,28 @@ class Metadata:
     def is_internal(self, topic: str) -> bool:
         """Check whether Apache's broker uses the topic for its own purposes."""
         return self.broker_names.is_internal(topic)
+
+    def with_topics_of(self, queues: Iterable[tuple[str, int]]) -> "Metadata":
+        """Add the topics that have messages in the commit log, if their definitions may be lost.
+
+        Otherwise, a topic without a definition has been deleted, and is not added.
+        """
+        if not self.may_lack_topics:
+            return self
+        counts: dict[str, int] = {}
+        for topic, queue_id in queues:
+            if topic not in self.topics and not self.is_internal(topic) and queue_id < QUEUES_MAX:
+                counts[topic] = max(counts.get(topic, 0), queue_id + 1)
+        notes = list(self.notes)
+        configs = _default_topics(counts, self.offsets)
+        room = definitions.topic_capacity() - len(self.topics)
+        added = definitions.convert_topics(configs[:room], counts, notes)
+        if added:
+            notes.append(
+                "These topics have messages but no saved settings, so they get the default "
+                f"settings: {list_names(added)}. If one had been deleted, delete it again."
+            )
+        return evolve(self, topics={**self.topics, **added}, notes=tuple(notes))
 
 
 @frozen(kw_only=True)
@@ -122,6 +146,7 @@ def read_metadata(
         users=users,
         notes=tuple(notes),
         broker_names=broker_names,
+        may_lack_topics=tables.may_lack_definitions and (not queues or may_have_lost_queues(store)),
     )
 
 
@@ -165,13 +190,8 @@ def _add_missing_definitions(
         and not broker_names.is_internal(topic)
         and not topic.startswith(LIGHT_QUEUE_PREFIX)
     }
-    for _group, topic, queue_id in tables.offsets:
-        if topic in counts:  # A queue that never received a message may still have an offset.
-            counts[topic] = max(counts[topic], queue_id + 1)
-    for topic, count in counts.items():
-        tables.topics[topic] = wire_topics.TopicConfig(
-            topic_name=topic, read_queue_nums=count, write_queue_nums=count
-        )
+    for config in _default_topics(counts, tables.offsets):
+        tables.topics[config.topic_name] = config
     if counts:
         tables.notes.append(
             "The broker did not save the settings of these topics, so they get the default "
@@ -184,6 +204,20 @@ def _add_missing_definitions(
             "The broker did not save the settings of these consumer groups, so they get the "
             f"default settings: {list_names(missing)}."
         )
+
+
+def _default_topics(
+    known_counts: Mapping[str, int], offsets: Iterable[tuple[str, str, int]]
+) -> list[wire_topics.TopicConfig]:
+    """Return default settings for topics of which only the queues with messages are known."""
+    counts = dict(known_counts)
+    for _group, topic, queue_id in offsets:
+        if topic in counts:  # A queue that never received a message may still have an offset.
+            counts[topic] = max(counts[topic], queue_id + 1)
+    return [
+        wire_topics.TopicConfig(topic_name=topic, read_queue_nums=count, write_queue_nums=count)
+        for topic, count in counts.items()
+    ]
 
 
 def _read_request_modes(

@@ -165,6 +165,7 @@ def _survey(
         accept_data_loss=options.accept_data_loss,
     )
     survey.run(progress)
+    metadata = metadata.with_topics_of(survey.queues)
     notes += findings.check_log_is_complete(survey, ends)
     if survey.reader.term != PLAIN and (note := majority_note(len(stores), conf.dledger_members)):
         notes.append(note)
