@@ -10,7 +10,7 @@ import struct
 from pathlib import Path
 from typing import Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.migration.errors import UnreadableStore
 from dledger_py.migration.metadata.apache_json import read_config
@@ -28,6 +28,8 @@ class TimerProgress:
 
     due_ms: int = 0
     offset: int = 0
+    running_ms: int = 0
+    """A time at which the broker was running. The wheel keeps time even if the log is idle."""
 
 
 def read_level_offsets(store: Path) -> dict[int, int]:
@@ -53,8 +55,8 @@ def read_timer_progress(store: Path) -> TimerProgress:
     wheel, timeline = _read_wheel(store / "config" / "timercheck"), _read_timeline(store)
     if timeline is None:
         return wheel
-    return TimerProgress(
-        due_ms=min(wheel.due_ms, timeline.due_ms), offset=max(wheel.offset, timeline.offset)
+    return evolve(
+        wheel, due_ms=min(wheel.due_ms, timeline.due_ms), offset=max(wheel.offset, timeline.offset)
     )
 
 
@@ -68,7 +70,7 @@ def _read_wheel(path: Path) -> TimerProgress:
     if len(data) < _TIMER_CHECKPOINT.size:
         return TimerProgress()
     due_ms, offset = _TIMER_CHECKPOINT.unpack_from(data)
-    return TimerProgress(due_ms=due_ms, offset=offset)
+    return TimerProgress(due_ms=due_ms, offset=offset, running_ms=due_ms)
 
 
 def _read_timeline(store: Path) -> TimerProgress | None:

@@ -144,8 +144,7 @@ class PendingMessages:
         self._copies.complete()
 
     def _pop_commands(self, log: SurveyedLog) -> PopCommands:
-        # The timer wheel keeps time even while nothing is written to the log.
-        stopped_ms = max(log.last_stored_ms, self._delays.timer_progress.due_ms)
+        stopped_ms = max(log.last_stored_ms, self._delays.timer_progress.running_ms)
         offsets = self._pops.unsaved_offsets(log, stopped_ms)
         commands = PopCommands(self._metadata, log, self._now_ms, offsets)
         for key, due_times_ms in self._pops.unacknowledged(log):
