@@ -139,6 +139,14 @@ def test_an_invalid_table_is_refused(store, document, error):
         read_metadata(store)
 
 
+def test_an_empty_file_without_a_backup_is_reported(store):
+    (store / "config" / "topics.json").write_text("")
+    add_queue(store, "orders", 1)
+    metadata = read_metadata(store)
+    assert 2 == metadata.topics["orders"].queues
+    assert has_note(metadata, "topics.json is empty")
+
+
 def test_a_directory_without_metadata_is_refused(tmp_path):
     with pytest.raises(UnreadableStore, match="storePathRootDir"):
         read_metadata(tmp_path)

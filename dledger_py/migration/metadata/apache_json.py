@@ -22,7 +22,8 @@ _REFERENCE_STEP: Final = re.compile(r"\.((?:\\.|[^.\[\\])+)|\['([^']*)'\]|\[(\d+
 def read_config(path: Path, notes: list[str] | None = None) -> dict[str, Any] | None:
     """Read a JSON file or its backup. Return None if neither exists or both are empty.
 
-    Keys are always strings. If the backup is used, a sentence is appended to `notes`.
+    Keys are always strings. If the file is empty or the backup is used, a sentence is appended to
+    `notes`.
 
     **Raises** UnreadableStore if the file is damaged and the backup cannot replace it.
     """
@@ -37,6 +38,8 @@ def read_config(path: Path, notes: list[str] | None = None) -> dict[str, Any] | 
                 raise
             problem = "is incomplete"
     if not backup_data.strip():
+        if notes is not None and path.exists():
+            notes.append(f"{path} is empty and has no backup, so its contents are lost.")
         return None
     document = _parse(backup, backup_data)
     if notes is not None:

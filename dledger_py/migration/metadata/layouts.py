@@ -170,8 +170,8 @@ def _read_json(tables: ApacheTables, topics: Path, groups: Path, offsets: Path) 
         for name, entry in _members(document, "forbiddenTable"):
             _add_forbidden(tables, name, entry)
     offset_file = read_config(offsets, tables.notes)
-    if offset_file is None and tables.groups:
-        tables.notes.append(f"{offsets} is missing or empty, so no consumer offsets are imported.")
+    if offset_file is None and tables.groups and not offsets.exists():
+        tables.notes.append(f"{offsets} is missing, so no consumer offsets are imported.")
     with _json_file(tables, offsets, offset_file, "offsetTable") as document:
         for key, entry in _members(document, "offsetTable"):
             _add_offsets(tables, key, entry)
