@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
-.PHONY: docs bench-work-queues test-migration
+.PHONY: docs bench-work-queues bench-migration test-migration
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -178,6 +178,9 @@ bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower for
 
 bench-client: $(READY)  ## Measure the client's CPU time per send under Trio and asyncio
 	$(BIN)/python -m bench.client
+
+bench-migration: $(READY)  ## Measure the offline import against a plain copy. Options: MEGABYTES, MEMBERS="1 3"
+	$(BIN)/python -m bench.migration $(if $(MEGABYTES),--megabytes $(MEGABYTES)) $(if $(MEMBERS),--members $(MEMBERS))
 
 bench-dev: $(READY)  ## Measure the startup time of `dledger dev`
 	$(BIN)/python -m bench.dev
