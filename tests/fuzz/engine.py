@@ -10,7 +10,16 @@ from types import FunctionType
 
 import structlog
 
-TARGETS = ("http2", "remoting", "proxy_header", "sends", "peers", "conversions", "sql")
+TARGETS = (
+    "http2",
+    "remoting",
+    "proxy_header",
+    "sends",
+    "peers",
+    "conversions",
+    "sql",
+    "apache_log",
+)
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build" / "fuzz"

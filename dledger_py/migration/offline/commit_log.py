@@ -112,7 +112,7 @@ class CommitLogReader:
     stored_ms: int = field(default=0, init=False)
     """The store time of the last record that was read."""
     end: LogEnd = field(default=LogEnd(position=0), init=False)
-    _buffer: bytearray = field(factory=lambda: bytearray(READ_BYTES), init=False)
+    _buffer: bytearray = field(factory=bytearray, init=False)
     _buffer_offset: int = field(default=0, init=False)
     _filled_bytes: int = field(default=0, init=False)
 
@@ -235,8 +235,8 @@ class CommitLogReader:
         if at + size > self._filled_bytes:
             if offset + size > file.size_bytes:
                 raise _Invalid(f"the file ends after {file.size_bytes - offset} of {size} bytes")
-            if size > len(self._buffer):
-                self._buffer = bytearray(size)
+            if (buffer_bytes := max(size, min(READ_BYTES, file.size_bytes))) > len(self._buffer):
+                self._buffer = bytearray(buffer_bytes)
             try:
                 self._filled_bytes = opened.pread_into(memoryview(self._buffer), offset)
             except OSError as error:
@@ -335,7 +335,9 @@ class _Found:
 def _search(file: LogFile, opened: RealFile, first_offset: int) -> Iterator[_Found]:
     """Yield the records and entries from `first_offset` onwards that state their own position."""
     for chunk_offset in _written_chunks(file, first_offset):
-        chunk = opened.pread(READ_BYTES + len(_MAGIC_PREFIX) - 1, chunk_offset)
+        chunk = opened.pread(
+            min(READ_BYTES + len(_MAGIC_PREFIX) - 1, file.size_bytes), chunk_offset
+        )
         at = -1
         # Searching for the first byte is many times faster in the zeros that follow the log.
         if _MAGIC_PREFIX[0] not in chunk:

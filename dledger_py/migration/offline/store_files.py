@@ -44,7 +44,6 @@ class Store:
     directory: Path
     files: tuple[LogFile, ...]
     """The files of the plain commit log and of DLedger, in log order."""
-    dledger_directory: Path | None
 
     @property
     def stopped_cleanly(self) -> bool:
@@ -75,11 +74,7 @@ def find_store(directory: Path, log_directories: Sequence[Path] = ()) -> Store:
             "config; specify the broker's storePathRootDir"
         )
     files = [file for path in found.values() for file in numbered_files(path)]
-    return Store(
-        directory=directory,
-        files=tuple(sorted(files, key=lambda file: file.start)),
-        dledger_directory=dledger_directories[0] if dledger_directories else None,
-    )
+    return Store(directory=directory, files=tuple(sorted(files, key=lambda file: file.start)))
 
 
 def numbered_files(directory: Path) -> list[LogFile]:
