@@ -13,6 +13,7 @@ from attrs import define
 from msgspec.structs import replace
 
 from dledger_py.client import ConsumerFailed, SendRefused, SendUncertain, Unreachable, connect
+from dledger_py.client.consume import queue_locks
 from dledger_py.client.transport import connection, retry
 from dledger_py.remoting.commands.resets import encode_reset_offsets
 from dledger_py.remoting.commands.statistics import MessageQueue
@@ -25,6 +26,7 @@ from tests.client.fake_broker import (
     COMMIT,
     MAX_OFFSET,
     PULL,
+    QUERY_OFFSET,
     SEARCH,
     SEND,
     SEND_BATCH,
@@ -304,3 +306,44 @@ async def test_the_client_commits_a_reset_that_the_broker_cannot_pass_on(code, r
 
         assert list((await mq.reset_offset("g", "t", "last")).values()) == [1]
         assert cluster.master.store.committed == {("g", "t", 0): 1}
+
+
+async def test_reads_return_to_the_master_if_the_slave_rejects_them():
+    async with apache(RELEASE_5, timeout_s=3) as (cluster, mq):
+        cluster.master.store.append("t", 0, b"x")
+        cluster.slave.handlers[PULL] = lambda peer, frame: encode_response(frame, 2)
+        group = (await mq._services.routes.get("t")).groups["a"]
+        mq._services.requester._members.failed(group, cluster.master.address)
+
+        assert len((await mq.pull("t", 0, 0)).messages) == 1
+        assert len(cluster.slave.requests_of(PULL)) == 1
+
+
+async def test_a_consumer_does_not_skip_messages_because_a_slave_lacks_its_offset(monkeypatch):
+    monkeypatch.setattr(queue_locks, "REQUEST_TIMEOUT_S", 0.05)
+    async with apache(has_master=False) as (cluster, mq):
+        for broker in (cluster.master, cluster.slave):
+            for body in (b"consumed", b"pending"):
+                broker.store.append("t", 0, body)
+        cluster.master.store.committed["g", "t", 0] = 1
+
+        async with mq.consumer("g", "t", from_="last") as messages:
+            await cluster.slave.wait_for(lambda: len(cluster.slave.requests_of(QUERY_OFFSET)) >= 2)
+            cluster.route()
+            assert (await anext(messages)).body == b"pending"
+
+
+async def test_a_consumer_commits_again_after_a_reset_that_the_broker_stored():
+    async with apache(RELEASE_5) as (cluster, mq):
+        master = cluster.master
+        master.store.append("t", 0, b"x")
+        master.store.committed["g", "t", 0] = 1
+
+        async with mq.consumer("g", "t") as messages:
+            await master.wait_for(lambda: any(f.fields["topic"] == "t" for _, f in master.held))
+            master.store.committed["g", "t", 0] = 0
+            peer, pull = next(held for held in master.held if held[1].fields["topic"] == "t")
+            await peer.send(encode_response(pull, 21, master._where(0, [b"x"])))
+            (await anext(messages)).ack()
+
+        assert master.store.committed["g", "t", 0] == 1

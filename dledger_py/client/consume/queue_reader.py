@@ -380,6 +380,7 @@ class QueueReader:
         )
         await self._drop_unfinished()
         self._progress = OffsetTracker(offset)
+        self._last_commit = None  # A reset has overwritten it.
 
     # --- offsets ---------------------------------------------------------------------------------
 
@@ -395,13 +396,20 @@ class QueueReader:
             return self._resume_at
         if not self._broadcast:
             committed = await self._committed_offset()
+            may_skip = committed is None and self._start_position != "first"
+            if may_skip and self._requester.is_apache(self.queue):
+                # A slave may lack the offset. Only the master can confirm that there is none.
+                committed = await self._committed_offset(set_zero_if_not_found=False)
             if committed is not None:
                 return committed
         return await self._first_offset()
 
-    async def _committed_offset(self) -> int | None:
+    async def _committed_offset(self, *, set_zero_if_not_found: bool | None = None) -> int | None:
         request = QueryConsumerOffset(
-            consumer_group=self._group, topic=self.queue.topic, queue_id=self.queue.queue_id
+            consumer_group=self._group,
+            topic=self.queue.topic,
+            queue_id=self.queue.queue_id,
+            set_zero_if_not_found=set_zero_if_not_found,
         )
         try:
             self._last_commit = await self._query_offset(request)

@@ -39,6 +39,7 @@ from dledger_py.remoting.commands.offsets import (
 )
 from dledger_py.remoting.commands.pull import PullMessage
 from dledger_py.remoting.commands.queries import QueryMessage
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 _READS = (PullMessage, GetMinOffset, GetMaxOffset, SearchOffset, QueryMessage, CheckClientConfig)
@@ -110,7 +111,11 @@ class QueueRequester:
         except ClientClosed:
             raise
         except ResponseError as error:
-            if retry.member_failed(error.code):
+            if address != group.leader and masters.is_apache(self._pool, group):
+                # Release 5 rejects pulls on slaves by default, so try the master again.
+                if error.code == ResponseCode.SYSTEM_BUSY:
+                    await self._avoid_member(queue.topic, group, address)
+            elif retry.member_failed(error.code):
                 await self._handle_failure(queue.topic, group, address, error)
             raise
         except ClientError as error:
@@ -121,8 +126,16 @@ class QueueRequester:
         self, topic: str, group: BrokerGroup, address: str, error: ClientError
     ) -> None:
         may_be_healthy = isinstance(error, ResponseError | ConnectionLost)
-        if not (may_be_healthy and masters.is_apache(self._pool, group)):
-            self._members.failed(group, address)
+        if may_be_healthy and masters.is_apache(self._pool, group):
+            await self._refresh_route(topic)
+        else:
+            await self._avoid_member(topic, group, address)
+
+    async def _avoid_member(self, topic: str, group: BrokerGroup, address: str) -> None:
+        self._members.failed(group, address)
+        await self._refresh_route(topic)
+
+    async def _refresh_route(self, topic: str) -> None:
         try:
             await self._routes.refresh(topic, self._routes.get_cached(topic))
         except ClientClosed:
