@@ -119,7 +119,7 @@ class Pops:
             if not first_offset <= offset < next_offset <= log.queue_range(*key[1:])[1]:
                 continue
             # A message that follows its checkpoint belongs to a new topic with the same name.
-            unit = self._consume_queues.unit(*key[1:], first_offset)
+            unit = self._consume_queues.unit(key[1], key[2], first_offset)
             if unit is None or unit.position < position:
                 offsets[key] = next_offset
         return offsets
