@@ -15,7 +15,7 @@ from functools import cached_property
 from hashlib import blake2b
 from typing import Final
 
-from attrs import define
+from attrs import define, evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state import names
@@ -66,6 +66,18 @@ def retried_topic(record: Record) -> str:
     if record.topic.startswith(_COPY_PREFIXES):
         return record.property(props.RETRY_TOPIC) or record.topic
     return record.topic
+
+
+def with_retried_topic(record: Record, topic: str) -> Record:
+    """Add `RETRY_TOPIC` to a pop retry that was imported from Apache's broker, which omits it."""
+    if (
+        names.is_retry_topic(record.topic)
+        and record.property(props.RETRY_TOPIC) is None
+        and record.property(props.FIRST_POP_TIME) is not None
+        and len(record.properties.encode()) <= LARGE_PROPERTIES_BYTES
+    ):
+        return evolve(record, properties=props.append(record.properties, props.RETRY_TOPIC, topic))
+    return record
 
 
 def origin_digest(record: Record) -> int:

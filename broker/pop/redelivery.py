@@ -26,7 +26,7 @@ from attrs import define, evolve, field, frozen
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.leadership.scheduler import Scheduler
-from dledger_py.broker.original_topics import origin_digest, retried_topic
+from dledger_py.broker.original_topics import origin_digest, retried_topic, with_retried_topic
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names
@@ -205,6 +205,7 @@ class Redelivery(Scheduler[PopKey]):
         retry_filter = own_retries_filter(broker.state, group, topic)
         messages: list[Message] = []
         dead_letter_count = 0
+        records = [with_retried_topic(record, original_topic) for record in records]
         for record, delivery in zip(records, batch.deliveries, strict=True):
             if retry_filter is not None and not retry_filter.matches(
                 props.decode(record.properties)

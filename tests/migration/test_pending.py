@@ -6,6 +6,7 @@ from collections import defaultdict
 import pytest
 
 from dledger_py.broker.delay.requested_delays import RecallHandle
+from dledger_py.broker.record_copies import encode_for_client
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
@@ -26,7 +27,7 @@ from dledger_py.remoting.wire.message import TRANSACTION_COMMIT, decode_record
 from tests.broker.harness import BROKER
 from tests.broker.pop_harness import PopHarness
 from tests.broker.test_check_back import CheckBackHarness
-from tests.broker.test_delays import advance_clock, bodies, stored
+from tests.broker.test_delays import advance_clock, bodies, create, stored
 from tests.migration.old_broker import GROUP, REVIVE_TOPIC, START_MS, TOPIC, OldBroker
 from tests.migration.pending_logs import Outcome
 
@@ -382,6 +383,18 @@ def test_a_queue_with_too_many_unacknowledged_messages_loses_none(old, monkeypat
     harness.advance(0)
     received = [int(body) for _ in range(4) for body in harness.pop().bodies]
     assert sorted(received) == [*range(0, 130, 2), *range(130, 140)]
+
+
+def test_a_pop_retry_from_apache_names_its_topic_when_it_fails_again(old) -> None:
+    name = names.legacy_pop_retry_topic_name(GROUP, TOPIC)
+    retry = old.send("retry", name, **{props.FIRST_POP_TIME: START_MS})
+    harness = resume(old, old.survey())
+    create(harness, name, queues=1)
+    harness.ledger.apply(encode_put_messages(START_MS, [(name, 0, 0, encode_for_client(retry))]))
+
+    assert harness.pop().bodies == [b"retry"]
+    harness.advance(MINUTE_MS)
+    assert [record.property(props.RETRY_TOPIC) for record in harness.pop().records] == [TOPIC]
 
 
 def test_unacknowledged_pops_are_read_from_rocksdb(old) -> None:
