@@ -27,9 +27,9 @@ SECTIONS = {
         "docs/tutorial",
         "docs/concepts",
         "docs/dev",
-        "docs/from-rocketmq",
         "docs/release-notes",
     ],
+    "Migration": ["docs/from-rocketmq", "docs/migration/offline", "docs/migration/live"],
     "Writing applications": [
         "docs/client",
         "docs/grpc",

@@ -160,7 +160,7 @@ spec:
             matchLabels: {app: broker}
       containers:
         - name: broker
-          image: "localhost/dledger-py:0.6.0"
+          image: "localhost/dledger-py:0.7.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -255,7 +255,7 @@ spec:
             matchLabels: {app: namesrv}
       containers:
         - name: namesrv
-          image: "localhost/dledger-py:0.6.0"
+          image: "localhost/dledger-py:0.7.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
