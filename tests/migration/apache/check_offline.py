@@ -8,6 +8,7 @@ import hashlib
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -26,11 +27,11 @@ pytestmark = pytest.mark.e2e
 
 
 @pytest.mark.parametrize("name", CASES)
-async def test_java_consumers_receive_exactly_what_they_had_not_consumed(name, tmp_path):
+async def test_java_consumers_receive_exactly_what_they_had_not_consumed(name, tmp_path, subtests):
     cluster_path, key_file = tmp_path / "cluster", tmp_path / "cluster.key"
     await dledger("access", "keygen", key_file)
     options = ["--into", cluster_path, "--key-file", key_file]
-    options += ["--group", BROKER_NAME, "--cluster", f"{CLUSTER}/{BROKER_NAME}"]
+    options += ["--cluster", f"{CLUSTER}/{BROKER_NAME}"]
 
     if saved := os.environ.get("APACHE_STORES"):
         folder = Path(saved, name)
@@ -46,11 +47,12 @@ async def test_java_consumers_receive_exactly_what_they_had_not_consumed(name, t
     if (plain_acl := folder / "plain_acl.yml").exists():
         options += ["--plain-acl", plain_acl]
 
+    options += ["-c", source.stores[0].with_name("broker.conf")]
     before = fingerprint(source.stores)
-    stores = source.stores if CASES[name].layout == "dledger" else source.stores[:1]
-    await dledger("migrate", "import", *reversed(stores), *options, "--dry-run")
+
+    await dledger("migrate", "import", *reversed(source.stores), *options, "--dry-run")
     assert not cluster_path.exists()
-    await dledger("migrate", "import", *reversed(stores), *options)
+    await dledger("migrate", "import", *reversed(source.stores), *options)
     assert fingerprint(source.stores) == before
 
     settings = {"access.key_file": str(key_file), "transaction_check_interval_ms": "3000"}
@@ -61,13 +63,19 @@ async def test_java_consumers_receive_exactly_what_they_had_not_consumed(name, t
     ):
         leader = await cluster.wait_leader(timeout_s=WAIT_TIMEOUT_S)
         await app.connect(cluster.namesrv_address, BROKER_NAME, cluster.members[leader].address)
-        await comparison.compare_queues(app, source.expected)
-        await comparison.compare_offsets(app, source.expected)
-        await comparison.compare_queries(app, source.expected)
-        await check_definitions(cluster, source.expected)
-        await comparison.compare_deliveries(app, source.expected)
-        await check_far_ahead(cluster, app, source.expected)
-        await check_lite_topics(cluster, source.expected)
+        checks = [
+            partial(comparison.compare_queues, app, source.expected),
+            partial(comparison.compare_offsets, app, source.expected),
+            partial(comparison.check_key_query, app),
+            partial(check_unique_id_query, cluster, source.expected),
+            partial(check_definitions, cluster, source.expected),
+            partial(comparison.compare_deliveries, app, source.expected),
+            partial(check_far_ahead, cluster, app, source.expected),
+            partial(check_lite_topics, cluster, source.expected),
+        ]
+        for check in checks:
+            with subtests.test(check.func.__name__):
+                await check()
 
     settings["access.mode"] = "enforcing"
     async with LocalCluster(
@@ -75,6 +83,12 @@ async def test_java_consumers_receive_exactly_what_they_had_not_consumed(name, t
     ).running() as cluster:
         await cluster.wait_leader(timeout_s=WAIT_TIMEOUT_S)
         await check_users(cluster, source.expected)
+
+
+async def check_unique_id_query(cluster: LocalCluster, expected: Expected) -> None:
+    query = ("-t", "plain", "-i", expected.sent["plain-late-7"]["id"])
+    found = await dledger("admin", "queryMsgByUniqueKey", "-n", cluster.namesrv_address, *query)
+    assert "plain-late-7" in found.stdout
 
 
 async def check_definitions(cluster: LocalCluster, expected: Expected) -> None:

@@ -53,11 +53,9 @@ async def compare_offsets(app: Application, expected: Expected) -> None:
             assert max(committed, first_offset) == max(offset, first_offset), (group, topic, queue)
 
 
-async def compare_queries(app: Application, expected: Expected) -> None:
+async def check_key_query(app: Application) -> None:
     by_key = await app.call("query", topic="plain", key="订单7")
     assert sorted(map(label_of, by_key)) == ["plain-early-7", "plain-late-7"]
-    by_id = await app.call("query", topic="plain", key=expected.sent["binary-late"]["id"])
-    assert list(map(label_of, by_id)) == ["binary-late"]
 
 
 async def compare_deliveries(app: Application, expected: Expected) -> None:
