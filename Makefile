@@ -108,7 +108,7 @@ SANITIZED  := build/sanitized
 SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all
 sanitize: $(READY)  ## Test the C extension with AddressSanitizer and UndefinedBehaviorSanitizer (needs gcc)
 	rm -rf $(SANITIZED) && mkdir -p $(SANITIZED) && cp -rL dledger_py pyproject.toml $(SANITIZED)
-	tar -c --exclude=interop tests | tar -xC $(SANITIZED)
+	tar -c --exclude=interop tests bench/*.py | tar -xC $(SANITIZED)
 	gcc $(SANITIZERS) -O1 -g -Wall -Wextra -Werror -shared -fPIC dledger_py/native/*.c \
 		-I$$($(BIN)/python -c "import sysconfig; print(sysconfig.get_path('include'))") \
 		-o $(SANITIZED)/dledger_py/native/_hot_path.abi3.so

@@ -70,9 +70,9 @@ def seeds() -> list[bytes]:
 
 def _log(term: int | None) -> bytes:
     with tempfile.TemporaryDirectory() as directory:
-        store = SyntheticStore(Path(directory), NOW_MS - 5000, file_bytes=4096, term=term)
+        store = SyntheticStore(Path(directory), NOW_MS - 50_000, file_bytes=4096, term=term)
         for properties in ("", "TAGS\x01ä𝄞\x02", "K\x01v\x02TAGS\x01t", "MYTAGS\x01t", "TAGS\x01"):
-            store.stored_ms += 400
+            store.stored_ms += 4000
             store.put("a", 0, b"body", properties)
         store.put("a", 0, b"", "__LITE_TOPIC\x01x\x02INNER_MULTI_QUEUE_OFFSET\x013\x02")
         store.put("a", 0, b"", sys_flag=8, prepared_offset=7)

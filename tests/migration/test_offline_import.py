@@ -24,6 +24,7 @@ from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.cli.main import cli
 from dledger_py.cli.migrate_import_command import METADATA_FORMATS
+from dledger_py.ledger.errors import FellBehind
 from dledger_py.ledger.log_commands import commands_between
 from dledger_py.ledger.snapshotter import load_latest_snapshot
 from dledger_py.migration.errors import MigrationRefused
@@ -154,7 +155,7 @@ def test_entries_are_stamped_with_the_store_times(store) -> None:
 
 def test_a_start_reads_only_the_last_segment(store, monkeypatch) -> None:
     monkeypatch.setattr(new_log.NewLog.__init__, "__defaults__", (1000,))
-    for store.stored_ms in range(NOW_MS - 100_000, NOW_MS, 2000):
+    for store.stored_ms in range(NOW_MS - 1_000_000, NOW_MS, 20_000):
         fill(store, 1)
 
     run(store)
@@ -387,7 +388,38 @@ def test_the_member_with_the_highest_term_wins_and_the_newest_offsets_are_used(t
 
     assert (result.source.store.directory.name, result.plan.messages) == ("b", 4)
     assert (result.plan.offsets, result.notes) == ({("g", "t", 0): 2}, [])
+    assert "they are ahead of those in" in notes_of(follower, leader, into=None, dry_run=True)
     assert "not a majority" in notes_of(leader, into=None, dry_run=True)
+
+
+def test_another_member_supplies_a_new_topic_but_not_a_deleted_one(store, tmp_path) -> None:
+    other = SyntheticStore(tmp_path / "other", store.stored_ms, FILE_BYTES)
+    for member in (other, store):
+        member.put("deleted", 0, b"")
+        position = member.put("new", 0, b"")
+    index_queue(store, "new", 1, position)
+    store.topics.clear()
+
+    selection = run(store, other).plan.selection
+
+    assert (list(selection.histories), selection.undefined_messages) == (
+        [("new", 0)],
+        {"deleted": 1},
+    )
+
+
+def test_an_imported_member_can_be_backed_up_and_restored(store, tmp_path) -> None:
+    store.next_offsets["t", 0] = 50
+    fill(store, 3)
+    run(store)
+    member, backup = tmp_path / "new" / "n0", tmp_path / "backup"
+
+    assert CliRunner().invoke(cli, f"log backup {member} {backup}".split()).exit_code == 0
+    shutil.rmtree(member)
+    restore = f"log restore {backup} {member} --member n0 --members n0"
+    assert CliRunner().invoke(cli, restore.split()).exit_code == 0
+
+    assert list(Imported(store, rebuild=True).bodies("t")) == [50, 51, 52]
 
 
 def test_the_stores_of_different_groups_are_refused(store, tmp_path) -> None:
@@ -511,14 +543,21 @@ def test_invalid_arguments_are_usage_errors(arguments) -> None:
     assert CliRunner().invoke(cli, f"migrate import store {arguments}".split()).exit_code == 2
 
 
-async def test_an_imported_group_starts_and_replicates(store, tmp_path) -> None:
+async def test_an_imported_group_starts_rebuilds_its_queues_and_fills_an_empty_member(
+    store, tmp_path
+) -> None:
     names = ("n0", "n1", "n2")
     store.next_offsets["t", 0] = 50
     fill(store, 30)
     run(store, members=names)
+    shutil.rmtree(tmp_path / "new" / "n1" / "consumequeue")
+    shutil.rmtree(tmp_path / "new" / "n2")
 
     async with brokers(tmp_path / "new", len(names), broker_name=BROKER_NAME) as group:
         await group.start()
+        await group.members["n2"].ended.wait()
+        assert isinstance(group.members["n2"].error, FellBehind)
+        await group.start("n2")
         async with dial(await group.wait_leader()) as connection:
             await send(connection, "t")
         await group.wait_all_applied()

@@ -22,7 +22,7 @@ from dledger_py.access.users import TABLE_BYTES_MAX, User, Users, check_name, ch
 from dledger_py.admin import plain_acl
 from dledger_py.admin.access import PolicyEntry, as_acls
 from dledger_py.migration.errors import MigrationRefused, UnreadableStore
-from dledger_py.migration.metadata.notes import list_names
+from dledger_py.migration.metadata.notes import NO_USERS_NOTE, list_names
 from dledger_py.migration.metadata.rocksdb import is_database, open_database
 from dledger_py.remoting.commands import json_bodies
 
@@ -88,10 +88,7 @@ def read_users(
     except ValueError as error:
         raise MigrationRefused(str(error)) from error
     if not accounts:
-        notes.append(
-            "No users were found. If the broker uses ACL 1.0, pass its plain_acl.yml with "
-            "--plain-acl."
-        )
+        notes.append(NO_USERS_NOTE)
     return _fill_table(list(accounts.values()), keys, notes)
 
 

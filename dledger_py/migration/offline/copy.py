@@ -41,7 +41,10 @@ from dledger_py.storage.formats import End
 ENTRY_BYTES: Final = 128 * 1024
 """The size at which an entry is full. It equals one range of the key index."""
 
-ENTRY_SPAN_MS: Final = 1000
+ENTRY_SPAN_MS: Final = 10_000
+"""How far a store time may be from its entry's timestamp. A longer span gives fewer entries for a
+broker with little traffic. It must stay below `key_ranges.TIMESTAMP_TOLERANCE_MS`.
+"""
 
 _LENGTH: Final = struct.Struct(">I")
 

@@ -7,7 +7,7 @@ every few seconds. They are therefore taken from the complete member whose offse
 """
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +16,8 @@ from attrs import evolve, frozen
 from dledger_py import native
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.metadata import Metadata
+from dledger_py.migration.metadata.notes import NO_USERS_NOTE
+from dledger_py.migration.metadata.queue_counts import queue_counts
 from dledger_py.migration.offline.commit_log import PLAIN, CommitLogReader, DamagedLog, Span
 from dledger_py.migration.offline.store_files import Store
 
@@ -87,30 +89,45 @@ def choose_source(
         return sum(offsets[key] for key in shared_keys), len(offsets)
 
     newest = max(complete, key=progress)
-    metadata = _merge(complete[newest], list(complete.values()), list(everyone.values()))
+    metadata = _merge(newest, everyone)
     reason = (
         f"This store was chosen because no log is more complete: {'; '.join(map(str, extents))}. "
         f"The newest consumer offsets are those of {newest}."
     )
+    first = stores[0].directory
+    if first in complete and progress(first)[0] < progress(newest)[0]:
+        note = (
+            f"The consumer offsets are taken from {newest}, because they are ahead of those in "
+            f"{first}. If {first} was the master or leader and its offsets had been reset to "
+            "earlier messages, import only that store."
+        )
+        metadata = evolve(metadata, notes=(*metadata.notes, note))
     return Source(store=best.store, metadata=metadata, metadata_directory=newest, reason=reason)
 
 
-def _merge(
-    newest: Metadata, complete: Sequence[Metadata], everyone: Sequence[Metadata]
-) -> Metadata:
-    """Add what only other members know.
+def _merge(newest: Path, everyone: Mapping[Path, Metadata]) -> Metadata:
+    """Add what only other members know to the metadata of the store `newest`.
 
-    A follower may not have copied the newest definitions yet. Users and request modes may exist
-    only on the member that received the request, which need not be the last leader.
+    A topic that has consume queues but no definition is new, and has not been copied from the
+    leader yet. One that has neither was deleted, even if another member still lists it. Users and
+    request modes may exist only on the member that received the request.
     """
-    complete, everyone = [*complete, newest], [*everyone, newest]
+    metadata, others = everyone[newest], everyone.values()
+    topics = {name: topic for other in others for name, topic in other.topics.items()}
+    unknown = topics.keys() - metadata.topics.keys()
+    added = (
+        {name: topics[name] for name in unknown & queue_counts(newest).keys()} if unknown else {}
+    )
+    users = {user.name: user for one in (*others, metadata) for user in one.users}
+    notes = dict.fromkeys(note for one in (metadata, *others) for note in one.notes)
     return evolve(
-        newest,
-        topics={name: topic for one in complete for name, topic in one.topics.items()},
-        groups={name: group for one in complete for name, group in one.groups.items()},
-        users=tuple({user.name: user for one in everyone for user in one.users}.values()),
-        request_modes={key: mode for one in everyone for key, mode in one.request_modes.items()},
-        notes=tuple(dict.fromkeys(note for one in everyone for note in one.notes)),
+        metadata,
+        topics={**metadata.topics, **added},
+        users=tuple(users.values()),
+        request_modes={
+            key: mode for one in (*others, metadata) for key, mode in one.request_modes.items()
+        },
+        notes=tuple(note for note in notes if not (users and note == NO_USERS_NOTE)),
     )
 
 

@@ -148,7 +148,7 @@ def _survey(
         without_users=options.without_users or lacks_key,
     )
     source = choose_source(stores, read, accept_data_loss=options.accept_data_loss)
-    metadata, conf, defaults, notes = source.metadata, options.conf, BrokerConfig(), []
+    metadata, conf, defaults = source.metadata, options.conf, BrokerConfig()
     cluster = conf.cluster_name or metadata.cluster_name or defaults.cluster_name
     broker = _broker_name(options, source)
     ends = read_queue_ends(source.store)
@@ -166,7 +166,7 @@ def _survey(
     )
     survey.run(progress)
     metadata = metadata.with_topics_of(survey.queues)
-    notes += findings.check_log_is_complete(survey, ends)
+    notes = list(findings.check_log_is_complete(survey, ends))
     if survey.reader.term != PLAIN and (note := majority_note(len(stores), conf.dledger_members)):
         notes.append(note)
     topics = importable_topics(metadata, cluster, broker)
@@ -177,7 +177,9 @@ def _survey(
     notes += (*metadata.notes, *summary.notes)
     notes += findings.setting_notes(
         plan,
-        retention_hours=conf.retention_hours or defaults.retention_hours,
+        retention_hours=min(
+            conf.retention_hours or defaults.retention_hours, defaults.retention_hours
+        ),
         max_message_bytes=defaults.max_message_bytes,
     )
     return ImportResult(

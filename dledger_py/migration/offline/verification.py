@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from threading import Event
 
 from attrs import frozen
 from zlib_ng.zlib_ng import crc32
@@ -63,14 +64,15 @@ def verify(plan: Plan, messages_end: End, logs: WrittenLogs, progress: ProgressR
     """
     progress.begin("verifying", logs.end.position - logs.start.position)
     first, *others = logs.identities
+    abandoned = Event()
     with ThreadPoolExecutor(1) as thread:
-        checks = [thread.submit(_check_intact, logs, identity) for identity in others]
+        checks = [thread.submit(_check_intact, logs, identity, abandoned) for identity in others]
         try:
             _check_queues(plan, messages_end, _commands(logs, first, progress))
             for check in checks:
                 check.result()
         finally:
-            thread.shutdown(cancel_futures=True)
+            abandoned.set()
     for identity in logs.identities:
         _check_snapshot(logs, identity)
     progress.finish()
@@ -104,9 +106,10 @@ def _replay(state: ReplicatedState, command: Committed, checksums: dict[Queue, i
             checksums[queue] = checksum
 
 
-def _check_intact(logs: WrittenLogs, identity: Identity) -> None:
+def _check_intact(logs: WrittenLogs, identity: Identity, abandoned: Event) -> None:
     for _command in _commands(logs, identity, SILENT):
-        pass
+        if abandoned.is_set():
+            return
 
 
 def _commands(
