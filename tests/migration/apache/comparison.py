@@ -20,6 +20,9 @@ STORED_FIELDS = (
 CLIENT_PROPERTIES = {"MIN_OFFSET", "MAX_OFFSET"}
 """The client adds these properties to the messages that it pulls."""
 
+LITE_PROPERTIES = {"INNER_MULTI_DISPATCH", "INNER_MULTI_QUEUE_OFFSET"}
+"""These properties refer to Apache's storage of lite topics, so the import removes them."""
+
 DELAY_PROPERTIES = {"DELAY", "TIMER_DELIVER_MS", "TIMER_DELAY_SEC"}
 """A broker may remove these properties when it delivers a message."""
 
@@ -153,5 +156,5 @@ def _check_contents(message: Json, consumer: Consumer, expected: Expected) -> No
 
 def _stored(message: Json) -> Json:
     properties = message["properties"]
-    kept = {key: properties[key] for key in properties.keys() - CLIENT_PROPERTIES}
+    kept = {key: properties[key] for key in properties.keys() - CLIENT_PROPERTIES - LITE_PROPERTIES}
     return {key: message[key] for key in STORED_FIELDS} | {"properties": kept}
