@@ -41,7 +41,7 @@ async def test_java_consumers_receive_exactly_what_they_had_not_consumed(name, t
         expected, admin = source.expected, Admin(operator.namesrv, timeout_s=WAIT_TIMEOUT_S)
         async with (
             open_application(CASES[name].version, tmp_path / "application") as app,
-            operator.open_group(access_mode="off") as leader,
+            operator.open_group(access_mode="disabled") as leader,
         ):
             await app.connect(operator.namesrv, BROKER_NAME, leader)
             checks = [
@@ -83,7 +83,7 @@ async def import_stores(operator: Operator, source: Source, plain_acl: Path) -> 
 
 
 async def check_commands(operator: Operator, expected: Expected) -> None:
-    await operator.follow("dledger health", "--wait", WAIT_TIMEOUT_S / 2)
+    await operator.follow("dledger health", "--wait", "60s")
     assert "tagged" in (await operator.follow("dledger admin consumerProgress")).stdout
     query = ("-t", "plain", "-i", expected.sent["plain-late-7"]["id"])
     assert "plain-late-7" in (await operator.dledger("admin", "queryMsgByUniqueKey", *query)).stdout
