@@ -96,6 +96,9 @@ def open_database(path: Path) -> Iterator[Database]:
 def _reporting_damage(path: Path, copy: Path) -> Iterator[None]:
     try:
         yield
-    except Exception as error:  # The library has no exception classes of its own.
-        reason = str(error).replace(str(copy), str(path))
-        raise UnreadableStore(path, f"cannot read this RocksDB database: {reason}") from error
+    except Exception as error:
+        # The library raises plain `Exception`s. Any other class indicates a programming error.
+        if type(error) is Exception or isinstance(error, OSError):
+            reason = str(error).replace(str(copy), str(path))
+            raise UnreadableStore(path, f"cannot read this RocksDB database: {reason}") from error
+        raise
