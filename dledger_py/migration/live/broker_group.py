@@ -140,9 +140,10 @@ async def read_broker_group(admin: Admin, name: str, address: str) -> BrokerGrou
     static_topics = frozenset(topic_table.topic_queue_mapping_detail_map or ())
     offsets: dict[str, dict[str, Mapping[int, int]]] = {}
     offset_table = await _query(admin, address, GetAllOffsets(), OffsetTable)
-    for key, queue_offsets in offset_table.offset_table.items():
-        topic, _, group = key.partition("@")
-        offsets.setdefault(topic, {})[group] = queue_offsets
+    for key, queue_offsets in sorted(offset_table.offset_table.items()):
+        # RocketMQ 5 records how far broadcasting consumers have read under a separate name.
+        topic, _, group = key.removesuffix("@broadcast").partition("@")
+        offsets.setdefault(topic, {}).setdefault(group, queue_offsets)
     all_groups = group_table.subscription_group_table
     return BrokerGroup(
         admin=admin,

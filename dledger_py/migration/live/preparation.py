@@ -36,7 +36,7 @@ Report = Callable[[str], None]
 
 COMPARED_SETTINGS: Final = (
     *("messageDelayLevel", "maxMessageSize", "autoCreateTopicEnable"),
-    *("autoCreateSubscriptionGroup", "enablePropertyFilter", "fileReservedTime"),
+    *("autoCreateSubscriptionGroup", "fileReservedTime"),
 )
 """The broker settings whose difference applications could notice."""
 
@@ -166,6 +166,8 @@ def _report_differences(source: BrokerGroup, target: BrokerGroup, report: Report
         old, new = source.settings.get(key), target.settings.get(key)
         if old and new and old != new:
             report(f"Note: {key} is {old} on {source.name}, but {new} on {target.name}.")
+    if source.is_enabled("enablePropertyFilter") and not target.is_enabled("enablePropertyFilter"):
+        report(f"Note: SQL92 filters fail on {target.name} unless you set enablePropertyFilter.")
     if source.static_topics:
         report(f"Note: static topics are not migrated: {listing(sorted(source.static_topics))}.")
     if source.forbidden_groups:

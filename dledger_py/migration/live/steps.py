@@ -35,7 +35,7 @@ from dledger_py.remoting.commands.routing import PutSetting
 from dledger_py.remoting.commands.topics import PERM_WRITE, TopicConfig
 
 REGISTRATION_TIMEOUT_S: Final = 35.0
-"""How long to wait for a changed route. Brokers register at once, and then every 30 s."""
+"""How long to wait for a changed route. Brokers register immediately, and then every 30 s."""
 REGISTRATION_POLL_S: Final = 0.2
 
 
