@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from rocksdict import Options, Rdict
 
 from bench.apache_store import BROKER_NAME, SyntheticStore
 from dledger_py import native
@@ -182,6 +183,25 @@ def test_an_empty_queue_keeps_its_end_and_consumer_offsets_are_clamped(store) ->
         ["g", "t", 1, 0],
     ]
     assert "g in expired/0 from 2 to 7" in notes
+
+
+def test_the_ends_of_batch_queues_and_of_queues_in_rocksdb_are_read(store) -> None:
+    store.position, store.topics = FILE_BYTES, {"batches": {}, "rocks": {}}
+    fill(store, 1)
+    directory = store.directory / "batchconsumequeue" / "batches" / "2"
+    directory.mkdir(parents=True)
+    (directory / (20 * "0")).write_bytes(struct.pack(">qi16xqh8x", 9, 99, 40, 3) + bytes(92))
+    options = Options(raw_mode=True)
+    with closing(Rdict(str(store.directory / "consumequeue"), options)) as database:
+        offsets = database.create_column_family("offset", options)
+        offsets[b"\0\0\0\5\1rocks\1max\1\0\0\0\3"] = struct.pack(">qq", 9, 6)
+        offsets[b"\0\0\0\5\1rocks\1min\1\0\0\0\3"] = struct.pack(">qq", 1, 2)
+        del offsets
+
+    selection = run(store).plan.selection
+
+    assert selection.queue_range("batches", 2) == (43, 43)
+    assert selection.queue_range("rocks", 3) == (7, 7)
 
 
 def test_messages_of_deleted_and_recreated_topics_are_reported_and_left_out(store) -> None:

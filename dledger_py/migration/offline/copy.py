@@ -38,8 +38,10 @@ from dledger_py.remoting.wire.message import Record
 from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.storage.formats import End
 
-ENTRY_BYTES: Final = 128 * 1024
-"""The size at which an entry is full. It equals one range of the key index."""
+ENTRY_BYTES: Final = 512 * 1024
+"""The size at which an entry is full. Each entry has a fixed cost per queue, so large entries are
+imported faster. A search by key reads whole entries, which limits their size.
+"""
 
 ENTRY_SPAN_MS: Final = 10_000
 """How far a store time may be from its entry's timestamp. A longer span gives fewer entries for a
