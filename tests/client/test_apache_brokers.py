@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from dledger_py.client import ConsumerFailed, SendRefused, SendUncertain, Unreachable, connect
 from dledger_py.client.consume import queue_locks
-from dledger_py.client.transport import connection, retry
+from dledger_py.client.transport import connection, masters, retry
 from dledger_py.remoting.commands.resets import encode_reset_offsets
 from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.frame import Framer, encode_frame, encode_request, encode_response
@@ -164,6 +164,26 @@ async def test_a_slow_first_send_and_its_connection_outlast_other_timeouts():
 
         tasks.start_soon(respond_late)
         assert (await mq.send("t", b"x")).queue_offset == 0
+
+
+@pytest.mark.usefixtures("short_attempts")
+@pytest.mark.parametrize("has_slave", [False, True])
+async def test_the_first_send_waits_for_a_master_that_has_never_responded(monkeypatch, has_slave):
+    monkeypatch.setattr(retry.attempt_timeout_s, "__defaults__", (1.0,))
+    monkeypatch.setattr(masters, "FIRST_RESPONSE_WAIT_S", 0)
+    async with apache() as (cluster, mq):
+        cluster.master.is_frozen = True
+        if not has_slave:
+            cluster.names.route("t", cluster.master)
+            mq._services.pool.has_met_apache = True  # As after a response from its name server.
+
+        started_at = anyio.current_time()
+        with pytest.raises(SendUncertain):
+            await mq.send("t", b"x", timeout_s=1.5)
+
+        assert anyio.current_time() >= started_at + 1.5
+        assert len(cluster.master.requests_of(SEND)) == 1
+        assert not cluster.master.requests_of(PROBE)
 
 
 async def test_sends_avoid_a_broker_group_without_a_master():

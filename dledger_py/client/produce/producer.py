@@ -324,15 +324,12 @@ class Producer:
                 connection, encoded = await self._prepare(
                     encoded, group, attempts, budget_s, must_identify=attempts.uncertain
                 )
-                opaque = connection.next_opaque()
-                if masters.is_apache(self._pool, group):
-                    address, budget_s = masters.master_of(group), deadline - self._now()
-                else:
-                    connection.extend_if_apache(opaque, deadline - self._now())
+                address = connection.address if masters.is_apache(self._pool, group) else address
+                frame = await self._exchange(encoded, queue, group, connection, budget_s, deadline)
             else:
                 opaque = connection.next_opaque()
-            data = self._head(encoded, queue, opaque) + encoded.body
-            frame = await connection.exchange(opaque, data, budget_s)
+                data = self._head(encoded, queue, opaque) + encoded.body
+                frame = await connection.exchange(opaque, data, budget_s)
         except (ClientClosed, SendUncertain):
             raise
         except UnsupportedFeature as error:
@@ -391,6 +388,32 @@ class Producer:
                 )
                 encoded = evolve(encoded, properties=properties)
         return connection, encoded
+
+    async def _exchange(
+        self,
+        encoded: EncodedSend,
+        queue: Queue,
+        group: BrokerGroup,
+        connection: Connection,
+        budget_s: float,
+        deadline: float,
+    ) -> Frame:
+        """Send the message, and wait until *deadline* if the broker is one of Apache's."""
+        opaque, remaining_s = connection.next_opaque(), deadline - self._now()
+        data = self._head(encoded, queue, opaque) + encoded.body
+        software = self._pool.software(group.addresses)
+        if software is None:
+            return await masters.first_exchange(
+                self._pool,
+                group,
+                connection,
+                (opaque, data),
+                timeout_s=budget_s,
+                apache_timeout_s=remaining_s,
+            )
+        return await connection.exchange(
+            opaque, data, remaining_s if software.is_apache else budget_s
+        )
 
     def _handle_failure(
         self,

@@ -316,6 +316,13 @@ class Connection:
         if self.software is None:
             self._apache_deadlines[opaque] = self._now() + timeout_s
 
+    def assume_apache(self) -> None:
+        """Apply the timeouts that were passed to `extend_if_apache`."""
+        for opaque, due in self._apache_deadlines.items():
+            if opaque in self._pending:
+                self._pending[opaque].due = due
+        self._apache_deadlines.clear()
+
     def forget(self, opaque: int) -> None:
         """Drop the handler of a request that was sent with `try_start`."""
         self._pending.pop(opaque, None)
@@ -526,9 +533,8 @@ class Connection:
 
     def _identify(self, software: Software) -> None:
         self.software = software
-        for opaque, due in self._apache_deadlines.items():
-            if software.is_apache and opaque in self._pending:
-                self._pending[opaque].due = due
+        if software.is_apache:
+            self.assume_apache()
         self._apache_deadlines.clear()
         if self.on_identified is not None:
             self.on_identified(software)

@@ -18,7 +18,14 @@ from dledger_py.client.errors import ClientClosed, ClientError, TlsFailed, Unrea
 from dledger_py.client.transport.connection import Connection
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import BrokerGroup
+from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.wire.frame import Frame
+
+FIRST_RESPONSE_WAIT_S: Final = 0.5
+"""How long the first request to a broker group may go unanswered before its other members are
+probed. The probe has to finish before the attempt times out.
+"""
 
 PEER_PROBE_TIMEOUT_S: Final = 1.0
 """How long to wait for the other members of a broker group whose first contact has failed.
@@ -41,6 +48,40 @@ def master_of(group: BrokerGroup) -> str:
             "it has no master, and Apache's slaves serve only reads",
         )
     return group.leader
+
+
+async def first_exchange(
+    pool: Pool,
+    group: BrokerGroup,
+    connection: Connection,
+    request: tuple[int, bytes],
+    *,
+    timeout_s: float,
+    apache_timeout_s: float,
+) -> Frame:
+    """Send a request id and its frame to a group of unknown kind, and return the response.
+
+    *apache_timeout_s* applies if the group turns out to be Apache's. It also applies to a group
+    with one member in a cluster that has Apache's servers, since no other member could take over.
+    """
+    opaque, data = request
+    if len(group.addresses) == 1:
+        if pool.has_met_apache:
+            timeout_s = apache_timeout_s
+        connection.extend_if_apache(opaque, apache_timeout_s)
+        return await connection.exchange(opaque, data, timeout_s)
+
+    async def probe_peers() -> None:
+        await anyio.sleep(FIRST_RESPONSE_WAIT_S)
+        with suppress(ClientClosed):
+            await identify_by_peers(pool, group, connection.address)
+        if is_apache(pool, group):
+            connection.assume_apache()
+
+    async with open_tasks() as tasks:
+        tasks.start_soon(probe_peers, name=f"identify {group.name}")
+        connection.extend_if_apache(opaque, apache_timeout_s)
+        return await connection.exchange(opaque, data, timeout_s)
 
 
 async def identify(connection: Connection, timeout_s: float) -> None:
