@@ -41,8 +41,9 @@ from dledger_py.client.messages import (
     timeout_or_default,
 )
 from dledger_py.client.pop_consumer import PopConsumer, open_pop_consumer
+from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
 from dledger_py.client.produce.message_types import with_message_type
-from dledger_py.client.produce.producer import EncodedSend, Producer, Sender, parse_receipt
+from dledger_py.client.produce.producer import Producer, Sender
 from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
 from dledger_py.client.produce.unique_ids import UniqueIds

@@ -29,7 +29,8 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.client.errors import ClientError, CommitUncertain, ResponseError, SendUncertain
 from dledger_py.client.messages import Message, Receipt, as_message
-from dledger_py.client.produce.producer import EncodedSend, Sender, parse_receipt
+from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
+from dledger_py.client.produce.producer import Sender
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.message_trace import Tracer
 from dledger_py.client.transport import retry

@@ -27,7 +27,7 @@ from typing import Protocol
 
 import anyio
 import msgspec
-from attrs import define, evolve
+from attrs import evolve
 
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import (
@@ -45,13 +45,13 @@ from dledger_py.client.errors import (
     is_denial,
     no_such_queue,
 )
-from dledger_py.client.messages import Receipt
 from dledger_py.client.produce import queue_choice
 from dledger_py.client.produce.apache_features import (
     FeatureAdapter,
     UnsupportedFeature,
     depends_on_release,
 )
+from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.produce.signed_sends import SendSigner
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import masters, pending_call, retry
@@ -82,45 +82,6 @@ _FIELDS = (
     b'{"a":%b,"b":%b,"c":"%b","d":"%d","e":"%d","f":"%d","g":"%%d","h":"0","i":%%b,'
     b'"j":"0","k":"false","m":"%b","n":%b}'
 )
-
-
-@define
-class EncodedSend:
-    """A send request that is encoded once and reused for every attempt.
-
-    The class is not frozen, because that would cost a microsecond per message.
-    """
-
-    code: int
-    topic: str
-    unique_id: str
-    properties: bytes
-    body: bytes
-    key: str | None
-    queue_id: int | None
-    sys_flag: int = 0
-
-
-def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
-    """Build the receipt from a send response.
-
-    **Raises** SendUncertain if the response is malformed.
-    """
-    fields = frame.fields
-    try:
-        return Receipt(
-            message_id=encoded.unique_id,
-            offset_message_id=fields["msgId"],
-            topic=encoded.topic,
-            broker=queue.broker,
-            queue_id=int(fields["queueId"]),
-            queue_offset=int(fields["queueOffset"]),
-            recall_handle=fields.get("recallHandle"),
-            status=frame.code,
-        )
-    except (KeyError, ValueError) as error:
-        reason = f"the broker's response has a missing or invalid field: {error!r}"
-        raise SendUncertain(encoded.topic, encoded.unique_id, reason) from error
 
 
 class _Obstacle(IntEnum):

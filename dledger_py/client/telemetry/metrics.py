@@ -16,7 +16,8 @@ from weakref import WeakKeyDictionary, ref
 from attrs import define, field, frozen
 
 from dledger_py.client.messages import Received
-from dledger_py.client.produce.producer import EncodedSend, Sender
+from dledger_py.client.produce.encoded_send import EncodedSend
+from dledger_py.client.produce.producer import Sender
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.wire.frame import Frame
 

@@ -27,7 +27,6 @@ See also: `pool` reopens connections, and `retry` decides which requests to repe
 
 import logging
 import math
-import os
 import re
 import socket
 import ssl
@@ -58,6 +57,7 @@ from dledger_py.client.errors import (
     ResponseError,
     TlsFailed,
     Unreachable,
+    describe_os_error,
     is_denial,
 )
 from dledger_py.client.transport import pending_call
@@ -648,16 +648,9 @@ async def open_stream(
             hint = "is the server running?"
         elif isinstance(reasons, socket.gaierror):
             hint = "is the host name correct?"
-        raise Unreachable(address, _reason(reasons), hint=hint, at_once=bool(hint)) from error
-
-
-def _reason(error: BaseException) -> str:
-    """Return the operating system's description of *error*, without the address."""
-    if not isinstance(error, OSError) or error.errno is None:
-        return str(error)
-    # Resolver errors have their own numbers, which `os.strerror` does not know.
-    is_resolver_error = isinstance(error, socket.gaierror)
-    return (error.strerror if is_resolver_error else os.strerror(error.errno)) or str(error)
+        raise Unreachable(
+            address, describe_os_error(reasons), hint=hint, at_once=bool(hint)
+        ) from error
 
 
 _HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")

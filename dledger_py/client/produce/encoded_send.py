@@ -1,0 +1,47 @@
+"""An encoded send request, and the receipt that is built from its response."""
+
+from attrs import define
+
+from dledger_py.client.errors import SendUncertain
+from dledger_py.client.messages import Receipt
+from dledger_py.client.queues import Queue
+from dledger_py.remoting.wire.frame import Frame
+
+
+@define
+class EncodedSend:
+    """A send request that is encoded once and reused for every attempt.
+
+    The class is not frozen, because that would cost a microsecond per message.
+    """
+
+    code: int
+    topic: str
+    unique_id: str
+    properties: bytes
+    body: bytes
+    key: str | None
+    queue_id: int | None
+    sys_flag: int = 0
+
+
+def parse_receipt(encoded: EncodedSend, frame: Frame, queue: Queue) -> Receipt:
+    """Build the receipt from a send response.
+
+    **Raises** SendUncertain if the response is malformed.
+    """
+    fields = frame.fields
+    try:
+        return Receipt(
+            message_id=encoded.unique_id,
+            offset_message_id=fields["msgId"],
+            topic=encoded.topic,
+            broker=queue.broker,
+            queue_id=int(fields["queueId"]),
+            queue_offset=int(fields["queueOffset"]),
+            recall_handle=fields.get("recallHandle"),
+            status=frame.code,
+        )
+    except (KeyError, ValueError) as error:
+        reason = f"the broker's response has a missing or invalid field: {error!r}"
+        raise SendUncertain(encoded.topic, encoded.unique_id, reason) from error
