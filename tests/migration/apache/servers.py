@@ -158,6 +158,8 @@ class Apache:
             (home / "conf").mkdir(exist_ok=True)
             (home / "conf" / f"logback_{kind}.xml").write_text(_LOGBACK)
         options = [*JVM_OPTIONS, f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
+        # Otherwise a broker generates several RSA keys, which can take minutes on a busy machine.
+        options.append("-Dtls.server.mode=disabled")
         main_class = f"org.apache.rocketmq.{kind}.{kind.title()}Startup"
         self._start_count += 1
         self._processes[name] = process = f"{name}-{self._start_count}"
