@@ -381,7 +381,9 @@ class Workload:
 
     async def _pop(self, name: str, count: int, **options: Any) -> list[Json]:
         await eventually(partial(self._has_messages, name, count), f"the messages of {name}")
-        popped = await self.app.pop(name, name, count=count, **options)
+        # Apache returns nothing for a request that takes more than 500 ms to reach its handler.
+        attempt = partial(self.app.pop, name, name, count=count, **options)
+        popped = await eventually(attempt, f"a pop from {name}")
         assert len(popped) == count, popped
         return popped
 
