@@ -5,7 +5,7 @@ immediately, and it is omitted from routes. The mark is cleared when the server 
 background probe.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 import trio
@@ -17,6 +17,7 @@ from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, HeaderT, R
 from dledger_py.client.transport.pool import Pool
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
 PROBE_DURATION_S_MAX: Final = (
@@ -34,14 +35,19 @@ class ConsoleConnections:
     _unresponsive: set[str] = field(factory=set, init=False)
 
     async def request(
-        self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes,
+        timeout_s: float,
+        accept: Collection[int] = (ResponseCode.SUCCESS,),
     ) -> Reply[HeaderT]:
         """Send a read-only request.
 
         **Raises** ClientError if the request fails or the server is marked as unresponsive.
         """
         if address not in self._unresponsive:
-            reply = await self._call(address, request, body, timeout_s)
+            reply = await self._call(address, request, body, timeout_s, accept)
             if reply is not None:
                 return reply
         # Another request may have marked the server as unresponsive in the meantime.
@@ -67,13 +73,18 @@ class ConsoleConnections:
         return tuple(responsive_groups) or all_groups
 
     async def _call(
-        self, address: str, request: Request[HeaderT], body: bytes, timeout_s: float
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes,
+        timeout_s: float,
+        accept: Collection[int],
     ) -> Reply[HeaderT] | None:
         """Send a request, and return None if it times out."""
         with trio.move_on_after(timeout_s):
             connection = await self._pool.get(address)
             try:
-                return await connection.call(request, body, timeout_s=timeout_s)
+                return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
             except CallTimedOut:
                 return None
         return None
@@ -110,9 +121,14 @@ class Reader(Admin):
     connections: ConsoleConnections = field(kw_only=True)
 
     async def ask(
-        self, address: str, request: Request[HeaderT], body: bytes = b""
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes = b"",
+        *,
+        accept: Collection[int] = (ResponseCode.SUCCESS,),
     ) -> Reply[HeaderT]:
-        return await self.connections.request(address, request, body, self.timeout_s)
+        return await self.connections.request(address, request, body, self.timeout_s, accept)
 
     async def cluster_routes(self) -> ClusterInfo:
         info = await super().cluster_routes()
