@@ -220,7 +220,11 @@ def test_messages_of_deleted_and_recreated_topics_are_reported_and_left_out(stor
     assert "'deleted (1)'" in notes
 
 
-@pytest.mark.parametrize("flushed_ms, kept", [(None, {}), (NOW_MS, {}), (1, {0: b"old"})])
+@pytest.mark.parametrize(
+    "flushed_ms, kept",
+    [(None, {}), (NOW_MS, {}), (1, {0: b"old"})],
+    ids=["no checkpoint", "flushed", "not flushed"],
+)
 def test_a_missing_consume_queue_proves_a_deletion_only_if_it_was_flushed(store, flushed_ms, kept):
     store.put("again", 0, b"old")
     index_queue(store, "t", 1, store.put("t", 0, b""))
