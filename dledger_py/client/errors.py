@@ -8,9 +8,7 @@ Invalid arguments raise plain `ValueError` or `TypeError`. `InvalidAddress` and 
 both `Refused` and `ValueError`, because their values usually come from configuration.
 """
 
-import os
 import re
-import socket
 from collections.abc import Sequence
 
 from dledger_py.client.queues import Queue
@@ -348,12 +346,3 @@ def subscription_refused(expression: str, error: ResponseError) -> ConsumerFaile
         f"{format_response(error.code, error.remark)}",
         hint="see docs/features/filters.md for the filter syntax",
     )
-
-
-def describe_os_error(error: BaseException) -> str:
-    """Return the operating system's description of *error*, without the address."""
-    if not isinstance(error, OSError) or error.errno is None:
-        return str(error)
-    # Resolver errors have their own numbers, which `os.strerror` does not know.
-    is_resolver_error = isinstance(error, socket.gaierror)
-    return (error.strerror if is_resolver_error else os.strerror(error.errno)) or str(error)

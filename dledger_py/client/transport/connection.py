@@ -57,10 +57,10 @@ from dledger_py.client.errors import (
     ResponseError,
     TlsFailed,
     Unreachable,
-    describe_os_error,
     is_denial,
 )
 from dledger_py.client.transport import pending_call
+from dledger_py.client.transport.os_errors import describe_os_error
 from dledger_py.client.transport.other_protocols import detect_protocol
 from dledger_py.client.transport.software import Software
 from dledger_py.client.transport.tasks import open_tasks
