@@ -32,6 +32,15 @@ KEYS, QUEUES = 5, 3  # As in LiveLoad.java.
 TOPICS = ("Plain", "Ordered", "Delayed", "Retried", "Transactions", "Broadcast")
 TOPICS_OF_RELEASE_5 = ("Timers", "Popped")
 
+QUICK_TRANSACTION_CHECKS = {
+    "transactionTimeOut": 2000,
+    "transactionCheckInterval": 2000,
+    # By default, Apache 5 records a verdict up to 3 s late. It would check a committed transaction
+    # again in the meantime, and could finally count it as expired.
+    "transactionOpBatchInterval": 100,
+    "transactionCheckMax": 1000,
+}
+
 
 @define
 class Load:
@@ -185,9 +194,7 @@ async def test_a_live_migration_and_the_way_back_lose_nothing(version, tmp_path)
         ((host, port),) = await nursery.start(NameServer(config).run)
         their_namesrv, our_namesrv = apache.start_namesrv(), f"{host}:{port}"
         both = f"{their_namesrv};{our_namesrv}"
-        old = apache.configure(
-            "old", namesrvAddr=both, transactionTimeOut=2000, transactionCheckInterval=2000
-        )
+        old = apache.configure("old", namesrvAddr=both, **QUICK_TRANSACTION_CHECKS)
         apache.start(old)
         await apache.wait_registered(old)
         await create_definitions(Admin(both, timeout_s=TIMEOUT_S), old.address, topics)
