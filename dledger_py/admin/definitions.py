@@ -239,7 +239,9 @@ async def _try_batch(
     try:
         await admin.ask(address, request, encode_body(body))
     except ResponseError as error:
-        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+        # Our brokers use the same code to reject an unsupported setting within the batch.
+        is_unknown_request = (error.remark or "").strip().startswith("request type ")
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED or not is_unknown_request:
             raise
         return False
     return True
