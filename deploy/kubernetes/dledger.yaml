@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 91c5acdd1fce).
+# `make manifest` generates this file from deploy/helm/dledger (digest 7da98f7389c7).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
