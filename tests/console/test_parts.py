@@ -124,7 +124,7 @@ class HangingPool:
     async def get(self, address):
         return self
 
-    async def call(self, request, body, timeout_s):
+    async def call(self, request, body, timeout_s, accept=()):
         await self.resumed.wait()
         return "answer"
 

@@ -16,7 +16,7 @@ SOURCE_FILE = re.compile(r"[a-z_]+(/[a-z_]+)+\.py")
 EVENT = re.compile(
     r"(raft|log|peer|members?|broker|registrar|retention|disk|snapshot|key_index|tls|client|group"
     r"|settings|transactions|leadership|remoting|process|feature_level|grpc|proxy)"
-    r"\.(?!py$|toml$)[a-z_]+"
+    r"\.(?!py$|toml$|conf$)[a-z_]+"
 )
 SOURCE = "\n".join(
     path.read_text()
