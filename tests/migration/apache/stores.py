@@ -47,6 +47,8 @@ SETTINGS = {
     "transactionTimeOut": 2000,
     "transactionCheckInterval": 5000,
     "transactionCheckMax": 1000,
+    # By default, Apache 5 records a verdict up to 3 s late, and an early check commits it twice.
+    "transactionOpBatchInterval": 100,
     "syncFlushTimeout": 20_000,
     "slaveTimeout": 20_000,
     "recallMessageEnable": "true",
