@@ -284,7 +284,9 @@ async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
         assert "You can stop it now" in output
 
         code, output = await run(f"dledger migrate live status {options} --to new --json")
-        assert json.loads(output[output.index("{\n") :])["can_stop"]
+        # The brokers run in this process, so their log lines can surround the document.
+        document, _end = json.JSONDecoder().raw_decode(output, output.index("{\n"))
+        assert document["can_stop"]
         for wrong, message in (
             ("--to nwe", "'nwe' is not registered"),
             ("--to new --ordered U", "has a topic named U"),
