@@ -25,11 +25,12 @@ from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 import trio
 
-from dledger_py.broker.archive.bucket import Bucket, ReadAhead, object_name, writer_of
+from dledger_py.broker.archive.bucket import Bucket, object_name, writer_of
 from dledger_py.broker.archive.copying import distribute
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.archive.open_chunks import OpenChunks, file_name
+from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.effects import ChunksChanged

@@ -8,7 +8,7 @@ from contextlib import ExitStack, contextmanager
 
 from attrs import define, field
 
-from dledger_py.broker.archive.bucket import ReadAhead
+from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.store.descriptors import OPEN_CHUNKS_MAX
 from dledger_py.storage.archive_folder import ArchiveFolder
