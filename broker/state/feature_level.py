@@ -13,6 +13,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 4 | 0.5.0 | order per message group; priority topics; lite topics |
 | 5 | 0.6.0 | many transaction verdicts in one entry |
 | 6 | 0.8.0 | retention rules and the archive; compaction; quotas |
+| 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims checked per topic |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -56,7 +57,19 @@ ARCHIVE: Final = 6
 QUOTAS: Final = 6
 """Topics, consumer groups and users can have quotas."""
 
-HIGHEST: Final = 6
+SUBSCRIPTIONS: Final = 7
+"""A consumer group that has subscribed to a topic has a position in each of its queues."""
+
+GAPS: Final = 7
+"""Offsets and positions leave a gap after the log may have lost acknowledged entries."""
+
+LOST_CHUNKS: Final = 7
+"""An operator can give up a chunk that cannot be read."""
+
+TOPIC_GUARDS: Final = 7
+"""A deletion is declined only by changes that concern its own topic."""
+
+HIGHEST: Final = 7
 """The highest level that this build supports."""
 
 

@@ -32,8 +32,8 @@ from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 
 MAGIC: Final = b"DLEDGMS\0"
-VERSION: Final = 8
-VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8)
+VERSION: Final = 9
+VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
 # version 5 added feature levels above 1, and version 6 added suspended messages. Version 7 added
 # the keys of popped messages, and lite topics. Version 8 added the archive and users' quotas.
@@ -45,6 +45,7 @@ _FORMAT_BY_FEATURE_LEVEL: Final = {
     4: (7, SectionKind.LITE_SUBSCRIPTIONS),
     5: (7, SectionKind.LITE_SUBSCRIPTIONS),
     6: (8, SectionKind.USER_QUOTAS),
+    7: (9, max(SectionKind)),
 }
 """The snapshot version and last section kind to write at each feature level."""
 
