@@ -8,6 +8,7 @@ See also: `app` creates the handlers and tasks, and `effects` reacts to applied 
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import structlog
@@ -86,10 +87,10 @@ class BrokerContext:
         *,
         store_host: bytes,
         state: ReplicatedState,
-        queues: ConsumeQueues,
-        ledger: Ledger,
+        queue_files: QueueFiles,
+        make_ledger: Callable[[BrokerStateMachine], Ledger],
         deduplication_cache: DeduplicationCache | None = None,
-        deduplication_loader: DeduplicationLoader | None = None,
+        on_deduplication_loaded: Callable[[], None] | None = None,
         log_reader: LogReader | None = None,
         leadership: Leadership | None = None,
         cold_reads: ColdReads | None = None,
@@ -109,12 +110,23 @@ class BrokerContext:
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
 
         # The replicated log and the state derived from it.
-        self.ledger = ledger
         self.state = state
-        self.queues = queues
+        self.archive = MemberArchive(self)
+        self.queues = queues = ConsumeQueues(
+            queue_files, archive=ArchivedQueues(state, self.archive)
+        )
+        self.ledger = ledger = make_ledger(BrokerStateMachine(state, queues))
         self.lite_index = LiteIndex(state.lite_topics, queues)
         self.deduplication_cache = deduplication_cache  # None if deduplication is disabled.
-        self.deduplication_loader = deduplication_loader
+        self.deduplication_loader: DeduplicationLoader | None = None
+        if deduplication_cache is not None and on_deduplication_loaded is not None:
+            self.deduplication_loader = DeduplicationLoader(
+                cache=deduplication_cache,
+                age_max_ms=config.deduplication_s * 1000,
+                ledger=ledger,
+                host=environment.host,
+                on_loaded=on_deduplication_loaded,
+            )
 
         # Reading messages.
         self.log_reader = log_reader or LogReader(ledger)  # For positions supplied by clients.
@@ -122,8 +134,6 @@ class BrokerContext:
         self.reader = MessageReader(self.indexed_reader)
         self.stored_times = StoredTimes(queues, self.reader, environment.host)
         self.cold_reads = cold_reads or ColdReads(self.flush, environment.host)
-        self.archive = MemberArchive(self)
-        queues.archive = ArchivedQueues(state, self.archive)
 
         # Clients and their long polls.
         self.client_table = ClientTable()
@@ -310,36 +320,24 @@ def open_context(
     """
     settings = LiveSettings(start=config, files=environment.files, host=environment.host)
     config = settings.config
-    state = ReplicatedState()
-    queues = ConsumeQueues(QueueFiles(config.data_dir / DIRECTORY_NAME, queue_files_max()))
-    ledger = Ledger(
-        config.ledger_config(),
-        BrokerStateMachine(state, queues),
-        perform=perform,
-        files=environment.files,
-        host=environment.host,
-        peer_acceptor=peer_acceptor,
-    )
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None
-    loader = None
-    if cache is not None:
-        loader = DeduplicationLoader(
-            cache=cache,
-            age_max_ms=config.deduplication_s * 1000,
-            ledger=ledger,
-            host=environment.host,
-            on_loaded=on_deduplication_loaded,
-        )
     name, port = split_address(config.routed_address, owner=config.node)
     return BrokerContext(
         settings,
         environment,
         store_host=pack_host(address_of(name), port),
-        state=state,
-        queues=queues,
-        ledger=ledger,
+        state=ReplicatedState(),
+        queue_files=QueueFiles(config.data_dir / DIRECTORY_NAME, queue_files_max()),
+        make_ledger=partial(
+            Ledger,
+            config.ledger_config(),
+            perform=perform,
+            files=environment.files,
+            host=environment.host,
+            peer_acceptor=peer_acceptor,
+        ),
         deduplication_cache=cache,
-        deduplication_loader=loader,
+        on_deduplication_loaded=on_deduplication_loaded,
     )
 
 

@@ -17,7 +17,6 @@ from dledger_py.broker.errors import (
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.request_checks import known_topic
-from dledger_py.broker.store.archived_units import offsets_of
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_groups import (
@@ -84,7 +83,7 @@ class BlockedGroupHandler:
         broker, offset = self.broker, group.first_offset
         try:
             unit = broker.queues.range(group.topic, group.queue_id, offset, 1)
-            if offset not in offsets_of(unit, offset):
+            if offset not in unit.offsets:
                 return None
             properties: Mapping[str, str] = await wait_for_read(
                 lambda *, nowait: next(broker.reader.read_properties(unit, nowait=nowait)),

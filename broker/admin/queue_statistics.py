@@ -22,7 +22,6 @@ from dledger_py.broker.request_checks import check_has_queue_offsets, known_queu
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.broker.store.archived_units import ArchivedUnits, offsets_of
 from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
@@ -229,8 +228,8 @@ class QueueStatisticsHandler:
         offset = request.index
         while len(entries) < limit:  # The entries may be in several chunks and in the log.
             units = broker.queues.range(topic.name, request.queue_id, offset, limit - len(entries))
-            entries += zip(offsets_of(units, offset), UNIT.iter_unpack(units), strict=True)
-            if not isinstance(units, ArchivedUnits):
+            entries += zip(units.offsets, UNIT.iter_unpack(units.data), strict=True)
+            if units.next_offset == offset:
                 break
             offset = units.next_offset
         if not entries:

@@ -58,7 +58,6 @@ from dledger_py.broker.original_topics import is_retry_topic_of, may_hold_messag
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.resets import Reset
-from dledger_py.broker.store.archived_units import ArchivedUnits, end_of
 from dledger_py.broker.store.cold_reads import threads_for
 from dledger_py.broker.store.message_reader import (
     BYTES_MAX,
@@ -66,6 +65,7 @@ from dledger_py.broker.store.message_reader import (
     FetchedRecords,
     matching_indexes,
 )
+from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.pull import (
     CARRIES_SUBSCRIPTION,
@@ -304,24 +304,19 @@ class PullHandler:
         units = broker.queues.range(
             topic, queue_id, offset, limit if message_filter is None else SCANNED_MAX
         )
-        if not units and isinstance(units, ArchivedUnits):  # There is a gap up to the log.
+        if not units.data:  # The offset is in a gap.
             self._run(evolve(pull, offset=units.next_offset))
             return
         read: Callable[..., FetchedRecords]
         if isinstance(message_filter, SqlFilter):
-            read = partial(self._select, units, offset, message_filter, limit)
+            read = partial(self._select, units, message_filter, limit)
         else:
             indexes = matching_indexes(units, message_filter)
             if not indexes:
-                self._respond_empty(pull, RETRY, NO_MATCH, end_of(units, offset))
+                self._respond_empty(pull, RETRY, NO_MATCH, units.next_offset)
                 return
             read = partial(
-                broker.reader.read,
-                units,
-                offset,
-                indexes,
-                messages_max=limit,
-                bytes_max=BYTES_MAX,
+                broker.reader.read, units, indexes, messages_max=limit, bytes_max=BYTES_MAX
             )
 
         try:
@@ -340,18 +335,17 @@ class PullHandler:
             return
         self._respond(pull, result)
 
-    def _on_read_failed(self, pull: _Pull, units: bytes, error: Exception) -> None:
+    def _on_read_failed(self, pull: _Pull, units: Units, error: Exception) -> None:
         """Read again if the messages were archived or rewritten during the read."""
         request = pull.request
-        if self.broker.queues.has_moved(request.topic, request.queue_id, pull.offset, units):
+        if self.broker.queues.has_moved(request.topic, request.queue_id, units):
             self._run_or_refuse(pull)
         else:
             pull.deferred.refuse(error)
 
     def _select(
         self,
-        units: bytes,
-        offset: int,
+        units: Units,
         message_filter: SqlFilter,
         messages_max: int,
         *,
@@ -365,7 +359,6 @@ class PullHandler:
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         return broker.reader.select(
             units,
-            offset,
             message_filter.matches,
             messages_max=messages_max,
             is_enough=lambda: nowait and broker.monotonic_ms() >= until_ms,
@@ -521,7 +514,7 @@ class PullHandler:
         """
         try:
             units = self.broker.queues.range(request.topic, request.queue_id, offset, SCANNED_MAX)
-            result = self._select(units, offset, message_filter, 1, nowait=True)
+            result = self._select(units, message_filter, 1, nowait=True)
         except (BlockingIOError, Refused):
             return True, offset
         if result.messages or not units:

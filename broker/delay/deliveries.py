@@ -33,7 +33,7 @@ from attrs import define, field, frozen
 from dledger_py import native
 from dledger_py.broker.delay.delayed_records import PACKED_SIZE_PROPERTY, unpack_record
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.formats import UNIT, UNIT_LOCATION
+from dledger_py.broker.formats import UNIT
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.commands.delays import encode_move
@@ -47,7 +47,7 @@ from dledger_py.broker.state.timer_wheel import (
     longest_wait_ms,
     queue_for_time,
 )
-from dledger_py.broker.store.archived_units import ArchivedUnits, offsets_of
+from dledger_py.broker.store.units import Units
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, tags_code
 
@@ -95,9 +95,7 @@ class _DueRange:
 
     queue: Queue
     first_offset: int
-    units: bytes
-    units_offset: int
-    """The offset from which `units` were looked up."""
+    units: Units
     count: int
     """The number of leading units that are due."""
     next_offset: int
@@ -146,7 +144,7 @@ class Deliveries(Scheduler[Queue]):
                 first = max(cursor, broker.state.queues.min_offset(topic, queue_id))
                 unit = broker.queues.range(topic, queue_id, first, 1)
                 if unit:
-                    positions.append(UNIT_LOCATION.unpack(unit)[0])
+                    positions.append(unit.location()[0])
         return min(positions, default=None)
 
     def statistics(self) -> DeliveryStatistics:
@@ -198,22 +196,19 @@ class Deliveries(Scheduler[Queue]):
     def _due_ms_at(self, queue: Queue, offset: int) -> int | None:
         """Return the due time of the message at this offset, or None if it does not exist."""
         try:
-            _offset, unit = self._units_from(queue, offset, 1)
+            unit = self._units_from(queue, offset, 1)
         except ArchiveUnavailable:
             return self.broker.now_ms() + UNAVAILABLE_MS
         if not unit:
             return None
-        due_ms: int = UNIT.unpack(unit)[2]
+        due_ms: int = UNIT.unpack(unit.data)[2]
         return self._corrected_due_ms(queue, due_ms)
 
-    def _units_from(self, queue: Queue, offset: int, limit: int) -> tuple[int, bytes]:
-        """Look up the next messages that still exist. Also return where the lookup started."""
+    def _units_from(self, queue: Queue, offset: int, limit: int) -> Units:
+        """Look up the next messages that still exist."""
         queues = self.broker.queues
-        offset = max(offset, queues.min_offset(*queue))
-        units = queues.range(*queue, offset, limit)
-        if not units and isinstance(units, ArchivedUnits):
-            return units.next_offset, queues.range(*queue, units.next_offset, limit)
-        return offset, units
+        units = queues.range(*queue, max(offset, queues.min_offset(*queue)), limit)
+        return units or queues.range(*queue, units.next_offset, limit)
 
     def _corrected_due_ms(self, queue: Queue, due_ms: int) -> int:
         """Return the due time, corrected if it was computed from a fast clock."""
@@ -225,12 +220,12 @@ class Deliveries(Scheduler[Queue]):
         broker = self.broker
         first = broker.state.moves.cursor(*queue)
         try:
-            offset, units = self._units_from(queue, first, MESSAGES_MAX)
+            units = self._units_from(queue, first, MESSAGES_MAX)
         except ArchiveUnavailable as error:
             self._on_read_failed(queue, error)
             return
         count = size = 0
-        for _position, record_size, due_ms in UNIT.iter_unpack(units):
+        for _position, record_size, due_ms in UNIT.iter_unpack(units.data):
             size += record_size
             is_due = due_ms <= now_ms or self._corrected_due_ms(queue, due_ms) <= now_ms
             if not is_due or (count and size > BYTES_MAX):
@@ -241,8 +236,8 @@ class Deliveries(Scheduler[Queue]):
             return
         self._has_moved = True
         self._has_backlog |= count == MESSAGES_MAX or size > BYTES_MAX
-        next_offset = offsets_of(units, offset)[count - 1] + 1
-        due_range = _DueRange(queue, first, units, offset, count, next_offset)
+        next_offset = units.offsets[count - 1] + 1
+        due_range = _DueRange(queue, first, units, count, next_offset)
         self._unproposed_offsets[queue] = first
         broker.cold_reads.read(
             partial(self._read, due_range),
@@ -268,7 +263,6 @@ class Deliveries(Scheduler[Queue]):
         """
         return self.broker.reader.read(
             due_range.units,
-            due_range.units_offset,
             range(due_range.count),
             messages_max=due_range.count,
             bytes_max=1 << 62,

@@ -31,7 +31,6 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX, KeyedClaim, offsets_to_runs
-from dledger_py.broker.store.archived_units import end_of, offsets_of
 from dledger_py.remoting.wire.properties import SHARDING_KEY
 
 KEYED_MESSAGES_TOTAL_MAX: Final = 100_000
@@ -138,7 +137,7 @@ class KeyedSelection:
         if self._is_satisfied() or room <= 0:
             return
         for offset, properties in self._following_messages():
-            self._next_offset = offset  # Archived messages may have gaps.
+            self._next_offset = offset  # The offsets may have gaps.
             if matches(self.query.message_filter, properties):
                 key = key_of(properties)
                 if key not in self._free and len(self._free) >= self._keys_max:
@@ -162,10 +161,10 @@ class KeyedSelection:
         (_group, topic, queue_id), first = self.query.key, self.first_offset
         units = self.broker.queues.range(topic, queue_id, first, LOOK_AHEAD_STEP)
         if not units:
-            self._next_offset = end_of(units, first)
+            self._next_offset = units.next_offset
         reader = self.query.reader or self.broker.reader
         messages = reader.read_properties(units, nowait=True)
-        return zip(offsets_of(units, first), messages, strict=False)
+        return zip(units.offsets, messages, strict=False)
 
     def _selected(self, bytes_max: int) -> SelectedMessages:
         query, index = self.query, self.broker.queues

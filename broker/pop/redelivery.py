@@ -25,7 +25,6 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.original_topics import origin_digest, retried_topic, with_retried_topic
 from dledger_py.broker.pop.selected import UNAVAILABLE_MS, Span, read_spans, spans_of
@@ -128,7 +127,7 @@ class Redelivery(Scheduler[PopKey]):
                 continue
             offset = max(offset, broker.state.queues.min_offset(topic, queue_id))
             if offset < queue.next_offset and (unit := index.range(topic, queue_id, offset, 1)):
-                positions.append(UNIT_LOCATION.unpack(unit)[0])
+                positions.append(unit.location()[0])
         return min(positions, default=None)
 
     def statistics(self) -> RedeliveryStatistics:

@@ -10,8 +10,8 @@ from attrs import define, field, frozen
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state.pops import Claim, PopKey, Run, offsets_to_runs, runs_to_offsets
-from dledger_py.broker.store.archived_units import ArchivedUnits, end_of, offsets_of
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
+from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.pop import Origin
 
 RECHECK_MS: Final = 200
@@ -28,7 +28,7 @@ class QueueIndex(Protocol):
 
     def min_offset(self, topic: str, queue_id: int) -> int: ...
     def next_offset(self, topic: str, queue_id: int) -> int: ...
-    def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes: ...
+    def range(self, topic: str, queue_id: int, offset: int, limit: int) -> Units: ...
 
 
 class QueueQuery(NamedTuple):
@@ -51,8 +51,7 @@ class QueueQuery(NamedTuple):
 class Span(NamedTuple):
     """The index entries for consecutive messages, some of which were selected."""
 
-    first_offset: int
-    units: bytes
+    units: Units
     chosen: Sequence[int]
     """The indexes of the selected units."""
 
@@ -86,7 +85,7 @@ class SelectedMessages:
     @property
     def is_archived(self) -> bool:
         """Whether any of the records are in the archive."""
-        return bool(self.spans) and isinstance(self.spans[0].units, ArchivedUnits)
+        return bool(self.spans) and self.spans[0].units.chunks is not None
 
     def read(self, reader: MessageReader, *, nowait: bool) -> bytes:
         """Return the encoded records. See `MessageReader.read` for blocking and exceptions."""
@@ -124,10 +123,10 @@ class Cursor:
     message_filter: MessageFilter = None
 
 
-def unit_sizes(units: bytes, indexes: Sequence[int]) -> list[int]:
+def unit_sizes(units: Units, indexes: Sequence[int]) -> list[int]:
     """Return the sizes of the records that the units at these indexes refer to."""
-    unpack, step = UNIT_LOCATION.unpack_from, UNIT.size
-    return [unpack(units, index * step)[1] for index in indexes]
+    unpack, step, data = UNIT_LOCATION.unpack_from, UNIT.size, units.data
+    return [unpack(data, index * step)[1] for index in indexes]
 
 
 def spans_of(index: QueueIndex, key: PopKey, runs: Sequence[Run]) -> list[Span]:
@@ -138,9 +137,9 @@ def spans_of(index: QueueIndex, key: PopKey, runs: Sequence[Run]) -> list[Span]:
         offset, end = first, first + count
         while offset < end:  # A run may continue in another chunk, or in the log.
             units = index.range(topic, queue_id, offset, end - offset)
-            if found := bisect_left(offsets_of(units, offset), end):
-                spans.append(Span(offset, units, range(found)))
-            offset = max(end_of(units, offset), offset + 1)
+            if found := bisect_left(units.offsets, end):
+                spans.append(Span(units, range(found)))
+            offset = max(units.next_offset, offset + 1)
     return spans
 
 
@@ -149,7 +148,6 @@ def read_spans(reader: MessageReader, spans: Sequence[Span], *, nowait: bool) ->
     return b"".join(
         reader.read(
             span.units,
-            span.first_offset,
             span.chosen,
             messages_max=len(span.chosen),
             bytes_max=_NO_BYTE_LIMIT,
@@ -169,8 +167,7 @@ def leading_offsets(
     """
     sizes: dict[int, int] = {}
     for span in spans_of(index, key, offsets_to_runs(sorted(offsets))):
-        found = offsets_of(span.units, span.first_offset)
-        sizes.update(zip(found, unit_sizes(span.units, span.chosen), strict=False))
+        sizes.update(zip(span.units.offsets, unit_sizes(span.units, span.chosen), strict=False))
     if missing := list(takewhile(lambda offset: offset not in sizes, offsets)):
         return missing, True
     total = 0

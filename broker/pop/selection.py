@@ -42,8 +42,8 @@ from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import Claim, KeyedClaim, PopKey, PopQueue, offsets_to_runs
-from dledger_py.broker.store.archived_units import ArchivedUnits, end_of, offsets_of
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader, matching_indexes
+from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import BATCH_BYTES_MAX, FROM_FIRST, Origin
 from dledger_py.remoting.wire.message import decode_records
@@ -185,7 +185,7 @@ class PopSelection:
         units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
         message_filter = query.message_filter
         assert isinstance(message_filter, SqlFilter)
-        return lambda: reader.select(units, offset, message_filter.matches)
+        return lambda: reader.select(units, message_filter.matches)
 
     def count_left(self, query: QueueQuery) -> int:
         """Count the messages in a queue that have not been delivered to the consumer group yet."""
@@ -340,13 +340,11 @@ class PopSelection:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
         units = self._index(query.key).range(topic, queue_id, scanned_to, scan_count)
-        if isinstance(units, ArchivedUnits):
-            if not units:
-                return self._skip_to(query, offset, units.next_offset)
+        if not units.data and units.next_offset > scanned_to:  # The offset is in a gap.
+            return self._skip_to(query, offset, units.next_offset)
+        if units.chunks is not None:
             units = units.before(units.offsets[0] + OFFSET_SPREAD_MAX)
-        selected_indexes, next_offset, fetched = self._apply_filter(
-            query, units, scanned_to, limit, bytes_max
-        )
+        selected_indexes, next_offset, fetched = self._apply_filter(query, units, limit, bytes_max)
         if not selected_indexes:
             # Skip non-matching retries now. The skip that is proposed at the end of a pop's wait
             # does not cover retries.
@@ -356,7 +354,7 @@ class PopSelection:
             cursor = self._cursor(query.key)
             cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
             return None
-        offsets = [*map(offsets_of(units, scanned_to).__getitem__, selected_indexes)]
+        offsets = [*map(units.offsets.__getitem__, selected_indexes)]
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
@@ -364,7 +362,7 @@ class PopSelection:
             next_offset=next_offset,
             runs=offsets_to_runs(offsets),
         )
-        span = Span(scanned_to, units, selected_indexes)
+        span = Span(units, selected_indexes)
         return SelectedMessages(
             key=query.key,
             origin=query.origin,
@@ -376,7 +374,7 @@ class PopSelection:
         )
 
     def _apply_filter(
-        self, query: QueueQuery, units: bytes, offset: int, limit: int, bytes_max: int
+        self, query: QueueQuery, units: Units, limit: int, bytes_max: int
     ) -> tuple[Sequence[int], int, FetchedRecords | None]:
         """Apply the filter and the limits to the units.
 
@@ -384,12 +382,11 @@ class PopSelection:
         they had to be read.
         """
         broker, message_filter = self.broker, query.message_filter
-        offsets = offsets_of(units, offset)
+        offsets = units.offsets
         if isinstance(message_filter, SqlFilter):
             until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
             fetched = (query.reader or broker.reader).select(
                 units,
-                offset,
                 message_filter.matches,
                 messages_max=limit,
                 bytes_max=bytes_max,
@@ -403,7 +400,7 @@ class PopSelection:
         selected_indexes = _truncate_to_limits(units, indexes, limit, bytes_max)
         if len(selected_indexes) < len(indexes):
             return selected_indexes, offsets[selected_indexes[-1]] + 1, None
-        return selected_indexes, end_of(units, offset), None
+        return selected_indexes, units.next_offset, None
 
     def _select_released(
         self, query: QueueQuery, queue: PopQueue, limit: int, bytes_max: int
@@ -444,7 +441,7 @@ def _is_lite(key: PopKey) -> bool:
 
 
 def _truncate_to_limits(
-    units: bytes, indexes: Sequence[int], limit: int, bytes_max: int
+    units: Units, indexes: Sequence[int], limit: int, bytes_max: int
 ) -> Sequence[int]:
     """Return the longest prefix of the indexes that fits the limits (at least one index)."""
     indexes = indexes[:limit]

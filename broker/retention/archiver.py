@@ -25,7 +25,6 @@ from attrs import define, evolve, frozen
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
-from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.retention.copier import ChunkTooLarge, Copier
 from dledger_py.broker.retention.rules import Cuts, Rules, TopicCut
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
@@ -168,7 +167,7 @@ class Archiver:
                 queues.append(QueueTrim(topic, queue_id, first, end, archived))
                 if archived:
                     unit = broker.queues.range(topic, queue_id, archived[0][0], 1)
-                    first_copied = min(first_copied, UNIT_LOCATION.unpack(unit)[0])
+                    first_copied = min(first_copied, unit.location()[0])
             if queues:
                 topics.append(
                     _TopicTrim(

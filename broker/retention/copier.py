@@ -26,6 +26,7 @@ from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.broker.store.message_reader import MessageReader
+from dledger_py.broker.store.units import Units
 from dledger_py.storage.chunk_format import CHUNK_BYTES_MAX, ChunkBuilder, decode_numbers
 
 SLICE_BYTES: Final = 256 * 1024
@@ -70,7 +71,10 @@ class Window:
             return records
         count = len(units) // UNIT.size
         fetched = MessageReader(self).read(
-            units, first_offset, range(count), messages_max=count, bytes_max=len(self.data)
+            Units.in_log(units, first_offset),
+            range(count),
+            messages_max=count,
+            bytes_max=len(self.data),
         )
         return fetched.body
 
@@ -165,10 +169,9 @@ class Copier:
     def _units(self, cursor: _Cursor, count: int) -> bytes:
         broker, offset = self.broker, cursor.ranges[0][0]
         in_log = offset >= broker.state.queues.min_offset(cursor.topic, cursor.queue_id)
-        units = broker.queues.range(cursor.topic, cursor.queue_id, offset, count) if in_log else b""
-        if not units:
-            raise MessagesTrimmed
-        return units
+        if in_log and (units := broker.queues.range(cursor.topic, cursor.queue_id, offset, count)):
+            return units.data
+        raise MessagesTrimmed
 
     async def _spend(self, size_bytes: int) -> None:
         self._budget_bytes -= size_bytes

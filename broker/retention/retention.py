@@ -41,7 +41,6 @@ from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
-from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.archiver import Archiver, TrimDelayed
 from dledger_py.broker.retention.rules import Rules
@@ -315,7 +314,7 @@ class Retention(SupervisedTask):
             is_lite = topic.startswith(QUEUE_NAME_PREFIX)
             offset = queue.first_needed_offset(now_ms) if is_lite else None
             if offset is not None and (unit := broker.lite_index.range(topic, queue_id, offset, 1)):
-                positions.append(UNIT_LOCATION.unpack(unit)[0])
+                positions.append(unit.location()[0])
         if not positions:
             return None
         lowest = broker.ledger.log.end_position - int(limit_bytes * (1 + LITE_MARGIN))

@@ -12,7 +12,6 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.tables import Tables
-from dledger_py.storage.chunk_format import decode_numbers
 
 BLOCK_UNITS: Final = 4096
 """The number of messages whose total size is cached as one value. Adding them up takes 0.1 ms."""
@@ -67,8 +66,7 @@ class LogSizes:
             if count == BLOCK_UNITS and number in blocks:
                 total += blocks[number]
             else:
-                units = self.broker.queues.range(topic, queue_id, offset, count)
-                sizes = decode_numbers("I", units)[2::5]  # A unit has five 4-byte words.
+                sizes = self.broker.queues.range(topic, queue_id, offset, count).sizes()
                 total += (block_bytes := sum(sizes))
                 if len(sizes) == BLOCK_UNITS:
                     blocks[number] = block_bytes

@@ -20,7 +20,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import SearchAborted
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.state.archive import Chunk
-from dledger_py.broker.store.archived_units import offsets_of
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.stored_records import KeyQuery
 from dledger_py.remoting.commands.queries import ANY_TOPIC
@@ -118,8 +117,8 @@ class ArchivedKeySearch:
         await trio.lowlevel.checkpoint()
         broker, (position, topic, queue_id, offset) = self.broker, candidate
         unit = broker.queues.range(topic, queue_id, offset, 1)
-        if offset not in offsets_of(unit, offset) or UNIT_LOCATION.unpack(unit)[0] != position:
+        if offset not in unit.offsets or unit.location()[0] != position:
             return None
-        read = partial(broker.reader.read, unit, offset, (0,))
+        read = partial(broker.reader.read, unit, (0,))
         record: bytes = (await wait_for_read(read, broker.run_in_thread)).body
         return record if self.query.matches_record(decode_record(record)) else None

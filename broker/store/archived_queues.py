@@ -14,12 +14,13 @@ from itertools import chain, islice
 from typing import Final
 
 from attrs import define
+from msgspec.structs import replace
 
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.store.archived_units import ArchivedUnits, ChunkPart, ChunkStore
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, Read
+from dledger_py.broker.store.units import ChunkPart, Chunks, ChunkStore, Units
 from dledger_py.remoting.wire.message import decode_record
 
 CHUNKS_PER_LOOKUP_MAX: Final = 32
@@ -40,13 +41,10 @@ class ArchivedQueues:
         first = self.state.archive.first_offset(topic, queue_id)
         return log_offset if first is None else min(first, log_offset)
 
-    def range(self, topic: str, queue_id: int, offset: int, limit: int, log_offset: int) -> bytes:
-        """Return the units of up to `limit` messages from `offset` on, but none from the log.
-
-        The result is `ArchivedUnits`, unless `offset` is lower than the first readable offset.
-        """
+    def range(self, topic: str, queue_id: int, offset: int, limit: int, log_offset: int) -> Units:
+        """Return the units of up to `limit` messages from `offset` on, but none from the log."""
         if offset < self.min_offset(topic, queue_id, log_offset) or limit <= 0:
-            return b""
+            return Units(b"", (), offset)
         found: list[tuple[Sequence[int], bytes]] = []
         parts: list[ChunkPart] = []
         count = 0
@@ -65,20 +63,15 @@ class ArchivedQueues:
             parts.append(ChunkPart(chunk, count, count + len(offsets)))
             count += len(offsets)
         offsets = found[0][0] if len(found) == 1 else [*chain(*(part[0] for part in found))]
-        result = ArchivedUnits.of(
-            b"".join(part[1] for part in found),
-            store=self.store,
-            queue_id=queue_id,
-            offsets=offsets,
-            next_offset=offsets[-1] + 1 if offsets else log_offset,
-            parts=parts,
-        ).before(log_offset)
-        result.next_offset = min(result.next_offset, log_offset)
-        return result
+        data = b"".join(part[1] for part in found)
+        next_offset = offsets[-1] + 1 if offsets else log_offset
+        chunks = Chunks(self.store, queue_id, parts)
+        result = Units(data, offsets, next_offset, chunks).before(log_offset)
+        return replace(result, next_offset=min(result.next_offset, log_offset))
 
-    def is_current(self, units: ArchivedUnits) -> bool:
-        """Check that no chunk of these units has been replaced or dropped since the lookup."""
-        return all(part.chunk.id in self.state.archive for part in units.parts)
+    def is_current(self, chunks: Chunks) -> bool:
+        """Check that none of these chunks has been replaced or dropped since the lookup."""
+        return all(part.chunk.id in self.state.archive for part in chunks.parts)
 
     def first_since(self, topic: str, queue_id: int, time_ms: int) -> int | None:
         """Return the offset of the first message stored at or after this time, or None."""

@@ -28,12 +28,12 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py import native
-from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNITS_PER_FILE, queue_file_name
+from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.archived_queues import ArchivedQueues
-from dledger_py.broker.store.archived_units import ArchivedUnits
 from dledger_py.broker.store.checkpoints import OffsetRange, QueueCheckpoint, resume
 from dledger_py.broker.store.queue_files import QueueFiles
+from dledger_py.broker.store.units import Units
 
 TAIL_UNITS_MAX: Final = 512  # A full tail is written as one 10 KiB block.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -93,8 +93,8 @@ class ConsumeQueues:
     _files: QueueFiles
     tail_units_max: int = TAIL_UNITS_MAX
     tails_bytes_max: int = TAILS_BYTES_MAX
-    archive: ArchivedQueues | None = field(default=None, init=False)
-    """The older messages. The broker's context sets this attribute."""
+    archive: ArchivedQueues | None = field(default=None, kw_only=True)
+    """The older messages. Tools that only build or check the index have no archive."""
     _topics: dict[str, dict[int, ConsumeQueue]] = field(factory=dict, init=False)
     _unflushed_queues: dict[tuple[str, int], ConsumeQueue] = field(factory=dict, init=False)
     """The queues that have a tail, oldest tail first."""
@@ -224,11 +224,8 @@ class ConsumeQueues:
         while self._tail_bytes > self.tails_bytes_max:
             self._flush(*next(iter(self._unflushed_queues)))
 
-    def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
+    def range(self, topic: str, queue_id: int, offset: int, limit: int) -> Units:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
-
-        The result for an archived offset is `ArchivedUnits`. It skips gaps, and may be short or
-        even empty although later messages exist, so continue at `archived_units.end_of`.
 
         **Blocks** if a page of the file is not in the page cache.
 
@@ -238,20 +235,15 @@ class ConsumeQueues:
         if queue is None or not queue.min_offset <= offset < queue.next_offset:
             if queue is not None and offset < queue.min_offset and self.archive is not None:
                 return self.archive.range(topic, queue_id, offset, limit, queue.min_offset)
-            return b""
+            return Units(b"", (), offset)
         end = min(offset + limit, queue.next_offset)
-        tail_offset = queue.tail_offset
-        tail_start, tail_end = (offset - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
-        if tail_start >= 0:
-            return bytes(queue.tail[tail_start:tail_end])
-        file_units = self._files.read(topic, queue_id, offset, min(end, tail_offset) - offset)
-        return file_units + queue.tail[:tail_end] if tail_end > 0 else file_units
+        return Units(self._read(topic, queue_id, queue, offset, end), range(offset, end), end)
 
-    def has_moved(self, topic: str, queue_id: int, offset: int, units: bytes) -> bool:
+    def has_moved(self, topic: str, queue_id: int, units: Units) -> bool:
         """Check whether the records of `range`'s result have been trimmed or rewritten since."""
-        if isinstance(units, ArchivedUnits):
-            return self.archive is not None and not self.archive.is_current(units)
-        return offset < self.log_bounds(topic, queue_id)[0]
+        if units.chunks is not None:
+            return self.archive is not None and not self.archive.is_current(units.chunks)
+        return units.offsets[0] < self.log_bounds(topic, queue_id)[0]
 
     def begin(self, topic: str, queue_id: int, offset: int) -> None:
         """Add an empty queue that starts at this offset."""
@@ -395,9 +387,16 @@ class ConsumeQueues:
         queues = self._topics.get(topic)
         return queues.get(queue_id) if queues else None
 
+    def _read(self, topic: str, queue_id: int, queue: ConsumeQueue, first: int, end: int) -> bytes:
+        tail_offset = queue.tail_offset
+        tail_start, tail_end = (first - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
+        if tail_start >= 0:
+            return bytes(queue.tail[tail_start:tail_end])
+        file_units = self._files.read(topic, queue_id, first, min(end, tail_offset) - first)
+        return file_units + queue.tail[:tail_end] if tail_end > 0 else file_units
+
     def _position_at(self, topic: str, queue_id: int, offset: int) -> int:
-        position: int = UNIT_LOCATION.unpack(self.range(topic, queue_id, offset, 1))[0]
-        return position
+        return self.range(topic, queue_id, offset, 1).location()[0]
 
     def _append(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> ConsumeQueue:
         queues = self._topics.setdefault(topic, {})

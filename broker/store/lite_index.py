@@ -13,6 +13,7 @@ from dledger_py.broker.formats import UNIT_TAGS_CODE
 from dledger_py.broker.state.lite_topics import MARK_INTERVAL, LiteTopic, LiteTopics
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.store.consume_queues import ConsumeQueues
+from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 
@@ -44,20 +45,20 @@ class LiteIndex:
         marked, index_offset = self.lite_topics.mark(row, blocks[number])
         return marked + 1 - len(list(islice(self._backwards(index_offset), marked + 1)))
 
-    def range(self, topic: str, queue_id: int, offset: int, limit: int) -> bytes:
+    def range(self, topic: str, queue_id: int, offset: int, limit: int) -> Units:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
 
         **Blocks** if a page of the index is not in the page cache.
         """
         row = self._row(topic, queue_id)
         if row is None or not 0 <= offset < row.next_offset:
-            return b""
+            return Units(b"", (), offset)
         count = min(limit, row.next_offset - offset)
         marked, index_offset = self.lite_topics.mark(row, offset + count - 1)
         units = list(islice(self._backwards(index_offset), marked + 1 - offset))
         if len(units) < marked + 1 - offset:
-            return b""
-        return b"".join(units[::-1][:count])
+            return Units(b"", (), offset)
+        return Units.in_log(b"".join(units[::-1][:count]), offset)
 
     def offset_at(self, row: LiteTopic, index_offset: int) -> int:
         """Return the offset of a lite topic's first message at or after an untrimmed index
@@ -89,13 +90,13 @@ class LiteIndex:
         """Follow the link of one unit."""
         if index_offset is None or not (unit := self.queues.range(LITE_INDEX, 0, index_offset, 1)):
             return None
-        (link,) = UNIT_TAGS_CODE.unpack(unit)
+        (link,) = UNIT_TAGS_CODE.unpack(unit.data)
         return index_offset - link if link else None
 
     def _backwards(self, index_offset: int | None) -> Iterator[bytes]:
         """Yield a lite topic's units from this one back to the first that is still stored."""
         while index_offset is not None:
-            unit = self.queues.range(LITE_INDEX, 0, index_offset, 1)
+            unit = self.queues.range(LITE_INDEX, 0, index_offset, 1).data
             if not unit:
                 return
             yield unit

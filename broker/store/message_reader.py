@@ -5,7 +5,7 @@ physical offset are blank in the log, and are filled in here. At least one messa
 if it exceeds the size limit. Records that are close together are fetched with a single read. No
 state is kept between calls, so a call that would block can be retried in a worker thread.
 
-See also: `consume_queues` finds the units, `archived_units` reads the records in chunks,
+See also: `consume_queues` finds the units, `units` reads the records in chunks,
 `dledger_py.remoting.wire.message` parses records, and `filters` matches their properties.
 """
 
@@ -22,8 +22,8 @@ from dledger_py import native
 from dledger_py.actors import FailStop
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNIT_TAGS_CODE
-from dledger_py.broker.store.archived_units import GAP_BYTES_MAX, ArchivedUnits, end_of, offsets_of
 from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
+from dledger_py.broker.store.units import GAP_BYTES_MAX, ArchivedRecords, Units
 from dledger_py.ledger.errors import Reopen, as_fail_stop
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.remoting.wire import properties
@@ -108,8 +108,7 @@ class MessageReader:
 
     def read(
         self,
-        units: bytes,
-        first_offset: int,
+        units: Units,
         selected: Sequence[int],
         *,
         messages_max: int = MESSAGES_MAX,
@@ -126,33 +125,29 @@ class MessageReader:
         **Raises** `Reopen` if the log or the index is corrupt, and `ArchiveUnavailable` if a chunk
         cannot be read.
         """
-        if isinstance(units, ArchivedUnits):
-            count = _count_within(units, selected[:messages_max], bytes_max)
+        offsets = units.offsets
+        if units.chunks is not None:
+            records = ArchivedRecords(units, units.chunks)
+            messages = _count_within(units, selected[:messages_max], bytes_max)
             if self._archived_records is None:
-                body = units.read(selected[:count], nowait=nowait)
+                body = records.read(selected[:messages], nowait=nowait)
             else:
-                body = b"".join(self._read_archived(units, selected[:count], nowait))
-            next_offset = (
-                units.offsets[selected[count]] if count < len(selected) else units.next_offset
-            )
-            return FetchedRecords(body=body, messages=count, next_offset=next_offset)
-        parts = []
-        messages = 0
-        for start, length, numbers in _plan_reads(units, selected, messages_max, bytes_max):
-            buffer = self.log.read_bytes(start, length, nowait=nowait)
-            size = _extract_records(buffer, units, numbers, first_offset)
-            del buffer[size:]
-            parts.append(buffer)
-            messages += len(numbers)
-        next_unit = selected[messages] if messages < len(selected) else len(units) // UNIT.size
-        return FetchedRecords(
-            body=b"".join(parts), messages=messages, next_offset=first_offset + next_unit
-        )
+                body = b"".join(self._read_archived(records, selected[:messages], nowait))
+        else:
+            data, parts, messages = units.data, [], 0
+            for start, length, numbers in _plan_reads(data, selected, messages_max, bytes_max):
+                buffer = self.log.read_bytes(start, length, nowait=nowait)
+                size = _extract_records(buffer, data, numbers, offsets[0])
+                del buffer[size:]
+                parts.append(buffer)
+                messages += len(numbers)
+            body = b"".join(parts)
+        next_offset = offsets[selected[messages]] if messages < len(selected) else units.next_offset
+        return FetchedRecords(body=body, messages=messages, next_offset=next_offset)
 
     def select(
         self,
-        units: bytes,
-        first_offset: int,
+        units: Units,
         matches: Callable[[Mapping[str, str]], bool],
         *,
         messages_max: int = MESSAGES_MAX,
@@ -167,10 +162,10 @@ class MessageReader:
         if its properties do not match. Blocking behaviour and exceptions are the same as for
         `read`.
         """
-        offsets, is_in_log = offsets_of(units, first_offset), not isinstance(units, ArchivedUnits)
+        offsets, is_in_log = units.offsets, units.chunks is None
         parts: list[memoryview] = []
         total = 0
-        next_offset = first_offset if units else end_of(units, first_offset)
+        next_offset = units.next_offset
         for number, (view, start, position, size) in enumerate(self._records(units, nowait)):
             offset = offsets[number]
             if matches(properties.decode(properties_of(view, start, size))):
@@ -185,7 +180,7 @@ class MessageReader:
                 break
         return _join_records(parts, next_offset)
 
-    def read_properties(self, units: bytes, *, nowait: bool = False) -> Iterator[Mapping[str, str]]:
+    def read_properties(self, units: Units, *, nowait: bool = False) -> Iterator[Mapping[str, str]]:
         """Yield the properties of the leading units, until `SELECT_BYTES_MAX` have been read.
 
         Blocking behaviour and exceptions are the same as for `read`.
@@ -193,34 +188,35 @@ class MessageReader:
         for view, start, _position, size in self._records(units, nowait):
             yield properties.decode(properties_of(view, start, size))
 
-    def _records(self, units: bytes, nowait: bool) -> Iterator[tuple[memoryview, int, int, int]]:
+    def _records(self, units: Units, nowait: bool) -> Iterator[tuple[memoryview, int, int, int]]:
         """Yield (buffer, start in the buffer, log position, size) for the leading records."""
-        if isinstance(units, ArchivedUnits):
+        if units.chunks is not None:
+            records = ArchivedRecords(units, units.chunks)
             count = _count_within(units, range(len(units.offsets)), SELECT_BYTES_MAX)
             for first in range(0, count, SELECT_UNITS):
                 batch = range(first, min(first + SELECT_UNITS, count))
-                for record in self._read_archived(units, batch, nowait):
+                for record in self._read_archived(records, batch, nowait):
                     yield memoryview(record), 0, 0, len(record)
             return
-        for start, length, numbers in _plan_all_reads(units):
+        for start, length, numbers in _plan_all_reads(units.data):
             buffer = self.log.read_bytes(start, length, nowait=nowait)
             view = memoryview(buffer)
             for number in numbers:
-                position, size = _unpack_location(units, number * UNIT.size)
+                position, size = units.location(number)
                 if not is_intact(view, position - start, size):
                     raise _corruption_error(position, size, buffer, position - start)
                 yield view, position - start, position, size
 
     def _read_archived(
-        self, units: ArchivedUnits, numbers: Sequence[int], nowait: bool
+        self, records: ArchivedRecords, numbers: Sequence[int], nowait: bool
     ) -> Sequence[bytes]:
         known = self._archived_records
         if known is None:
-            return _split_records(units, numbers, nowait)
-        positions = {number: _unpack_location(units, number * UNIT.size)[0] for number in numbers}
+            return _split_records(records, numbers, nowait)
+        positions = {number: records.units.location(number)[0] for number in numbers}
         if unknown := [number for number in numbers if positions[number] not in known]:
-            records = _split_records(units, unknown, nowait)
-            known.update(zip(map(positions.__getitem__, unknown), records, strict=True))
+            read = _split_records(records, unknown, nowait)
+            known.update(zip(map(positions.__getitem__, unknown), read, strict=True))
         return [known[position] for position in positions.values()]
 
     def stored_ms(self, position: int, *, nowait: bool = False) -> int:
@@ -228,17 +224,16 @@ class MessageReader:
         return store_timestamp_ms(self.log.read_bytes(position, _TIME_HEAD_BYTES, nowait=nowait))
 
 
-def matching_indexes(units: bytes, codes: AbstractSet[int] | None) -> Sequence[int]:
+def matching_indexes(units: Units, codes: AbstractSet[int] | None) -> Sequence[int]:
     """Return the indexes of the units whose tag code is in `codes`, or all if `codes` is None.
 
     A tag code is the sign-extended 32-bit hash of the tag, or 0 if the message has no tag.
     Different tags can have the same hash, so consumers also compare the tag itself.
     """
     if codes is None:
-        return range(len(units) // UNIT.size)
-    return [
-        number for number, (code,) in enumerate(UNIT_TAGS_CODE.iter_unpack(units)) if code in codes
-    ]
+        return range(len(units.offsets))
+    tags_codes = UNIT_TAGS_CODE.iter_unpack(units.data)
+    return [number for number, (code,) in enumerate(tags_codes) if code in codes]
 
 
 class RecordNotCached(Exception):
@@ -270,14 +265,15 @@ class StoredTimes:
         **Raises** `ArchiveUnavailable` if this member lacks such an index.
         """
         unit = self.queues.range(topic, queue_id, offset, 1)
-        if isinstance(unit, ArchivedUnits):
-            return unit.stored_ms() if unit else await self.of(topic, queue_id, unit.next_offset)
         if not unit:
-            return None
+            is_gap = unit.next_offset > offset
+            return await self.of(topic, queue_id, unit.next_offset) if is_gap else None
+        if unit.chunks is not None:
+            return ArchivedRecords(unit, unit.chunks).stored_ms()
         try:
-            return await self._stored_ms(UNIT_LOCATION.unpack(unit)[0])
+            return await self._stored_ms(unit.location()[0])
         except MessagesTrimmed:
-            if not self.queues.has_moved(topic, queue_id, offset, unit):
+            if not self.queues.has_moved(topic, queue_id, unit):
                 raise
             return await self.of(topic, queue_id, offset)
 
@@ -386,15 +382,15 @@ class IndexedReader:
             ) from error
 
 
-def _count_within(units: ArchivedUnits, numbers: Sequence[int], bytes_max: int) -> int:
+def _count_within(units: Units, numbers: Sequence[int], bytes_max: int) -> int:
     """Return how many of these units have records that fit in `bytes_max`. The first one fits."""
     totals = list(accumulate(map(units.sizes().__getitem__, numbers)))
     return min(len(numbers), max(1, bisect_right(totals, bytes_max)))
 
 
-def _split_records(units: ArchivedUnits, numbers: Sequence[int], nowait: bool) -> list[bytes]:
-    body = units.read(numbers, nowait=nowait)
-    places = accumulate(map(units.sizes().__getitem__, numbers), initial=0)
+def _split_records(records: ArchivedRecords, numbers: Sequence[int], nowait: bool) -> list[bytes]:
+    body = records.read(numbers, nowait=nowait)
+    places = accumulate(map(records.units.sizes().__getitem__, numbers), initial=0)
     return [body[start:end] for start, end in pairwise(places)]
 
 

@@ -16,8 +16,8 @@ from dledger_py.broker.produce.half_records import destination_queue
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.transactions import PendingHalfMessage
-from dledger_py.broker.store.archived_units import ArchivedUnits
 from dledger_py.broker.store.message_reader import ReadableLog, corrupt_record
+from dledger_py.broker.store.units import ArchivedRecords
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, decode_record, is_intact
 
@@ -56,8 +56,8 @@ def source_of(broker: BrokerContext, half: PendingHalfMessage) -> ReadableLog:
     """
     if half.queue_offset < broker.state.queues.min_offset(HALF_TOPIC, 0):
         units = broker.queues.range(HALF_TOPIC, 0, half.queue_offset, 1)
-        if isinstance(units, ArchivedUnits):
-            return units
+        if units.chunks is not None:
+            return ArchivedRecords(units, units.chunks)
     return broker.indexed_reader
 
 

@@ -7,11 +7,9 @@ from typing import Final, NamedTuple
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
 from dledger_py.broker.state.lite_topics import LiteTopics
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-from dledger_py.broker.store.archived_units import offsets_of
 from dledger_py.client.messages import Message, as_message
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.lite import lite_queue_name
@@ -73,9 +71,9 @@ class Journal:
             offset = max(self._next_offsets.get(key, 0), broker.queues.min_offset(*key))
             while offset < broker.queues.next_offset(*key):
                 units = broker.queues.range(*key, offset, READ_BATCH_SIZE)
-                count = len(units) // UNIT.size
+                count = len(units)
                 batch = broker.reader.read(
-                    units, offset, range(count), messages_max=count, bytes_max=1 << 62, nowait=False
+                    units, range(count), messages_max=count, bytes_max=1 << 62, nowait=False
                 )
                 records += decode_records(batch.body)
                 offset = self._next_offsets[key] = batch.next_offset
@@ -95,7 +93,7 @@ class Journal:
             return False
         key = copy.queue.topic, copy.queue.queue_id
         offset = copy.queue_offset
-        return offset in offsets_of(broker.queues.range(*key, offset, 1), offset)
+        return offset in broker.queues.range(*key, offset, 1).offsets
 
     def _locate_lite_messages(self, lite_topics: LiteTopics, new_copies: list[Message]) -> None:
         """Record the positions of new copies, counting back from the end of each lite topic."""

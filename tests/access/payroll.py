@@ -89,7 +89,7 @@ def stored_places(broker):
     """Return the topic, queue id, offset and log position of each stored message."""
     for topic in broker.machine.topics.names():
         for queue_id in broker.queues.of_topic(topic):
-            units = UNIT.iter_unpack(broker.queues.range(topic, queue_id, 0, 100))
+            units = UNIT.iter_unpack(broker.queues.range(topic, queue_id, 0, 100).data)
             for offset, (position, _size, _code) in enumerate(units):
                 yield topic, queue_id, offset, position
 

@@ -13,7 +13,6 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.archive import RecordChunk
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.replies import Done
-from dledger_py.broker.store.archived_queues import ArchivedQueues
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.storage.chunk_format import ChunkBuilder
 from dledger_py.storage.chunks import BytesSource, ChunkIndex, ChunkReader
@@ -80,7 +79,7 @@ class ArchiveHarness(WorkQueueHarness):
         super().__attrs_post_init__()
         store: Any = self.chunks
         self.context.archive = store
-        self.queues.archive = ArchivedQueues(self.machine, store)
+        self.queues.archive.store = store
 
     def end_iteration(self) -> None:
         super().end_iteration()
@@ -100,8 +99,8 @@ class ArchiveHarness(WorkQueueHarness):
         builder = ChunkBuilder(topic)
         for offset in offsets:
             unit = self.queues.range(topic, queue_id, offset, 1)
-            body = self.context.reader.read(unit, offset, (0,)).body
-            builder.add(run_of(queue_id, offset, bytes(unit), body))
+            body = self.context.reader.read(unit, (0,)).body
+            builder.add(run_of(queue_id, offset, unit.data, body))
         chunk_id = ChunkId(7, self.machine.archive.highest_id[1] + 1)
         built = builder.finish(chunk_id)
         self.chunks.contents[chunk_id] = b"".join(built.parts)
@@ -120,6 +119,6 @@ class ArchiveHarness(WorkQueueHarness):
         starts = ((topic, queue_id, log_offset),)
         trim = TrimLog(stamped_ms=self.now_ms, index=0, position=0, queues=starts)
         self.ledger.perform(Entry(0, encode_command(trim)), trim.trim(self.machine))
-        for position, size in UNIT_LOCATION.iter_unpack(units):
+        for position, size in UNIT_LOCATION.iter_unpack(units.data):
             self.ledger.data[position : position + size] = bytes(size)
         return ids

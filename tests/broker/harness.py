@@ -26,7 +26,7 @@ from dledger_py.broker.state.groups import standard_groups
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.topics import standard_topics
 from dledger_py.broker.store.cold_reads import ColdReads
-from dledger_py.broker.store.consume_queues import ConsumeQueues
+from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.errors import LedgerError
@@ -322,7 +322,6 @@ class BrokerHarness:
     _opaque: int = 0
 
     def __attrs_post_init__(self) -> None:
-        self.queues = ConsumeQueues.create(self.folder / "consumequeue")
         self.deduplication_cache = DeduplicationCache(self.deduplication_messages)
         self.deduplication_cache.start()
         config = self._config()
@@ -334,6 +333,7 @@ class BrokerHarness:
             config.ledger_config(),
         )
         self.context = context = self._context(config)
+        self.queues = context.queues
         context.clock.synchronise([context.clock.read_wall()], voters=1)
         self.broker = broker = Broker(config, context=context)
         self.routes = context.routes
@@ -386,7 +386,7 @@ class BrokerHarness:
         files = Disk(lambda: self.free_bytes)
         environment = Environment(host=Clock(self), files=files)
         fakes: dict[str, Any] = {
-            "ledger": self.ledger,
+            "make_ledger": lambda _machine: self.ledger,
             "log_reader": self.ledger,
             "leadership": self.leadership,
             "cold_reads": self.cold_reads,
@@ -396,7 +396,7 @@ class BrokerHarness:
             environment,
             store_host=STORE_HOST,
             state=self.machine,
-            queues=self.queues,
+            queue_files=QueueFiles(self.folder / "consumequeue"),
             deduplication_cache=self.deduplication_cache if self.deduplication_messages else None,
             **fakes,
         )

@@ -152,7 +152,7 @@ def test_each_delay_level_delays_by_its_configured_time(harness, level) -> None:
     assert {"UNIQ_KEY": "Ux", "TAGS": "TagA", "REAL_TOPIC": "orders", "REAL_QID": "1"}.items() <= (
         properties_of(record.properties).items()
     )
-    unit = harness.queues.range("orders", 1, 0, 1)
+    unit = harness.queues.range("orders", 1, 0, 1).data
     assert tags_code("TagA") == int.from_bytes(unit[-8:], "big", signed=True)
 
 

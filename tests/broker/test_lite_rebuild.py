@@ -41,5 +41,5 @@ def test_the_rebuilt_index_finds_the_remaining_messages(tmp_path, trimmed, kept,
     rebuild_queues(queues, state, lambda: log[-len(kept) :])
 
     index = LiteIndex(state.lite_topics, queues)
-    units = index.range("%LMQ%$p$a", state.lite_topics.get("p", "a").queue_id, offsets[0], 9)
+    units = index.range("%LMQ%$p$a", state.lite_topics.get("p", "a").queue_id, offsets[0], 9).data
     assert [unit[0] for unit in UNIT.iter_unpack(units)] == positions[-len(offsets) :]

@@ -323,7 +323,7 @@ async def test_a_corrupt_message_stops_the_process(tmp_path) -> None:
         member = await group.wait_leader()
         async with dial(member) as client:
             await send(client, "orders")
-            unit = member.broker.context.queues.range("orders", 0, 0, 1)
+            unit = member.broker.context.queues.range("orders", 0, 0, 1).data
             wrong = UNIT.pack(UNIT_LOCATION.unpack(unit)[0] + 1, UNIT_LOCATION.unpack(unit)[1], 0)
             member.broker.context.queues.index("orders", 0, 1, wrong)
             with pytest.raises((ConnectionLost, ResponseError)):

@@ -86,7 +86,7 @@ def proposable(machine: ReplicatedState, messages) -> list:
 
 
 def units_of(queues: ConsumeQueues, topic: str, queue_id: int, first: int) -> bytes:
-    return queues.range(topic, queue_id, first, 10_000)
+    return queues.range(topic, queue_id, first, 10_000).data
 
 
 def end_of(machine: ReplicatedState, topic: str, queue_id: int) -> EndTransaction | None:

@@ -94,7 +94,7 @@ def test_a_message_sent_back_is_delivered_again_after_a_delay(harness) -> None:
     host, port, position = parse_offset_message_id(found["ORIGIN_MESSAGE_ID"])
     assert ("10.0.0.1", 10911, first.physical_offset) == (host, port, position)
     assert tags_code("TagA") == int.from_bytes(
-        harness.queues.range(RETRY, 0, 0, 1)[-8:], signed=True
+        harness.queues.range(RETRY, 0, 0, 1).data[-8:], signed=True
     )
 
 
@@ -228,7 +228,7 @@ def test_a_dead_letter_is_found_by_its_tag_and_its_dead_letter_time(harness) -> 
 
     assert harness.now_ms == stored(harness, DEAD, 0)[0].store_timestamp_ms
     assert tags_code("TagA") == int.from_bytes(
-        harness.queues.range(DEAD, 0, 0, 1)[-8:], signed=True
+        harness.queues.range(DEAD, 0, 0, 1).data[-8:], signed=True
     )
 
 

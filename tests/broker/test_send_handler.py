@@ -393,7 +393,7 @@ def test_a_malformed_born_host_is_rejected(harness, host) -> None:
 
 def test_the_tag_is_indexed_by_its_java_hash_code(harness) -> None:
     harness.ask(send(properties=properties_text({"TAGS": "TagA"})), b"x")
-    unit = harness.queues.range("orders", 0, 0, 1)
+    unit = harness.queues.range("orders", 0, 0, 1).data
 
     assert tags_code("TagA") == int.from_bytes(unit[12:], "big", signed=True)
 

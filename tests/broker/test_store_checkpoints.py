@@ -156,7 +156,7 @@ class ModelledQueues:
 
     def check(self) -> None:
         for (topic, queue_id), positions in self.model.items():
-            assert units(positions) == self.queues.range(topic, queue_id, 0, 10_000)
+            assert units(positions) == self.queues.range(topic, queue_id, 0, 10_000).data
             assert len(positions) == self.queues.next_offset(topic, queue_id)
 
     def _index(self, topic: str, queue_id: int, positions: list[int]) -> None:
@@ -215,7 +215,7 @@ def test_startup_resumes_from_a_checkpoint(
 
     after = life.reborn(again, saved)
     after.check()
-    assert b"" == again.range("orders", 0, 9, 1)
+    assert b"" == again.range("orders", 0, 9, 1).data
     after.replay(saved)
     after.check()
     assert life.model == after.model
@@ -319,9 +319,9 @@ def test_units_after_the_checkpoint_are_overwritten_in_place(
     again = ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     assert 6 == again.next_offset("orders", 0)
-    assert units([0, 10, 20, 30, 40, 50]) == again.range("orders", 0, 0, 99)
+    assert units([0, 10, 20, 30, 40, 50]) == again.range("orders", 0, 0, 99).data
     again.index("orders", 0, 6, units(list(range(60, 140, 10))))
-    assert units(list(range(0, 140, 10))) == again.range("orders", 0, 0, 99)
+    assert units(list(range(0, 140, 10))) == again.range("orders", 0, 0, 99).data
 
 
 def test_files_created_after_the_checkpoint_are_removed(
@@ -360,7 +360,7 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path, monkeypatch: pytest.Mon
     again = ConsumeQueues.open(tmp_path / "q", reached, snapshot_position=110)
 
     assert (7, 11) == (again.min_offset("orders", 0), again.next_offset("orders", 0))
-    assert units([70, 80, 90, 100]) == again.range("orders", 0, 7, 99)
+    assert units([70, 80, 90, 100]) == again.range("orders", 0, 7, 99).data
 
 
 def test_an_empty_queue_needs_no_file(tmp_path: Path) -> None:
@@ -370,7 +370,7 @@ def test_an_empty_queue_needs_no_file(tmp_path: Path) -> None:
 
     assert 7 == again.next_offset("orders", 0)
     again.index("orders", 0, 7, units([110]))
-    assert units([110]) == again.range("orders", 0, 7, 1)
+    assert units([110]) == again.range("orders", 0, 7, 1).data
 
 
 def truncated(path: Path) -> None:
@@ -414,7 +414,7 @@ def test_files_that_are_too_short_are_rejected_and_left_unchanged(
         ConsumeQueues.open(directory, saved.reached, snapshot_position=saved.snapshot_position)
 
     assert before == sorted(directory.rglob("*"))
-    assert b"" == ConsumeQueues.create(directory).range("orders", 0, 0, 1)
+    assert b"" == ConsumeQueues.create(directory).range("orders", 0, 0, 1).data
 
 
 def test_an_earlier_file_that_is_too_short_is_rejected(
@@ -641,7 +641,7 @@ def test_queues_that_cannot_resume_can_be_rebuilt(tmp_path: Path, life: Modelled
     assert not directory.exists()
     assert (0, 0) == (queues.statistics().queues, queues.statistics().tail_bytes)
     queues.index("orders", 0, 0, units([1] * 5))
-    assert units([1] * 5) == queues.range("orders", 0, 0, 9)
+    assert units([1] * 5) == queues.range("orders", 0, 0, 9).data
     queues.drop("orders")
     assert not (directory / ASIDE_DIRECTORY).exists()
 
@@ -662,7 +662,7 @@ def test_the_open_file_limit_also_applies_after_a_restart(
     assert before == len(os.listdir("/proc/self/fd"))
     again._files.open_files_max = 3
     for queue_id in range(20):
-        assert 5 * UNIT.size == len(again.range("orders", queue_id, 0, 9))
+        assert 5 * UNIT.size == len(again.range("orders", queue_id, 0, 9).data)
         assert again.statistics().open_files <= 3
     again.close()
     assert before == len(os.listdir("/proc/self/fd"))

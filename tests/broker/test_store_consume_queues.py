@@ -43,8 +43,8 @@ def test_units_are_readable_immediately(tmp_path: Path) -> None:
     queues = small_queues(tmp_path)
     queues.index("orders", 2, 0, units(0, 10))
 
-    assert units(0, 10) == queues.range("orders", 2, 0, 32)
-    assert units(10) == queues.range("orders", 2, 1, 32)
+    assert units(0, 10) == queues.range("orders", 2, 0, 32).data
+    assert units(10) == queues.range("orders", 2, 1, 32).data
     assert (0, 2) == (queues.min_offset("orders", 2), queues.next_offset("orders", 2))
     assert [] == list(tmp_path.iterdir())
 
@@ -58,7 +58,7 @@ def test_a_range_may_begin_in_the_file_and_end_in_the_tail(
     queues.index("orders", 0, 5, dense(5, 3))  # These three stay in memory.
 
     count = max(0, min(limit, 8 - offset))
-    assert dense(offset, count) == queues.range("orders", 0, offset, limit)
+    assert dense(offset, count) == queues.range("orders", 0, offset, limit).data
     assert 60 == queues.statistics().tail_bytes
 
 
@@ -66,10 +66,10 @@ def test_reads_outside_a_queue_return_nothing(tmp_path: Path) -> None:
     queues = small_queues(tmp_path)
     queues.index("orders", 0, 0, dense(0, 6))
 
-    assert b"" == queues.range("orders", 0, 6, 1)
-    assert b"" == queues.range("orders", 0, -1, 1)
-    assert b"" == queues.range("orders", 1, 0, 1)
-    assert b"" == queues.range("bills", 0, 0, 1)
+    assert b"" == queues.range("orders", 0, 6, 1).data
+    assert b"" == queues.range("orders", 0, -1, 1).data
+    assert b"" == queues.range("orders", 1, 0, 1).data
+    assert b"" == queues.range("bills", 0, 0, 1).data
     assert (0, 0) == (queues.min_offset("bills", 0), queues.next_offset("bills", 0))
 
 
@@ -80,7 +80,7 @@ def test_indexing_twice_changes_nothing(tmp_path: Path) -> None:
         queues.index("orders", 0, 0, dense(0, 7))
         queues.index("orders", 0, 5, dense(5, 5))
 
-    assert dense(0, 10) == queues.range("orders", 0, 0, 99)
+    assert dense(0, 10) == queues.range("orders", 0, 0, 99).data
 
 
 def test_a_gap_between_units_is_an_assertion_error(tmp_path: Path) -> None:
@@ -97,8 +97,8 @@ def test_a_queue_may_start_at_any_offset(tmp_path: Path) -> None:
     queues.index("orders", 0, 1000, dense(1000, 6))
 
     assert (1000, 1006) == (queues.min_offset("orders", 0), queues.next_offset("orders", 0))
-    assert b"" == queues.range("orders", 0, 0, 9)
-    assert dense(1000, 6) == queues.range("orders", 0, 1000, 9)
+    assert b"" == queues.range("orders", 0, 0, 9).data
+    assert dense(1000, 6) == queues.range("orders", 0, 1000, 9).data
 
 
 def test_files_are_where_rocketmqs_tools_expect_them(tmp_path: Path) -> None:
@@ -121,8 +121,8 @@ def test_units_can_span_a_file_boundary(tmp_path: Path, monkeypatch: pytest.Monk
     queues.index("orders", 0, 0, dense(0, 2))
     queues.index("orders", 0, 2, dense(2, 8))
 
-    assert dense(0, 10) == queues.range("orders", 0, 0, 99)
-    assert dense(2, 2) == queues.range("orders", 0, 2, 2)
+    assert dense(0, 10) == queues.range("orders", 0, 0, 99).data
+    assert dense(2, 2) == queues.range("orders", 0, 2, 2).data
     names = sorted(path.name for path in (tmp_path / "orders" / "0").iterdir())
     assert [f"{byte:020d}" for byte in (0, 60, 120, 180)] == names
 
@@ -134,7 +134,7 @@ def test_open_files_are_limited_regardless_of_the_number_of_queues(tmp_path: Pat
             queues.index("orders", queue_id, offset, dense(offset, 1))
             assert queues.statistics().open_files <= 3
     for queue_id in range(10):
-        assert dense(0, 2) == queues.range("orders", queue_id, 0, 9)
+        assert dense(0, 2) == queues.range("orders", queue_id, 0, 9).data
         assert queues.statistics().open_files <= 3
 
     before = len(os.listdir("/proc/self/fd"))
@@ -168,7 +168,7 @@ def test_tails_of_many_idle_queues_use_bounded_memory(tmp_path: Path) -> None:
     assert 100 == queues.statistics().tail_bytes
     written = sorted(path.name for path in (tmp_path / "orders").iterdir())
     assert ["0", "1", "2"] == written
-    assert all(dense(0, 1) == queues.range("orders", n, 0, 1) for n in range(8))
+    assert all(dense(0, 1) == queues.range("orders", n, 0, 1).data for n in range(8))
 
 
 def test_a_deleted_topic_can_be_recreated(tmp_path: Path) -> None:
@@ -179,12 +179,12 @@ def test_a_deleted_topic_can_be_recreated(tmp_path: Path) -> None:
     queues.drop("orders")
     queues.drop("orders")
 
-    assert b"" == queues.range("orders", 0, 0, 9)
+    assert b"" == queues.range("orders", 0, 0, 9).data
     assert not (tmp_path / "orders").exists()
     assert 0 == queues.statistics().open_files, "a deleted file must not be written to"
     queues.index("orders", 0, 0, units(7))
-    assert units(7) == queues.range("orders", 0, 0, 9)
-    assert dense(0, 2) == queues.range("bills", 0, 0, 9)
+    assert units(7) == queues.range("orders", 0, 0, 9).data
+    assert dense(0, 2) == queues.range("bills", 0, 0, 9).data
     assert 60 == queues.statistics().tail_bytes
 
 
@@ -198,7 +198,7 @@ def test_creating_queues_removes_old_files(tmp_path: Path) -> None:
     again = ConsumeQueues.create(directory)
 
     assert not directory.exists()
-    assert b"" == again.range("orders", 0, 0, 1)
+    assert b"" == again.range("orders", 0, 0, 1).data
 
 
 @pytest.mark.parametrize("topic", ["%RETRY%g", "a|b", "%RETRY%" + "x" * 248, "-"])
@@ -206,7 +206,7 @@ def test_every_legal_topic_name_maps_to_a_directory(tmp_path: Path, topic: str) 
     queues = small_queues(tmp_path, tail_units=1)
     queues.index(topic, 0, 0, dense(0, 1))
 
-    assert dense(0, 1) == queues.range(topic, 0, 0, 1)
+    assert dense(0, 1) == queues.range(topic, 0, 0, 1).data
     (folder,) = tmp_path.iterdir()
     assert not set("%|") & set(folder.name)
 
@@ -236,7 +236,7 @@ def test_short_writes_are_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     queues = small_queues(tmp_path, tail_units=1)
     queues.index("orders", 0, 0, dense(0, 5))
 
-    assert dense(0, 5) == queues.range("orders", 0, 0, 5)
+    assert dense(0, 5) == queues.range("orders", 0, 0, 5).data
 
 
 def test_a_truncated_file_stops_the_process(tmp_path: Path) -> None:
@@ -312,7 +312,7 @@ def test_queues_behave_like_lists(tmp_path: Path, steps: list[tuple[str, int, in
         model[topic, queue_id] = at + count
         assert queues.statistics().tail_bytes <= 150
     for (topic, queue_id), count in model.items():
-        assert dense(0, count) == queues.range(topic, queue_id, 0, 1000)
+        assert dense(0, count) == queues.range(topic, queue_id, 0, 1000).data
         assert count == queues.next_offset(topic, queue_id)
     queues.close()
 
@@ -325,4 +325,4 @@ def test_one_entry_flushes_only_a_few_tails_and_the_next_flushes_the_rest(tmp_pa
     queues.index_all([IndexMessages("orders", queue_id, 4, dense(4, 1)) for queue_id in ids])
 
     assert len(ids) == queues.statistics().flushes
-    assert {dense(0, 5)} == {queues.range("orders", queue_id, 0, 9) for queue_id in ids}
+    assert {dense(0, 5)} == {queues.range("orders", queue_id, 0, 9).data for queue_id in ids}

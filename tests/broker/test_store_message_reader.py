@@ -17,6 +17,7 @@ from dledger_py.broker.store.message_reader import (
     MessageReader,
     matching_indexes,
 )
+from dledger_py.broker.store.units import Units
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import (
     decode_record,
@@ -88,7 +89,7 @@ def test_records_are_returned_with_their_offsets() -> None:
     records = [record(b"first"), record(b"second")]
     units = stored(log, *records)
 
-    fetched = MessageReader(log).read(units, 42, [0, 1])
+    fetched = MessageReader(log).read(Units.in_log(units, 42), [0, 1])
 
     first, second = decode_records(fetched.body)
     assert (42, 12, b"first") == (first.queue_offset, first.physical_offset, first.body)
@@ -107,7 +108,7 @@ def test_bytes_between_records_are_omitted() -> None:
     records = [record(bytes([n])) for n in range(5)]
     units = stored(log, *records, gap=100)
 
-    fetched = MessageReader(log).read(units, 0, range(5))
+    fetched = MessageReader(log).read(Units.in_log(units, 0), range(5))
 
     assert [bytes([n]) for n in range(5)] == [r.body for r in decode_records(fetched.body)]
     assert 1 == len(log.reads)
@@ -118,7 +119,7 @@ def test_distant_records_are_read_separately(gap: int, reads: int) -> None:
     log = FakeLog()
     units = stored(log, record(b"a"), record(b"b"), gap=gap)
 
-    fetched = MessageReader(log).read(units, 0, [0, 1])
+    fetched = MessageReader(log).read(Units.in_log(units, 0), [0, 1])
 
     assert [b"a", b"b"] == [r.body for r in decode_records(fetched.body)]
     assert reads == len(log.reads)
@@ -128,7 +129,9 @@ def test_the_size_of_each_read_is_bounded() -> None:
     log = FakeLog()
     units = stored(log, *(record(bytes(7000)) for _ in range(100)), gap=GAP_BYTES_MAX)
 
-    fetched = MessageReader(log).read(units, 0, range(100), messages_max=100, bytes_max=10**9)
+    fetched = MessageReader(log).read(
+        Units.in_log(units, 0), range(100), messages_max=100, bytes_max=10**9
+    )
 
     assert 100 == fetched.messages == len(decode_records(fetched.body))
     assert max(length for _, length in log.reads) <= READ_BYTES_MAX
@@ -139,7 +142,7 @@ def test_only_selected_units_are_returned() -> None:
     log = FakeLog()
     units = stored(log, *(record(bytes([n])) for n in range(6)))
 
-    fetched = MessageReader(log).read(units, 10, [1, 4])
+    fetched = MessageReader(log).read(Units.in_log(units, 10), [1, 4])
 
     assert [11, 14] == [r.queue_offset for r in decode_records(fetched.body)]
     assert 16 == fetched.next_offset
@@ -149,7 +152,7 @@ def test_an_empty_selection_returns_no_records() -> None:
     log = FakeLog()
     units = stored(log, record(), record())
 
-    fetched = MessageReader(log).read(units, 10, [])
+    fetched = MessageReader(log).read(Units.in_log(units, 10), [])
 
     assert (b"", 0, 12) == (fetched.body, fetched.messages, fetched.next_offset)
     assert [] == log.reads
@@ -159,7 +162,7 @@ def test_the_message_limit_stops_before_the_next_selected_unit() -> None:
     log = FakeLog()
     units = stored(log, *(record() for _ in range(8)))
 
-    fetched = MessageReader(log).read(units, 0, [0, 1, 5, 7], messages_max=2)
+    fetched = MessageReader(log).read(Units.in_log(units, 0), [0, 1, 5, 7], messages_max=2)
 
     assert (2, 5) == (fetched.messages, fetched.next_offset)
 
@@ -173,7 +176,7 @@ def test_the_byte_limit_keeps_records_whole_and_returns_at_least_one(
     assert 1197 == len(record(body))
     units = stored(log, *(record(body) for _ in range(4)))
 
-    fetched = MessageReader(log).read(units, 0, range(4), bytes_max=bytes_max)
+    fetched = MessageReader(log).read(Units.in_log(units, 0), range(4), bytes_max=bytes_max)
 
     assert messages == fetched.messages == len(decode_records(fetched.body)) == fetched.next_offset
 
@@ -184,8 +187,8 @@ def test_a_read_that_would_block_raises_instead() -> None:
     reader = MessageReader(log)
 
     with pytest.raises(BlockingIOError):
-        reader.read(units, 0, [0], nowait=True)
-    assert 1 == reader.read(units, 0, [0]).messages
+        reader.read(Units.in_log(units, 0), [0], nowait=True)
+    assert 1 == reader.read(Units.in_log(units, 0), [0]).messages
 
 
 def test_an_index_that_does_not_match_the_log_is_rebuilt() -> None:
@@ -193,7 +196,7 @@ def test_an_index_that_does_not_match_the_log_is_rebuilt() -> None:
     stored(log, record())
 
     with pytest.raises(FailStop, match="log position 0"):
-        MessageReader(log).read(UNIT.pack(0, 50, 0), 0, [0])
+        MessageReader(log).read(Units.in_log(UNIT.pack(0, 50, 0), 0), [0])
 
 
 @pytest.mark.parametrize("stored_body", [b"hello", b""])
@@ -204,7 +207,7 @@ def test_a_corrupt_body_reopens_the_log(stored_body: bytes) -> None:
     log.stored[log.stored.rindex(b"\x06orders") - 1] ^= 1
 
     with pytest.raises(Reopen, match=f"corrupt message body .* position {len(record(b'sound'))}$"):
-        MessageReader(log).read(units, 0, [0, 1])
+        MessageReader(log).read(Units.in_log(units, 0), [0, 1])
 
 
 @pytest.mark.parametrize("born_host", ["10.0.0.9", "2001:db8::9"])
@@ -221,7 +224,7 @@ def test_ipv6_records_have_their_offsets_at_the_same_position() -> None:
     log = FakeLog()
     units = stored(log, record(born_host="2001:db8::9", store_host="2001:db8::1"), gap=9)
 
-    found = decode_record(MessageReader(log).read(units, 5, [0]).body)
+    found = decode_record(MessageReader(log).read(Units.in_log(units, 5), [0]).body)
 
     assert (5, 9) == (found.queue_offset, found.physical_offset)
 
@@ -232,12 +235,12 @@ def test_tags_are_matched_by_hash_alone() -> None:
     tags = ["Aa", "BB", "Cc", "", "a-very-long-tag-name-to-go-negative"]
     units = b"".join(UNIT.pack(0, 100, tags_code(tag)) for tag in tags)
 
-    assert [0, 1] == matching_indexes(units, {tags_code("Aa")})
-    assert [4] == matching_indexes(units, {-1504546191})
-    assert [2, 4] == matching_indexes(units, {tags_code("Cc"), -1504546191})
-    assert [] == matching_indexes(units, set())
-    assert [0, 1, 2, 3, 4] == list(matching_indexes(units, None))
-    assert [] == list(matching_indexes(b"", None))
+    assert [0, 1] == matching_indexes(Units.in_log(units, 0), {tags_code("Aa")})
+    assert [4] == matching_indexes(Units.in_log(units, 0), {-1504546191})
+    assert [2, 4] == matching_indexes(Units.in_log(units, 0), {tags_code("Cc"), -1504546191})
+    assert [] == matching_indexes(Units.in_log(units, 0), set())
+    assert [0, 1, 2, 3, 4] == list(matching_indexes(Units.in_log(units, 0), None))
+    assert [] == list(matching_indexes(Units.in_log(b"", 0), None))
 
 
 def test_a_position_from_a_client_is_validated_against_the_index(tmp_path: Path) -> None:
@@ -289,7 +292,8 @@ def test_select_reads_every_record_once(gap, count) -> None:
     units = numbered(log, count, gap)
     examined = []
     fetched = MessageReader(log).select(
-        units, 7, lambda found: examined.append(found["n"]) or int(found["n"]) % 3 == 0
+        Units.in_log(units, 7),
+        lambda found: examined.append(found["n"]) or int(found["n"]) % 3 == 0,
     )
 
     assert [str(n) for n in range(count)] == examined
@@ -300,7 +304,7 @@ def test_select_reads_every_record_once(gap, count) -> None:
 def test_select_stops_at_the_message_limit() -> None:
     log = FakeLog()
     units = numbered(log, 800)
-    fetched = MessageReader(log).select(units, 0, lambda found: True, messages_max=3)
+    fetched = MessageReader(log).select(Units.in_log(units, 0), lambda found: True, messages_max=3)
 
     assert (3, 3) == (fetched.messages, fetched.next_offset)
     assert sum(length for _, length in log.reads) < len(log.stored) // 10
@@ -315,16 +319,16 @@ def test_select_stops_at_its_byte_limit_but_reads_one_record() -> None:
     exact = stored(log, *[record(even)] * SELECT_UNITS, record(bytes(SELECT_BYTES_MAX)))
     reader = MessageReader(log)
 
-    assert 99 == reader.select(units, 0, lambda found: False).next_offset
-    assert 1 == reader.select(huge, 0, lambda found: False).next_offset
-    assert SELECT_UNITS == reader.select(exact, 0, lambda found: False).next_offset
+    assert 99 == reader.select(Units.in_log(units, 0), lambda found: False).next_offset
+    assert 1 == reader.select(Units.in_log(huge, 0), lambda found: False).next_offset
+    assert SELECT_UNITS == reader.select(Units.in_log(exact, 0), lambda found: False).next_offset
 
 
 def test_select_stops_when_the_caller_has_enough() -> None:
     log = FakeLog()
     enough = iter([False, False, True])
     fetched = MessageReader(log).select(
-        numbered(log, 10), 0, lambda found: False, is_enough=lambda: next(enough)
+        Units.in_log(numbered(log, 10), 0), lambda found: False, is_enough=lambda: next(enough)
     )
 
     assert (b"", 0, 3) == (fetched.body, fetched.messages, fetched.next_offset)
@@ -334,4 +338,6 @@ def test_select_raises_instead_of_blocking() -> None:
     log = FakeLog(cached=False)
 
     with pytest.raises(BlockingIOError):
-        MessageReader(log).select(numbered(log, 1), 0, lambda found: True, nowait=True)
+        MessageReader(log).select(
+            Units.in_log(numbered(log, 1), 0), lambda found: True, nowait=True
+        )

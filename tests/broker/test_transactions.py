@@ -182,7 +182,7 @@ def test_a_commit_puts_the_message_into_its_topic(harness) -> None:
     )
     assert (half.born_host, half.properties) == (final.born_host, final.properties)
     assert STORE_HOST == final.store_host
-    units = harness.queues.range("orders", 1, 0, 1)
+    units = harness.queues.range("orders", 1, 0, 1).data
     assert tags_code("TagA") == int.from_bytes(units[12:], "big", signed=True)
     assert None is harness.machine.transactions.lowest_position()
     assert 1 == harness.rates.transactions_committed.total
@@ -227,7 +227,7 @@ def test_a_delay_is_measured_from_the_commit(
     due_ms = harness.now_ms + after_ms
     if queue_id is None:
         (queue_id,) = harness.machine.queues.queue_ids(topic_name)
-    units = harness.queues.range(topic_name, queue_id, 0, 1)
+    units = harness.queues.range(topic_name, queue_id, 0, 1).data
     before = stored(harness)
     harness.deliveries.role_changed()
     harness.now_ms = due_ms - 1

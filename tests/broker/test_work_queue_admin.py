@@ -196,7 +196,7 @@ async def test_retention_counts_only_the_unconsumed_messages_of_a_lite_group(bro
     retention = Retention(broker.context, None, None, UnreadLosses(broker.context, events))
     monkeypatch.setattr(Proposer, "commit", AsyncMock())
     monkeypatch.setattr(type(broker.context.ledger), "log", SimpleNamespace(boundaries=()))
-    position, _size, _link = UNIT.unpack(broker.context.queues.range(LITE_INDEX, 0, 4, 1))
+    position, _size, _link = UNIT.unpack(broker.context.queues.range(LITE_INDEX, 0, 4, 1).data)
 
     await retention._trim(SimpleNamespace(index=1, position=position))
 
@@ -212,7 +212,7 @@ def test_a_popped_lite_message_holds_the_log_within_a_margin(
     broker.subscribe("c1", "a")
     broker.pop_lite("c1")
     context = broker.context
-    position, _size, _link = UNIT.unpack(context.queues.range(LITE_INDEX, 0, 0, 1))
+    position, _size, _link = UNIT.unpack(context.queues.range(LITE_INDEX, 0, 0, 1).data)
     entry_log = SimpleNamespace(end_position=position + log_bytes)
     monkeypatch.setattr(type(context.ledger), "log", entry_log)
     monkeypatch.setattr(type(context), "config", evolve(context.config, retention_bytes=10_000))

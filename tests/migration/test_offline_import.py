@@ -90,7 +90,7 @@ class Imported:
     def units(self, topic: str, queue_id: int = 0) -> list[tuple[int, int, int]]:
         first = self.queues.min_offset(topic, queue_id)
         with closing(self.queues):
-            return list(UNIT.iter_unpack(self.queues.range(topic, queue_id, first, 10_000)))
+            return list(UNIT.iter_unpack(self.queues.range(topic, queue_id, first, 10_000).data))
 
     def record(self, position: int):
         command = max((c for c in self.commands if c.position < position), key=lambda c: c.index)
@@ -315,7 +315,7 @@ def test_lite_topics_keep_their_messages_and_their_progress(store) -> None:
     index = LiteIndex(lite_topics, imported.queues)
     offset, row = lite_topics.offset("g", "p", "a"), lite_topics.get("p", "a")
     ((position, _size, _link),) = UNIT.iter_unpack(
-        index.range("%LMQ%$p$a", row.queue_id, offset, 9)
+        index.range("%LMQ%$p$a", row.queue_id, offset, 9).data
     )
     record = imported.record(position)
     assert (record.body, record.properties) == (b"9", "__LITE_TOPIC\x01a\x02")

@@ -116,7 +116,7 @@ def test_c_and_python_write_the_same_consume_queues(both, seed, tmp_path_factory
             ]
             queues.index_all(effects)
             seen.append(queues.statistics())
-        seen += [queues.range(*key, 0, 10_000) for key in keys]
+        seen += [queues.range(*key, 0, 10_000).data for key in keys]
         queues.close()
         return seen
 

@@ -140,7 +140,7 @@ def test_a_rebuild_skips_exactly_the_declined_messages(tmp_path_factory, steps, 
     rebuild_queues(queues, restore_snapshot(snapshot)[0], lambda: kept)
     start = kept[0].position if kept else len(member.data)
     rebuilt = {
-        (*queue, offset): queues.range(*queue, offset, 1)
+        (*queue, offset): queues.range(*queue, offset, 1).data
         for queue in member.state.queues.all()
         for offset in range(queues.min_offset(*queue), queues.next_offset(*queue))
     }

@@ -282,7 +282,7 @@ class Checks:
                 for queue_id in broker.context.state.queues.queue_ids(topic):
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
-                    units = broker.context.queues.range(topic, queue_id, first, end - first)
+                    units = broker.context.queues.range(topic, queue_id, first, end - first).data
                     name, expected = queues.setdefault((topic, queue_id), (member.name, units))
                     if expected != units or len(units) != (end - first) * 20:
                         raise Violation(

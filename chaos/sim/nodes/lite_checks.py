@@ -127,7 +127,7 @@ def lite_index_checksum(broker: BrokerContext) -> int:
     for name, row in sorted(dict(_lite_topics(broker.state)).items()):
         topic = lite_queue_name(LITE_TOPIC, name)
         first = broker.lite_index.min_offset(topic, row.queue_id)
-        units = broker.lite_index.range(topic, row.queue_id, first, row.next_offset - first)
+        units = broker.lite_index.range(topic, row.queue_id, first, row.next_offset - first).data
         positions = [position for position, _size, _link in UNIT.iter_unpack(units)]
         checksum = crc32(f"{name} {first} {positions}".encode(), checksum)
     return checksum

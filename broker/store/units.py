@@ -1,13 +1,10 @@
-"""The units of archived messages, which know their offsets and the chunks of their records.
+"""The result of a lookup in a queue: where some of its messages are, in the log or in chunks.
 
-A lookup in the log returns plain bytes, and the units have consecutive offsets. A lookup in the
-archive returns `ArchivedUnits`, whose offsets may have gaps. Code that uses `offsets_of`, `end_of`
-and `MessageReader` works with both.
+Invariants: The units of one lookup are either all in the log, and then have consecutive offsets, or
+all in the archive, where the offsets may have gaps. An instance refers only to immutable data, so
+any thread may read through it.
 
-Invariants: An instance refers only to immutable chunks, so any thread may read through it. Slicing
-or concatenating it yields plain bytes, which must not be passed to a reader.
-
-See also: `archived_queues` looks up the units.
+See also: `consume_queues` looks up the units, and `message_reader` reads their records.
 """
 
 from bisect import bisect_left
@@ -15,6 +12,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from itertools import accumulate
 from typing import Final, NamedTuple, Protocol
+
+from msgspec import Struct
 
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
@@ -47,54 +46,68 @@ class ChunkPart(NamedTuple):
     end: int
 
 
-class ArchivedUnits(bytes):
-    """The units of consecutive archived messages of one queue. Use `of` to construct them."""
+class Chunks(NamedTuple):
+    """The chunks that hold the records of archived units."""
 
     store: ChunkStore
     queue_id: int
-    offsets: Sequence[int]
-    next_offset: int
-    """The offset at which the next lookup continues."""
     parts: Sequence[ChunkPart]
 
-    @classmethod
-    def of(
-        cls,
-        units: bytes,
-        *,
-        store: ChunkStore,
-        queue_id: int,
-        offsets: Sequence[int],
-        next_offset: int,
-        parts: Sequence[ChunkPart],
-    ) -> "ArchivedUnits":
-        self = cls(units)
-        self.store, self.queue_id, self.parts = store, queue_id, parts
-        self.offsets, self.next_offset = offsets, next_offset
-        return self
 
-    def before(self, offset: int) -> "ArchivedUnits":
+class Units(Struct, frozen=True, gc=False):
+    """The units of messages that follow each other in one queue.
+
+    A lookup may find fewer messages than it asked for, or none, although later messages exist.
+    This is a msgspec struct because every pull creates one.
+    """
+
+    data: bytes
+    """The encoded units (`formats.UNIT`)."""
+    offsets: Sequence[int]
+    """The offset of each unit."""
+    next_offset: int
+    """The offset at which the next lookup continues."""
+    chunks: Chunks | None = None
+    """Where the records are, or None if they are in the log."""
+
+    @classmethod
+    def in_log(cls, data: bytes, first_offset: int) -> "Units":
+        """Return units with consecutive offsets."""
+        end = first_offset + len(data) // UNIT.size
+        return cls(data, range(first_offset, end), end)
+
+    def __len__(self) -> int:
+        return len(self.offsets)
+
+    def location(self, number: int = 0) -> tuple[int, int]:
+        """Return the position and the size of the record of the unit at this index."""
+        position, size = UNIT_LOCATION.unpack_from(self.data, number * UNIT.size)
+        return position, size
+
+    def sizes(self) -> Sequence[int]:
+        """Return the size of each record."""
+        return decode_numbers("I", self.data)[2::5]  # A unit has five 4-byte words.
+
+    def before(self, offset: int) -> "Units":
         """Return the units whose offsets are lower than this one."""
         count = bisect_left(self.offsets, offset)
         if count == len(self.offsets):
             return self
-        return ArchivedUnits.of(
-            self[: count * UNIT.size],
-            store=self.store,
-            queue_id=self.queue_id,
-            offsets=self.offsets[:count],
-            next_offset=self.offsets[count],
-            parts=self.parts,
-        )
+        data = self.data[: count * UNIT.size]
+        return Units(data, self.offsets[:count], self.offsets[count], self.chunks)
 
-    def sizes(self) -> Sequence[int]:
-        """Return the size of each record."""
-        return decode_numbers("I", self)[2::5]
+
+class ArchivedRecords(NamedTuple):
+    """Reads the records of units that are in the archive."""
+
+    units: Units
+    chunks: Chunks
 
     def stored_ms(self) -> int | None:
         """Return the store time of the first message. Only the chunk's index is read."""
-        with self.store.open(self.parts[0].chunk) as reader:
-            return reader.index.stored_ms(self.queue_id, self.offsets[0])
+        store, queue_id, parts = self.chunks
+        with store.open(parts[0].chunk) as reader:
+            return reader.index.stored_ms(queue_id, self.units.offsets[0])
 
     def read(self, numbers: Sequence[int], *, nowait: bool) -> bytes:
         """Return the concatenated records of the units at these ascending indexes.
@@ -103,21 +116,22 @@ class ArchivedUnits(bytes):
 
         **Raises** `ArchiveUnavailable` if a chunk is missing, damaged or unreachable.
         """
+        store, _queue_id, parts = self.chunks
         records: list[bytes] = []
         try:
-            for chunk, first, end in self.parts:
+            for chunk, first, end in parts:
                 if in_chunk := numbers[bisect_left(numbers, first) : bisect_left(numbers, end)]:
-                    with self.store.open(chunk, nowait=nowait) as reader:
+                    with store.open(chunk, nowait=nowait) as reader:
                         records += self._read_chunk(reader, in_chunk, nowait)
         except BlockingIOError:
-            if any(part.chunk.in_bucket for part in self.parts):
-                raise BucketReadNeeded(self.store.cold_reads) from None
+            if any(part.chunk.in_bucket for part in parts):
+                raise BucketReadNeeded(store.cold_reads) from None
             raise
         return b"".join(records)
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
         """Read the first record as if it were still at this position in the log."""
-        if not self or UNIT_LOCATION.unpack_from(self) != (position, length):
+        if not self.units or self.units.location() != (position, length):
             raise MessagesTrimmed
         return bytearray(self.read((0,), nowait=nowait))
 
@@ -126,12 +140,12 @@ class ArchivedUnits(bytes):
     ) -> Iterator[bytes]:
         first, count = numbers[0], numbers[-1] + 1 - numbers[0]
         start, size = reader.index.byte_range(
-            self.queue_id, self.offsets[first], count, nowait=nowait
+            self.chunks.queue_id, self.units.offsets[first], count, nowait=nowait
         )
         if count == len(numbers):
             yield reader.read_range(start, size, nowait=nowait)
             return
-        places = list(accumulate(self.sizes()[first : first + count], initial=start))
+        places = list(accumulate(self.units.sizes()[first : first + count], initial=start))
         runs: list[list[tuple[int, int]]] = []
         for number in numbers:
             place, end = places[number - first], places[number - first + 1]
@@ -142,17 +156,3 @@ class ArchivedUnits(bytes):
             start = run[0][0]
             content = reader.read_range(start, run[-1][1] - start, nowait=nowait)
             yield from (content[place - start : end - start] for place, end in run)
-
-
-def offsets_of(units: bytes, first_offset: int) -> Sequence[int]:
-    """Return the offset of each unit. `first_offset` is where the lookup started."""
-    if isinstance(units, ArchivedUnits):
-        return units.offsets
-    return range(first_offset, first_offset + len(units) // UNIT.size)
-
-
-def end_of(units: bytes, first_offset: int) -> int:
-    """Return the offset at which to continue after these units."""
-    if isinstance(units, ArchivedUnits):
-        return units.next_offset
-    return first_offset + len(units) // UNIT.size
