@@ -23,7 +23,7 @@ import trio
 from dledger_py.actors import SupervisedTask
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.logged_progress import LoggedProgress
-from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine
+from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine, is_loss_command
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Log
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
@@ -65,6 +65,7 @@ class Applier(SupervisedTask):
         restored from a snapshot, `start` identifies the snapshot's last entry.
         """
         self._machine = machine
+        self._accepts_loss_command = hasattr(machine, "accepts_loss_command")
         self._log = log
         self._tail = tail
         self._perform = perform
@@ -155,7 +156,7 @@ class Applier(SupervisedTask):
         assert index == self.applied_index + 1
         applied: Applied | None = None
         payload_position = position + ENTRY_HEADER_BYTES
-        if kind == KIND_COMMAND:
+        if kind == KIND_COMMAND and (self._accepts_loss_command or not is_loss_command(payload)):
             committed = Committed(
                 index=index, term=term, position=payload_position, payload=payload
             )

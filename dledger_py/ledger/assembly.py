@@ -10,6 +10,7 @@ The supervisor starts the tasks in this order:
 - The listener accepts connections from the other members.
 - The links maintain the connections to the other members.
 - The membership updater records member metadata in the log when this member is the leader.
+- The loss watcher tells the core whether this member may have lost acknowledged entries.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
 
@@ -24,7 +25,7 @@ from typing import Any
 
 from attrs import frozen
 
-from dledger_py.actors import Actor, Child, Inbox, Restart, Supervisor
+from dledger_py.actors import Actor, Child, Inbox, Restart, SupervisedTask, Supervisor
 from dledger_py.ledger.admission import Admission
 from dledger_py.ledger.applier import Applier
 from dledger_py.ledger.config import LedgerConfig
@@ -37,6 +38,7 @@ from dledger_py.ledger.links import Links
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.log_writer import LogWriter
 from dledger_py.ledger.logged_progress import CatchUpMonitor
+from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine, RoleView
 from dledger_py.ledger.members import Members, own_details
 from dledger_py.ledger.membership_updater import MembershipGuard, MembershipUpdater
@@ -49,6 +51,7 @@ from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft.membership import MEMBERS_MAX
 from dledger_py.raft.raft import Raft
+from dledger_py.raft.types import LossRiskChanged
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.storage import Log, RecoveryResult, Snapshots
 
@@ -101,6 +104,7 @@ def assemble(
     peer_acceptor: PeerAcceptor | None,
     channels: Mapping[str, RequestServer],
     guard: MembershipGuard | None,
+    losses: LossTracker,
     host: Host,
 ) -> Parts:
     """Create the components of a ledger and their supervisor, without starting them.
@@ -112,7 +116,7 @@ def assemble(
     log = recovered.log
     start = restored.start if restored is not None else None
     hard_state = initial_hard_state(recovered, start)
-    core = start_core(config, recovered, hard_state, host)
+    core = start_core(config, recovered, hard_state, host, losses.risk)
     tail = LogTail(int(config.tail_max_bytes * TAIL_SIZE_FACTOR), log)
     members = _members(config, recovered, listener, core)
     driver = Driver(
@@ -165,6 +169,7 @@ def assemble(
         links.supervisor,
         essential("links to start", links),
         essential("member keeper", membership_updater),
+        essential("loss watcher", LossWatcher(losses, driver)),
         *((essential("snapshotter", snapshotter),) if snapshotter is not None else ()),
         *((essential("scrubber", scrubber),) if config.scrub_max_bytes_per_s else ()),
     )
@@ -266,6 +271,18 @@ def _ticker(config: LedgerConfig, driver: Driver, monitor: CatchUpMonitor) -> Ra
         stall_s=config.election_timeout_ms / 1000 / LATE_TICK_DIVISOR,
         stalled=driver.clock_stalled,
     )
+
+
+@frozen(eq=False)
+class LossWatcher(SupervisedTask):
+    """Passes the changes of the tracker's risk to the core."""
+
+    tracker: LossTracker
+    driver: Driver
+
+    async def work(self) -> None:
+        await self.tracker.wait_for_change(self.driver.joined)
+        self.driver.post(LossRiskChanged(risk=self.tracker.risk))
 
 
 class Essential:

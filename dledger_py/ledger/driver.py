@@ -581,6 +581,12 @@ class Driver:
         return True
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
+        if effect.diverged:
+            index = effect.first_index
+            log.warning("raft.diverged", node=self._node, leader=effect.leader, index=index)
+            reason = f"the other members have lost entry {index}, which {self._node} has committed"
+            self.fail(FellBehind(f"{reason}, so {self._node} must copy their log"))
+            return
         log.warning(
             "raft.fell_behind",
             node=self._node,

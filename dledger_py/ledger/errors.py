@@ -86,7 +86,7 @@ class Reopen(FailStop):
 
 
 class FellBehind(Reopen):
-    """The leader has trimmed entries that this member needs, so the log must be copied."""
+    """The leader has trimmed or lost entries of this member, so its log must be copied."""
 
 
 class MemberRejected(FailStop):

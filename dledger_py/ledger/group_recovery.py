@@ -4,7 +4,8 @@ A rescue turns one surviving member into a single-member group. Restore and resc
 configuration entry in a new term and treat the entire log as committed. For a restore, this is
 correct because all members of the new group start with identical logs. For a rescue, the operator
 accepts the risk of data loss. Entries that were stored only on the failed members are lost. The
-surviving member keeps all its entries, even unacknowledged ones.
+surviving member keeps all its entries, even unacknowledged ones. In both cases, `LOSS_COMMAND`
+follows the configuration, because clients may have seen entries that the new group lacks.
 
 Invariants:
 - *The old and the new group reject each other's connections.* The data directories get new ids,
@@ -27,6 +28,7 @@ from collections.abc import Callable, Sequence
 
 from attrs import evolve, frozen
 
+from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.ledger.member_info import Details
 from dledger_py.ledger.member_info import decode as decode_details
 from dledger_py.ledger.member_info import encode as encode_details
@@ -56,7 +58,7 @@ class RecoveredMember:
     identity: Identity
     voters: tuple[str, ...]
     end: End
-    """The last entry of the member's log, which contains the new configuration."""
+    """The last entry of the member's log."""
 
 
 @frozen(kw_only=True)
@@ -125,7 +127,17 @@ def restore_member(
     if member not in members:
         raise InvalidMembers(f"{member!r} is not in the member list ({', '.join(members)})")
     directory_id = 1 + random_bits(DIRECTORY_ID_BITS)
-    end = restore(files, backup, directory, identity, payload, directory_id, on_file, progress)
+    end = restore(
+        files,
+        backup,
+        directory,
+        identity,
+        payload,
+        directory_id,
+        on_file,
+        progress,
+        (LOSS_COMMAND,),
+    )
     return RecoveredMember(identity=identity, voters=configuration.voters, end=end)
 
 
@@ -180,7 +192,8 @@ def rescue_member(
         term = max(state.term, log.last_term) + 1
         hard_state_file.save(term, None, state.commit)
         entry = Entry(index=log.last_index + 1, term=term, kind=Kind.CONFIG, payload=payload)
-        log.write([log.encode([entry])])
+        loss = Entry(index=entry.index + 1, term=term, kind=Kind.COMMAND, payload=LOSS_COMMAND)
+        log.write([log.encode([entry, loss])])
         hard_state_file.save(term, None, log.last_index)
         replace_directory_id(files, directory, directory_id)
         remove_refusal_file(files, directory)

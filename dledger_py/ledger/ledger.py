@@ -40,6 +40,7 @@ from dledger_py.ledger.fetch_client import dial_channel
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.log_opener import LogOpener
 from dledger_py.ledger.log_writer import WriterStatistics
+from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView
 from dledger_py.ledger.member_info import Details, encode
 from dledger_py.ledger.members import Members
@@ -173,6 +174,7 @@ class Ledger:
         self._channels: dict[str, RequestServer] = {}
         self._guard: MembershipGuard | None = None
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
+        self._losses = LossTracker(config, self._files, self._host)
         self._parts: Parts | None = None
         self._has_run = False
         self._opened = trio.Event()
@@ -446,6 +448,15 @@ class Ledger:
         assert snapshotter is not None, "cannot trim: the state machine does not support snapshots"
         snapshotter.trim(index)
 
+    def track_losses(self) -> None:
+        """Report to the state machine when acknowledged entries may have been lost.
+
+        This can happen only with `flush="async"`. A state machine that has the attribute
+        `accepts_loss_command` then receives `dledger_py.ledger.machine.LOSS_COMMAND`. All members
+        must run release 0.9.0 or later. Tracking stays enabled after a restart.
+        """
+        self._losses.enabled.set()
+
     def furthest_behind(self) -> tuple[str, int]:
         """Return the name and the last replicated index of the follower that is furthest behind.
 
@@ -649,6 +660,7 @@ class Ledger:
                 listener = listener or self._listen()
             else:
                 listener = self._peer_acceptor.listener
+            await self._losses.open()
             restored = await restore_machine(
                 config, self._files, self._machine, recovered.log, self._host
             )
@@ -664,6 +676,7 @@ class Ledger:
                 peer_acceptor=self._peer_acceptor,
                 channels=self._channels,
                 guard=self._guard,
+                losses=self._losses,
                 host=self._host,
             )
             self._opened.set()
@@ -692,6 +705,8 @@ class Ledger:
                 # If the writer has not finished, the disk is hung, so closing the files would also
                 # hang.
                 with trio.CancelScope(shield=True):
+                    if self._parts is None or self._parts.writer.is_synced:
+                        await self._losses.close()
                     await self._host.run_in_thread(recovered.close)
 
     async def _open(self, inbox: Inbox[Never]) -> RecoveryResult | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from dledger_py.ledger.machine import Committed
+from dledger_py.ledger.machine import Committed, is_loss_command
 from dledger_py.storage import Log
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
 
@@ -15,7 +15,7 @@ Payload = tuple[bytearray, int, int, int]
 
 
 def commands_between(log: Log, first_index: int, last_index: int) -> Iterator[Committed]:
-    """Yield the commands from `first_index` to `last_index` inclusive.
+    """Yield the proposed commands from `first_index` to `last_index` inclusive.
 
     The entries must be committed and written to the log files. This function blocks, and may be
     called from any thread.
@@ -30,7 +30,11 @@ def commands_between(log: Log, first_index: int, last_index: int) -> Iterator[Co
             raise LookupError(f"entry {index} has not been written yet")
         for entry in entries:
             index = entry.index + 1
-            if index <= last_index + 1 and entry.kind == KIND_COMMAND:
+            if (
+                index <= last_index + 1
+                and entry.kind == KIND_COMMAND
+                and not is_loss_command(entry.payload)
+            ):
                 yield Committed(
                     index=entry.index,
                     term=entry.term,

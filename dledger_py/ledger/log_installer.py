@@ -196,6 +196,8 @@ class LogInstaller:
         **Raises** FetchFailed if the remote log does not qualify yet but may qualify later.
         """
         if isinstance(self.local_log, LogView):
+            if self.config.flush == "async" and remote_log.commit_term > self.local_log.last_term:
+                return True  # The logs may have diverged, which the start of a log does not show.
             first, last = remote_log.start_index + 1, remote_log.commit_index
             return may_replace(self.local_log, first, remote_log.start_term, last)
         if remote_log.commit_position < self.local_log:

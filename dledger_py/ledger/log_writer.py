@@ -298,6 +298,11 @@ class LogWriter:
         """Whether the thread has finished using the files, or was never started."""
         return not self._started or self._ended.is_set()
 
+    @property
+    def is_synced(self) -> bool:
+        """Whether the thread has ended with all its writes on disk, or was never started."""
+        return self.ended and self._failure is None
+
     def statistics(self) -> WriterStatistics:
         stalled_s = self._monotonic() - self._waiting[0][1] if self._waiting else 0.0
         return WriterStatistics(

@@ -12,12 +12,23 @@ and again after a restart, so they must be idempotent.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Literal, Protocol, runtime_checkable
+from typing import Any, Final, Literal, Protocol, runtime_checkable
 
 from attrs import frozen
 from msgspec import Struct
 
 RoleName = Literal["leader", "follower", "candidate"]
+
+LOSS_COMMAND: Final[bytes] = b"\xff\x01entries may have been lost"
+"""The command with which the ledger reports that acknowledged entries may be missing before it.
+
+It is applied only to a state machine that has the attribute `accepts_loss_command`.
+"""
+
+
+def is_loss_command(payload: bytes | memoryview) -> bool:
+    """Check whether a command is `LOSS_COMMAND`."""
+    return payload == LOSS_COMMAND
 
 
 # These two classes are msgspec structs for speed. Both are instantiated for every entry, and an

@@ -46,6 +46,7 @@ from dledger_py.raft.types import (
     RequestVoteNow,
     TimeoutNow,
     TooFarBehind,
+    VoteAfterCrash,
     VoteGranted,
     VoteRefused,
 )
@@ -107,6 +108,7 @@ _TAGS: dict[type[Message], int] = {
     RequestVoteNow: 10,
     TimeoutNow: 11,
     TooFarBehind: 12,
+    VoteAfterCrash: 13,  # This is sent only if all members know it (see `losses`).
 }
 _APPEND_TAG = _TAGS[AppendEntries]
 _BODYLESS_MESSAGES: dict[int, tuple[Callable[..., Message], tuple[str, ...]]] = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dledger_py.actors import FailStop
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.machine import AppliedPoint
+from dledger_py.ledger.machine import LOSS_COMMAND, AppliedPoint
 from dledger_py.raft import types as raft
 from dledger_py.raft.config import SLACK_TICKS, RaftConfig
 from dledger_py.raft.log_view import LogView
@@ -15,7 +15,11 @@ from dledger_py.storage import RecoveryResult
 
 
 def start_core(
-    config: LedgerConfig, recovered: RecoveryResult, hard_state: raft.HardState, host: Host
+    config: LedgerConfig,
+    recovered: RecoveryResult,
+    hard_state: raft.HardState,
+    host: Host,
+    loss_risk: raft.LossRisk,
 ) -> Raft:
     """Create the Raft core from the recovered data directory.
 
@@ -37,6 +41,7 @@ def start_core(
             log=view,
             hard_state=hard_state,
             random=host.random.randrange,
+            loss_risk=loss_risk,
         )
     except ValueError as error:
         message = f"the log and the hard state of {config.node} are inconsistent: {error}"
@@ -73,4 +78,5 @@ def raft_config(config: LedgerConfig) -> RaftConfig:
         window_bytes=config.window_max_bytes,
         uncommitted_bytes_max=config.uncommitted_max_bytes,
         tail_bytes_max=config.tail_max_bytes,
+        loss_command=LOSS_COMMAND,
     )

@@ -98,6 +98,9 @@ class RaftConfig:
     stay in memory.
     """
 
+    loss_command: bytes = b""
+    """The command with which a leader reports that entries may have been lost (see `LossRisk`)."""
+
     def __attrs_post_init__(self) -> None:
         if self.joining and self.node in self.members:
             raise ValueError(

@@ -32,6 +32,10 @@ entries that exist only on this member and the leader. Replacing such a log woul
 acknowledged entries. `may_replace` must therefore check the log *at the time of the replacement*,
 not at the time of `FellBehind`.
 
+A follower also replaces its log if the leader has lost one of its committed entries (see
+`LossRisk`). The copy must then end in a later term than the local log. No local entry that is
+missing from such a copy can ever be committed again.
+
 See also: replication.py for ordinary replication, `Raft` and `LogView.trim_before` for trimming,
 and `ledger.log_installer` for copying the log.
 """
@@ -41,7 +45,7 @@ from typing import TYPE_CHECKING
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.progress import FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
-from dledger_py.raft.types import FellBehind, HardState, Index, NodeId, Term, TooFarBehind
+from dledger_py.raft.types import FellBehind, HardState, Index, LossRisk, NodeId, Term, TooFarBehind
 
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
@@ -72,6 +76,19 @@ def report_fell_behind(raft: "Raft", leader: NodeId, first_index: Index) -> None
     if raft.fell_behind_term != raft.term:
         raft.fell_behind_term = raft.term
         raft.emit(FellBehind(leader=leader, first_index=first_index))
+
+
+def report_if_diverged(raft: "Raft", leader: NodeId, index: Index) -> bool:
+    """Handle a mismatch at `index`. Return True if the leader has lost a committed entry there.
+
+    The entry may have been applied, so truncating it is not enough. The driver replaces the log.
+    """
+    if index > raft.commit or raft.loss_risk is LossRisk.NONE:
+        return False
+    if raft.fell_behind_term != raft.term:
+        raft.fell_behind_term = raft.term
+        raft.emit(FellBehind(leader=leader, first_index=index, diverged=True))
+    return True
 
 
 def may_replace(log: LogView, first_index: Index, previous_term: Term, last_index: Index) -> bool:

@@ -16,6 +16,7 @@ from dledger_py.raft.types import (
     AppendRefused,
     Entry,
     Index,
+    LossRisk,
     NodeId,
     ProtocolViolation,
     Round,
@@ -35,23 +36,34 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     """
     raft.follow(sender)
     if not raft.log.matches_or_is_trimmed(message.prev_index, message.prev_term):
-        refuse_append(raft, sender, message.prev_index, message.prev_term, message.round)
+        if not far_behind.report_if_diverged(raft, sender, message.prev_index):
+            refuse_append(raft, sender, message.prev_index, message.prev_term, message.round)
         return
     entries = message.entries
     if entries and message.prev_index != raft.log.last_index:
         entries = skip_known_entries(raft, entries)
     if entries:
         if entries[0].index <= raft.log.last_index:
+            if far_behind.report_if_diverged(raft, sender, entries[0].index):
+                return
             truncate_conflicting_entries(raft, entries[0])
         raft.append_entries(entries)
     # Cap the commit index at the last index that this message has verified, not at the end of the
     # local log. Entries after that index may differ from the leader's.
     verified_index = message.prev_index + len(message.entries)
     raft.commit_up_to(min(message.commit, verified_index))
-    # The leader has every entry that this member knows to be committed (§5.4.3), so those entries
-    # do not have to be sent again.
-    match = max(verified_index, raft.commit)
-    raft.send_once_durable(sender, AppendAccepted(term=raft.term, match=match, round=message.round))
+    acknowledge(raft, sender, verified_index, message.round)
+
+
+def acknowledge(raft: "Raft", leader: NodeId, verified_index: Index, round: Round) -> None:
+    """Report how far the local log matches the leader's.
+
+    The leader has every entry that this member knows to be committed (§5.4.3), so those entries do
+    not have to be sent again. If entries can be lost, only the trimmed ones are assumed to match.
+    """
+    assumed_index = raft.commit if raft.loss_risk is LossRisk.NONE else raft.log.first_index - 1
+    match = verified_index if verified_index > assumed_index else assumed_index
+    raft.send_once_durable(leader, AppendAccepted(term=raft.term, match=match, round=round))
 
 
 def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
@@ -96,9 +108,7 @@ def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -
     previous_index = message.first_index - 1
     if raft.log.matches_or_is_trimmed(previous_index, message.previous_term):
         raft.commit_up_to(previous_index)
-        raft.send_once_durable(
-            sender, AppendAccepted(term=raft.term, match=raft.commit, round=message.round)
-        )
+        acknowledge(raft, sender, previous_index, message.round)
     else:
         far_behind.report_fell_behind(raft, sender, message.first_index)
         refuse_append(raft, sender, previous_index, message.previous_term, message.round)

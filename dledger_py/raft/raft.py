@@ -51,6 +51,8 @@ from dledger_py.raft.types import (
     HardState,
     Index,
     Kind,
+    LossRisk,
+    LossRiskChanged,
     Lost,
     Message,
     NodeId,
@@ -103,6 +105,7 @@ class Raft:
         "fell_behind_term",
         "leader",
         "log",
+        "loss_risk",
         "members",
         "node",
         "now",
@@ -123,6 +126,7 @@ class Raft:
         hard_state: HardState,
         random: Callable[[int], int],
         electable: bool = True,
+        loss_risk: LossRisk = LossRisk.NONE,
     ) -> None:
         """Create the core from the recovered log and hard state, which must both be durable.
 
@@ -152,6 +156,7 @@ class Raft:
         self.transfer: transfer.Transfer | None = None
         self.change: changes.PendingChange | None = None
         self.fell_behind_term: Term = 0
+        self.loss_risk = loss_risk
         self.now = 0
         self.stickiness = lease.initial_stickiness(config)
         self.timer = ElectionTimer(config, random)
@@ -177,6 +182,7 @@ class Raft:
             Trimmed: self._on_trimmed,
             ClockStalled: partial(reads.clock_stalled, self),
             ElectableChanged: self._on_electable_changed,
+            LossRiskChanged: self._on_loss_risk_changed,
             TransferLeadership: partial(transfer.start, self),
             ChangeMembers: partial(changes.begin, self),
         }
@@ -296,7 +302,10 @@ class Raft:
         role = self.role
         if type(role) is Leader:
             if peer in role.followers:
-                start = max(role.match[peer] + 1, self.log.first_index)
+                start = role.match[peer] + 1
+                if start == 1 and self.loss_risk is not LossRisk.NONE:
+                    start = role.start_index  # The follower will not skip to its commit index.
+                start = max(start, self.log.first_index)
                 role.followers[peer].probe_from(start, role.round)
             if self.transfer is not None and self.transfer.to == peer:
                 transfer.fail(self, f"the connection to {peer} was lost")
@@ -322,6 +331,9 @@ class Raft:
         self._electable = event.electable
         if not event.electable and type(self.role) is not Follower:
             self.step_down()
+
+    def _on_loss_risk_changed(self, event: LossRiskChanged) -> None:
+        self.loss_risk = event.risk
 
     # ------------------------------------------------------------------------- sending and writing
 
@@ -494,14 +506,15 @@ class Raft:
 
     def _count_own_vote(self, role: Candidate) -> None:
         if self.node not in role.granted and self._writes.durable_write >= role.vote_write:
-            role.granted[self.node] = None
+            role.count(self.node, crashed=self.loss_risk is LossRisk.CRASHED)
             self.lead_if_elected(role)
 
     def lead_if_elected(self, role: Candidate) -> None:
         """Become the leader if a majority has voted for this member (§5.2).
 
         The new leader appends a no-op entry (§8). Committing it also commits the entries from
-        earlier terms.
+        earlier terms. If entries may have been lost, the loss command precedes the no-op, so that
+        no member has an entry of this term without it.
         """
         if not self.configuration.is_majority(role.granted):
             return
@@ -520,9 +533,12 @@ class Raft:
         self._become(leader, self.node)
         if self.transfer is not None:
             transfer.on_leader_elected(self, self.transfer, self.node)
-        self.append_and_replicate(
-            leader, Entry(index=start, term=self.term, kind=Kind.NOOP, payload=b"")
-        )
+        entries = []
+        if not self.configuration.is_majority(role.intact):
+            payload = self.config.loss_command
+            entries.append(Entry(index=start, term=self.term, kind=Kind.COMMAND, payload=payload))
+        no_op = Entry(index=start + len(entries), term=self.term, kind=Kind.NOOP, payload=b"")
+        self.append_and_replicate(leader, *entries, no_op)
 
     # -------------------------------------------------------------------------------------- leading
 

@@ -46,6 +46,14 @@ class Candidate:
     """Whether the leader requested this election (thesis §3.10)."""
 
     granted: dict[NodeId, None] = field(factory=dict)
+    intact: dict[NodeId, None] = field(factory=dict)
+    """The members in `granted` that cannot have lost an acknowledged entry."""
+
+    def count(self, voter: NodeId, *, crashed: bool) -> None:
+        """Count a vote."""
+        self.granted[voter] = None
+        if not crashed:
+            self.intact[voter] = None
 
 
 @define(eq=False)
@@ -58,7 +66,7 @@ class Leader:
 
     name = RoleName.LEADER
     start_index: Index
-    """The index of this term's no-op entry.
+    """The index of this term's first entry.
 
     Until that entry is committed, the leader does not know which earlier entries are committed
     (§8).

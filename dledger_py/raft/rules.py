@@ -25,6 +25,7 @@ from dledger_py.raft.types import (
     AppendAccepted,
     AppendEntries,
     AppendRefused,
+    LossRisk,
     Message,
     NodeId,
     PreVote,
@@ -36,6 +37,7 @@ from dledger_py.raft.types import (
     Round,
     TimeoutNow,
     TooFarBehind,
+    VoteAfterCrash,
     VoteGranted,
     VoteRefused,
 )
@@ -95,7 +97,8 @@ def handle_vote_request(
         )
     if may_vote and raft.log.is_up_to_date(message.last_index, message.last_term):
         raft.vote_for(sender)
-        raft.send_once_durable(sender, VoteGranted(term=raft.term))
+        vote = VoteAfterCrash if raft.loss_risk is LossRisk.CRASHED else VoteGranted
+        raft.send_once_durable(sender, vote(term=raft.term))
     else:
         raft.send_once_durable(sender, VoteRefused(term=raft.term))
 
@@ -105,11 +108,11 @@ def refuse_vote(raft: "Raft", sender: NodeId, message: RequestVote | RequestVote
     raft.send_once_durable(sender, VoteRefused(term=raft.term))
 
 
-def count_vote(raft: "Raft", sender: NodeId, message: VoteGranted) -> None:
+def count_vote(raft: "Raft", sender: NodeId, message: VoteGranted | VoteAfterCrash) -> None:
     """Count a vote, and become the leader once a majority has granted one (§5.2)."""
     role = raft.role
     assert type(role) is Candidate
-    role.granted[sender] = None
+    role.count(sender, crashed=type(message) is VoteAfterCrash)
     raft.lead_if_elected(role)
 
 
@@ -227,6 +230,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Follower, RequestVote): handle_vote_request,
     (Follower, RequestVoteNow): handle_vote_request,
     (Follower, VoteGranted): ignore,
+    (Follower, VoteAfterCrash): ignore,
     (Follower, VoteRefused): ignore,
     (Follower, AppendEntries): handle_append_entries,
     (Follower, AppendAccepted): ignore,  # This node was the leader and has stepped down.
@@ -239,6 +243,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (PreCandidate, RequestVote): handle_vote_request,
     (PreCandidate, RequestVoteNow): handle_vote_request,
     (PreCandidate, VoteGranted): ignore,
+    (PreCandidate, VoteAfterCrash): ignore,
     (PreCandidate, VoteRefused): ignore,
     (PreCandidate, AppendEntries): handle_append_entries,  # The leader is still alive.
     (PreCandidate, AppendAccepted): ignore,
@@ -251,6 +256,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Candidate, RequestVote): refuse_vote,
     (Candidate, RequestVoteNow): refuse_vote,
     (Candidate, VoteGranted): count_vote,
+    (Candidate, VoteAfterCrash): count_vote,
     (Candidate, VoteRefused): retry_election_soon,
     (Candidate, AppendEntries): handle_append_entries,  # The sender has won the election.
     (Candidate, AppendAccepted): impossible,
@@ -263,6 +269,7 @@ RULES: dict[tuple[type[Role], type[Message]], Rule] = {
     (Leader, RequestVote): refuse_vote,
     (Leader, RequestVoteNow): refuse_vote,
     (Leader, VoteGranted): ignore,
+    (Leader, VoteAfterCrash): ignore,
     (Leader, VoteRefused): ignore,
     (Leader, AppendEntries): impossible,
     (Leader, AppendAccepted): advance_match,
@@ -284,6 +291,7 @@ STALE: dict[type[Message], Rule] = {
     PreVoteGranted: ignore,
     PreVoteRefused: ignore,
     VoteGranted: ignore,
+    VoteAfterCrash: ignore,
     VoteRefused: ignore,
     AppendAccepted: ignore,
     AppendRefused: ignore,

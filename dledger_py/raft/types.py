@@ -19,7 +19,7 @@ See also: raft.py and rules.py for how events are handled, ledger.peer_frames fo
 messages, and storage.formats for the disk format of entries.
 """
 
-from enum import IntEnum, StrEnum
+from enum import Enum, IntEnum, StrEnum, auto
 from typing import NewType, TypeAlias, get_args
 
 from msgspec import Struct
@@ -71,6 +71,25 @@ class RoleName(StrEnum):
     PRE_CANDIDATE = "pre-candidate"
     CANDIDATE = "candidate"
     LEADER = "leader"
+
+
+class LossRisk(Enum):
+    """Whether acknowledged entries can be lost, which Raft otherwise rules out.
+
+    They can if the driver reports writes as durable before they are synced. Losing them breaks
+    Leader Completeness (§5.4.3), so the core then has these additional rules:
+
+    - A leader whose majority includes a `CRASHED` member starts its term with
+      `RaftConfig.loss_command`, because its log may lack committed entries.
+    - A follower does not assume that the leader has its committed entries. It acknowledges only
+      what an append has verified, and replaces its log if a committed entry conflicts.
+    """
+
+    NONE = auto()
+    UNSYNCED = auto()
+    """This member has all the entries that it acknowledged, but members can lose entries."""
+    CRASHED = auto()
+    """This member may have lost entries, and has not caught up with a leader since."""
 
 
 class Entry(Struct, frozen=True, kw_only=True):
@@ -136,6 +155,12 @@ class RequestVoteNow(Struct, frozen=True, kw_only=True):
 
 class VoteGranted(Struct, frozen=True, kw_only=True):
     """The voter has granted and persisted its vote (§5.2)."""
+
+    term: Term
+
+
+class VoteAfterCrash(Struct, frozen=True, kw_only=True):
+    """Like `VoteGranted`, but the voter may have lost acknowledged entries (see `LossRisk`)."""
 
     term: Term
 
@@ -217,6 +242,7 @@ Message: TypeAlias = (
     | RequestVote
     | RequestVoteNow
     | VoteGranted
+    | VoteAfterCrash
     | VoteRefused
     | AppendEntries
     | AppendAccepted
@@ -339,6 +365,12 @@ class ElectableChanged(Struct, frozen=True, kw_only=True):
     electable: bool
 
 
+class LossRiskChanged(Struct, frozen=True, kw_only=True):
+    """Sets whether this member has lost or can lose acknowledged entries."""
+
+    risk: LossRisk
+
+
 class TransferLeadership(Struct, frozen=True, kw_only=True):
     """Requests a leadership transfer to the voter `to` (thesis §3.10).
 
@@ -414,6 +446,7 @@ Event: TypeAlias = (
     | Trimmed
     | ClockStalled
     | ElectableChanged
+    | LossRiskChanged
     | TransferLeadership
     | ChangeMembers
 )
@@ -571,8 +604,8 @@ class ReadEntries(Struct, frozen=True, kw_only=True):
     max_bytes: int
 
 
-class FellBehind(Struct, frozen=True, kw_only=True):
-    """The leader has trimmed the next entry that this member needs.
+class FellBehind(Struct, frozen=True, kw_only=True, repr_omit_defaults=True):
+    """The leader has trimmed the next entry that this member needs, or has lost a committed entry.
 
     The leader's log starts at `first_index`. This member can recover only by copying another
     member's log (see far_behind.py). The effect is emitted at most once per term.
@@ -580,6 +613,8 @@ class FellBehind(Struct, frozen=True, kw_only=True):
 
     leader: NodeId
     first_index: Index
+    diverged: bool = False
+    """Whether the leader lacks this member's committed entry at `first_index` (see `LossRisk`)."""
 
 
 Effect: TypeAlias = (

@@ -129,7 +129,7 @@ def _raise_term(files: FileSystem, directory: str, marker: Marker) -> None:
         term, vote = marker.last_term, None
     file = files.open(f"{directory}/{HARD_STATE_NAME}", write=True)
     try:
-        HardStateFile(file, record).save(term, vote, max(state.commit, marker.last_index))
+        HardStateFile(file, record).save(term, vote, marker.last_index)
     finally:
         file.close()
 

@@ -1,8 +1,8 @@
 """Restores a backup into a data directory for a new broker group.
 
-The entries of the backup are copied byte for byte. One more entry is then appended, in a new term,
-with the configuration of the new group. All directories that are restored from one backup with the
-same configuration therefore have identical logs, and all members of the new group start from the
+The entries of the backup are copied byte for byte. The configuration of the new group and any given
+commands are then appended, in a new term. All directories that are restored from one backup with
+the same arguments therefore have identical logs, and all members of the new group start from the
 same point. The segment headers are rewritten, because they name the directory's owner. The
 directory gets a new id, so members of the old group treat the restored member as an unknown peer.
 
@@ -17,7 +17,7 @@ group.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
 from dledger_py.runtime.progress import SILENT, ProgressReporter
@@ -29,6 +29,7 @@ from dledger_py.storage.directory_id import DirectoryId, create_directory_id
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
+    KIND_COMMAND,
     KIND_CONFIG,
     End,
     HardState,
@@ -67,8 +68,11 @@ def restore(
     directory_id: int,
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
+    commands: Sequence[bytes] = (),
 ) -> End:
     """Create the data directory of a new member from a backup, and return the end of its log.
+
+    The `commands` are appended after the configuration.
 
     **Blocks** while it reads the backup twice. **Durability**: the directory is on disk on return.
     **Raises** BadBackup if the backup is damaged, NotEmpty if the target directory is not empty,
@@ -82,7 +86,8 @@ def restore(
     files.make_directory(directory)
     with ExitStack() as cleanup:
         cleanup.callback(files.lock(f"{directory}/{LOCK_NAME}").release)
-        end = _copy_log(files, backup, manifest, directory, identity, configuration, progress)
+        entries = [(KIND_CONFIG, configuration), *((KIND_COMMAND, command) for command in commands)]
+        end = _copy_log(files, backup, manifest, directory, identity, entries, progress)
         if manifest.start.index:
             index, payload = read_start_configuration(files, backup)
             write_start_configuration(files, directory, index, payload)
@@ -106,7 +111,7 @@ def _copy_log(
     manifest: Manifest,
     directory: str,
     identity: Identity,
-    configuration: bytes,
+    new_entries: Sequence[tuple[int, bytes]],
     progress: ProgressReporter,
 ) -> End:
     progress.begin("restoring", manifest.end.position - manifest.start.position)
@@ -126,8 +131,9 @@ def _copy_log(
                         f"corrupt backup {backup}: the log ends at {end}, but the manifest says "
                         f"{manifest.end}"
                     )
-                end = _append(new_file, segment.start, end, manifest.term, configuration)
-            if segment is segments[-1]:
+                term = max(manifest.term, end.term) + 1  # This exceeds every term in the backup.
+                for kind, payload in new_entries:
+                    end = _append(new_file, segment.start, end, term, kind, payload)
                 _write_watermark(new_file, watermark.seq + 2, end)
         finally:
             new_file.close()
@@ -163,11 +169,9 @@ def _copy_entries(
     return end
 
 
-def _append(new_file: File, start: int, end: End, known_term: int, configuration: bytes) -> End:
-    """Append a CONFIG entry whose term is higher than any term in the backup."""
-    term = max(known_term, end.term) + 1
-    head, crc, after = encode_entry(end, term, KIND_CONFIG, configuration)
-    new_file.pwrite(head + crc + configuration, HEADER_BLOCK_BYTES + end.position - start)
+def _append(new_file: File, start: int, end: End, term: int, kind: int, payload: bytes) -> End:
+    head, crc, after = encode_entry(end, term, kind, payload)
+    new_file.pwrite(head + crc + payload, HEADER_BLOCK_BYTES + end.position - start)
     return after
 
 

@@ -97,9 +97,9 @@ def test_a_rescue_keeps_the_log_and_makes_its_member_the_only_one():
     found = recover(files, "data", ME, 700)
     configuration = decode(found.configurations[-1][1])
 
-    assert (9, 6, ("n1",)) == (founded.end.index, founded.end.term, founded.voters)
-    assert (9, 6) == (found.log.last_index, found.log.last_term)
-    assert (6, None, 9) == (found.hard_state.term, found.hard_state.vote, found.hard_state.commit)
+    assert (10, 6, ("n1",)) == (founded.end.index, founded.end.term, founded.voters)
+    assert (10, 6) == (found.log.last_index, found.log.last_term)
+    assert (6, None, 10) == (found.hard_state.term, found.hard_state.vote, found.hard_state.commit)
     assert (4712, False) == (found.directory_id.number, found.directory_id.predates_id)
     assert directory_id != 4712
     assert (("n1",), (), ()) == (
