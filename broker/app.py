@@ -144,7 +144,9 @@ class Broker:
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
         self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.sharing)
-        self.effects = EffectPerformer(context, self.deliveries, self.redelivery, self.lite_clients)
+        self.effects = EffectPerformer(
+            context, self.deliveries, self.redelivery, self.lite_clients, self.monitor.events
+        )
         context.serve(
             request_handlers(
                 context,
@@ -316,6 +318,8 @@ class Broker:
             context.quotas.release_all()  # Later sends must not overtake the held ones.
             self._reschedule()
         if is_leader:
+            if context.state.log_losses.is_gap_due:
+                context.offset_commits.propose()  # Any command leaves the gap, even an empty one.
             create_standard_tables(context)
             self.heartbeats.role_changed()
             context.leadership.serve_waiting()

@@ -91,7 +91,6 @@ class BrokerContext:
         make_ledger: Callable[[BrokerStateMachine], Ledger],
         deduplication_cache: DeduplicationCache | None = None,
         on_deduplication_loaded: Callable[[], None] | None = None,
-        log_reader: LogReader | None = None,
         leadership: Leadership | None = None,
         cold_reads: ColdReads | None = None,
     ) -> None:
@@ -124,12 +123,13 @@ class BrokerContext:
                 cache=deduplication_cache,
                 age_max_ms=config.deduplication_s * 1000,
                 ledger=ledger,
+                losses=state.log_losses,
                 host=environment.host,
                 on_loaded=on_deduplication_loaded,
             )
 
         # Reading messages.
-        self.log_reader = log_reader or LogReader(ledger)  # For positions supplied by clients.
+        self.log_reader = LogReader(ledger, state.log_losses)  # For positions from clients.
         self.indexed_reader = IndexedReader(self.log_reader)  # For positions from our own index.
         self.reader = MessageReader(self.indexed_reader)
         self.stored_times = StoredTimes(queues, self.reader, environment.host)

@@ -7,10 +7,12 @@ responding to long polls, is returned as a list of effects (`state.effects`).
 from collections.abc import Sequence
 
 from attrs import define
+from msgspec.structs import replace
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.formats import UNIT_TAGS_CODE
+from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state import put_messages
@@ -20,10 +22,13 @@ from dledger_py.broker.state.effects import (
     DropEntries,
     DropQueues,
     DueTimeAdvanced,
+    GapsChanged,
+    GapsEnabled,
     GroupsChanged,
     IndexLiteMessages,
     IndexMessages,
     LiteSubscriptionChanged,
+    LossCovered,
     OffsetsReset,
     QueueFreed,
     TopicsChanged,
@@ -44,10 +49,13 @@ class EffectPerformer:
     deliveries: Deliveries
     redelivery: Redelivery
     lite_clients: LiteClients
+    events: Events
 
     def perform(self, committed: Committed, applied: Applied) -> None:
         """Execute the effects of one entry in order."""
         broker = self.broker
+        if shift := broker.state.log_losses.shift:
+            committed = replace(committed, position=committed.position + shift)
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
         # When a pop request wakes up, it claims messages from all queues. If any requests are
@@ -57,7 +65,7 @@ class EffectPerformer:
         is_plain_put = payload[0] == put_messages.TAG and payload[1] == put_messages.VERSION
         if is_plain_put:
             broker.half_messages.put_applied(committed)
-        if is_plain_put and not broker.held_pops.busy:
+        if is_plain_put and not broker.held_pops.busy and not _leaves_gaps(applied):
             self._index(applied.effects)  # This command has no other effects.
         else:
             for effect in applied.effects:
@@ -97,6 +105,14 @@ class EffectPerformer:
             case TrimQueues(queues):
                 for topic, queue_id, first_offset in queues:
                     broker.queues.trim(topic, queue_id, first_offset)
+            case GapsChanged(queues_with_gaps):
+                for topic, queue_id, gaps in queues_with_gaps:
+                    broker.queues.set_gaps(topic, queue_id, gaps)
+            case LossCovered(offset) if broker.leadership.leads:
+                text = f"acknowledged writes may have been lost, so offsets continue at {offset}"
+                self.events.report("log.gap_left", broker.config.broker_name, text, offset=offset)
+            case GapsEnabled():
+                broker.ledger.track_losses()
             case DropEntries(index):
                 broker.ledger.trim(index)
             case ChunksChanged():
@@ -123,3 +139,8 @@ class EffectPerformer:
                 broker.held_pops.polls.wake_topics((topic,))
             case DueTimeAdvanced(group, topic, queue_id):
                 self.redelivery.schedule((group, topic, queue_id))
+
+
+def _leaves_gaps(applied: Applied) -> bool:
+    """Check whether the entry is the first after a loss."""
+    return bool(applied.effects) and type(applied.effects[0]) is LossCovered

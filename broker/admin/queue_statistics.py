@@ -74,16 +74,12 @@ class QueueStatisticsHandler:
         topic = known_topic(broker.state, request.topic)
         table = {}
         for queue_id in self._queue_ids(topic.name, topic.queues):
-            end = broker.queues.next_offset(topic.name, queue_id)
-            newest_ms = (
-                await broker.stored_times.if_available(topic.name, queue_id, end - 1)
-                if end
-                else None
-            )
+            first, end = broker.queues.bounds(topic.name, queue_id)
             table[self._queue(topic.name, queue_id)] = QueueOffsets(
-                min_offset=broker.queues.min_offset(topic.name, queue_id),
+                min_offset=first,
                 max_offset=end,
-                last_update_timestamp=newest_ms or 0,
+                last_update_timestamp=await self._stored_before(topic.name, queue_id, end) or 0,
+                gaps=broker.state.queues.gaps(topic.name, queue_id).ranges or None,
             )
         tps = broker.rates.put_by_topic.of(topic.name).per_second(TPS_WINDOW_S)
         return Response(body=encode_body(TopicStats(offset_table=table, topic_put_tps=tps)))
@@ -203,8 +199,8 @@ class QueueStatisticsHandler:
                 topic_stats = await self._consume_stats(group, topic)
                 group_stats.append(topic_stats)
                 for row in topic_stats.offset_table.values():
-                    lag += row.broker_offset - row.consumer_offset
-                    in_flight += row.pull_offset - row.consumer_offset
+                    lag += row.distance_to(row.broker_offset)
+                    in_flight += row.distance_to(row.pull_offset)
             stats.append({group: tuple(group_stats)})
         body = AllConsumeStats(
             broker_addr="{}:{}".format(*unpack_host(broker.store_host)),
@@ -280,8 +276,8 @@ class QueueStatisticsHandler:
         return TimeSpan(
             message_queue=self._queue(topic, queue_id),
             min_time_stamp=oldest_ms,
-            max_time_stamp=await self._stored_ms(topic, queue_id, end - 1),
-            consume_time_stamp=await self._stored_ms(topic, queue_id, offset - 1)
+            max_time_stamp=await self._stored_before(topic, queue_id, end) or -1,
+            consume_time_stamp=(await self._stored_before(topic, queue_id, offset) or -1)
             if offset
             else oldest_ms,
             delay_time=0 if unconsumed_ms < 0 else max(0, broker.now_ms() - unconsumed_ms),
@@ -290,6 +286,11 @@ class QueueStatisticsHandler:
     async def _stored_ms(self, topic: str, queue_id: int, offset: int) -> int:
         stored_ms = await self.broker.stored_times.if_available(topic, queue_id, offset)
         return -1 if stored_ms is None else stored_ms
+
+    async def _stored_before(self, topic: str, queue_id: int, offset: int) -> int | None:
+        """Return the store time of the message that precedes an offset."""
+        previous = self.broker.state.queues.gaps(topic, queue_id).previous(offset)
+        return await self.broker.stored_times.if_available(topic, queue_id, previous)
 
     def _lite_parent(self, group: str) -> str | None:
         parent = self.broker.state.groups.options(group).lite_parent
@@ -326,15 +327,17 @@ class QueueStatisticsHandler:
 
     async def _progress(self, group: str, topic: str, queue_id: int) -> QueueProgress:
         broker = self.broker
-        offset = broker.state.offsets.get(group, topic, queue_id) or 0
-        last_ms = await broker.stored_times.if_available(topic, queue_id, offset - 1)
+        gaps = broker.state.queues.gaps(topic, queue_id)
+        # Tools subtract the offsets, so a group that is in a gap is shown at its end.
+        offset = gaps.skip(broker.state.offsets.get(group, topic, queue_id) or 0)
         online_group = broker.client_table.consumer_group(group)
         pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
         return QueueProgress(
             broker_offset=broker.queues.next_offset(topic, queue_id),
             consumer_offset=offset,
             pull_offset=max(pull_offset, offset),
-            last_timestamp=last_ms or 0,
+            gaps=gaps.ranges or None,
+            last_timestamp=await self._stored_before(topic, queue_id, offset) or 0,
             priority=queue_id if topic_type(broker.state.topics.get(topic)) == PRIORITY else None,
         )
 
@@ -381,6 +384,8 @@ class QueueStatisticsHandler:
             if queue_id >= count:
                 committed_offset = state.offsets.get(group, topic, queue_id) if group else None
                 first = max(committed_offset or 0, queues.min_offset(topic, queue_id))
-                if first < queues.next_offset(topic, queue_id):
+                if state.queues.gaps(topic, queue_id).skip(first) < queues.next_offset(
+                    topic, queue_id
+                ):
                     queue_ids.append(queue_id)
         return queue_ids

@@ -41,7 +41,7 @@ class RuntimeTable:
     def __attrs_post_init__(self) -> None:
         broker = self.broker
         self._started_ms = broker.now_ms()
-        self._oldest = OldestMessage(broker.ledger, broker.reader)
+        self._oldest = OldestMessage(broker.ledger, broker.reader, broker.state.log_losses)
 
     def text(self) -> dict[str, str]:
         """Return all statistics, by key."""

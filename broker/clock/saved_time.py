@@ -11,7 +11,7 @@ import msgspec
 import structlog
 from attrs import frozen
 
-from dledger_py.broker.state.codec import decode_command
+from dledger_py.broker.state.codec import timestamp_of
 from dledger_py.broker.state.errors import CannotApply
 from dledger_py.storage import Corrupt, FileSystem, Log
 from dledger_py.storage.files import replace_file
@@ -69,8 +69,8 @@ def newest_timestamp(entries: Log) -> int | None:
     with suppress(LookupError, Corrupt, OSError, CannotApply):
         for index in range(entries.last_index, first_index - 1, -1):
             entry = entries.read(index, 1)[0]
-            if entry.kind == KIND_COMMAND:
-                return decode_command(entry.payload).stamped_ms
+            if entry.kind == KIND_COMMAND and (stamped_ms := timestamp_of(entry.payload)):
+                return stamped_ms
     return None
 
 

@@ -431,25 +431,32 @@ class PullHandler:
     def _run_out_of_range(self, pull: _Pull, first: int, end: int) -> None:
         """Handle a pull whose offset is outside the range of stored messages."""
         offset = pull.offset
-        if offset < first and self._is_compacted_away(pull):
+        if offset < first and self._has_missed_nothing(pull, first):
             self._run(evolve(pull, offset=first))
         elif offset < first:
             status = "OFFSET_TOO_SMALL" if end else "NO_MESSAGE_IN_QUEUE"
             self._respond_empty(pull, MOVED, status, first)
-        elif offset == end or not self.broker.leadership.leads:
+        elif offset == end or self._waits_for_gap(offset) or not self.broker.leadership.leads:
             self._hold_or_respond_empty(pull)
         else:
             self.broker.ledger.read_barrier_nowait(
                 lambda outcome: self._run_past_end(pull, outcome)
             )
 
-    def _is_compacted_away(self, pull: _Pull) -> bool:
-        """Check whether the offset is in a gap at the start of a compacted queue.
+    def _waits_for_gap(self, offset: int) -> bool:
+        """Check whether an offset past the end of a queue will be in a gap that follows a loss."""
+        state = self.broker.state
+        return state.log_losses.is_gap_due or offset <= state.queues.lowest_new_offset
 
-        The consumer has missed nothing in that case. Reporting a moved offset would make Apache's
-        consumers drop the queue until their next rebalance.
+    def _has_missed_nothing(self, pull: _Pull, first: int) -> bool:
+        """Check whether only a gap or compacted messages lie between the offset and `first`.
+
+        Reporting a moved offset would make Apache's consumers drop the queue until their next
+        rebalance.
         """
         state, request = self.broker.state, pull.request
+        if state.queues.gaps(request.topic, request.queue_id).skip(pull.offset) == first:
+            return True
         rule = state.retention_rule(request.topic)
         expired_offset = state.archive.expired_offset(request.topic, request.queue_id)
         return rule is not None and rule.compacted and pull.offset >= expired_offset

@@ -17,7 +17,7 @@ from attrs import define, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
-from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, HIGHEST
+from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST
 from dledger_py.broker.state.retention_rules import without_ignored_rules
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.ledger.config import split_address
@@ -49,6 +49,8 @@ class FeatureLevelUpgrader(SupervisedTask):
         self._changed.set()
 
     async def work(self) -> None:
+        if self.broker.state.feature_level.has(GAPS):  # The level may come from a snapshot.
+            self.broker.ledger.track_losses()
         while not self.broker.state.feature_level.has(HIGHEST):
             self._changed = trio.Event()
             rounds = 0

@@ -25,6 +25,7 @@ LEVELS: Final = {
     "clock.went_wrong": logging.WARNING,
     "clock.recovered": logging.INFO,
     "clock.stepped": logging.WARNING,
+    "log.gap_left": logging.WARNING,
     "retention.deleted_unread": logging.WARNING,
     "archive.store_failed": logging.WARNING,
     "archive.store_recovered": logging.INFO,

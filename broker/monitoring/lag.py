@@ -171,7 +171,8 @@ class LagSurvey:
             unconsumed_before = lag.ready + lag.in_flight
             committed_offset = offsets.get(queue_id, 0)
             offset = max(committed_offset, broker.queues.min_offset(topic, queue_id))
-            if offset >= end:
+            gaps = state.queues.gaps(topic, queue_id)
+            if not gaps.count(offset, end):
                 continue
             if (pop_queue := state.pops.get((group, topic, queue_id))) is not None:
                 next_offset = pop_queue.next_offset
@@ -181,8 +182,8 @@ class LagSurvey:
             else:
                 pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
                 next_offset = min(max(pull_offset, offset), end)
-                lag.in_flight += next_offset - offset
-            lag.ready += end - next_offset
+                lag.in_flight += gaps.count(offset, next_offset)
+            lag.ready += gaps.count(next_offset, end)
             if lag.by_priority:
                 priority = min(queue_id, len(lag.by_priority) - 1)
                 lag.by_priority[priority] += lag.ready + lag.in_flight - unconsumed_before

@@ -64,7 +64,7 @@ class BrokerMonitor(SupervisedTask):
         self._redelivery = redelivery
         self._shared_credentials = shared_credentials
         self._survey = LagSurvey(broker, self.events)
-        self._oldest = OldestMessage(broker.ledger, broker.reader)
+        self._oldest = OldestMessage(broker.ledger, broker.reader, broker.state.log_losses)
         self._running = False
         self._scrape_scope = trio.CancelScope()
         self._disk_low = False

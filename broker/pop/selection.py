@@ -189,7 +189,8 @@ class PopSelection:
 
     def count_left(self, query: QueueQuery) -> int:
         """Count the messages in a queue that have not been delivered to the consumer group yet."""
-        return max(0, self._end_offset(query) - self._next_offset(query))
+        gaps = self.broker.state.queues.gaps(*query.key[1:])
+        return gaps.count(self._next_offset(query), self._end_offset(query))
 
     def skipped(self, query: QueueQuery) -> SelectedMessages | None:
         """Return a claim that skips the non-matching messages scanned so far, if any."""

@@ -22,7 +22,7 @@ See also: `deduplication_cache` describes the cache's contents, and `duplicate_l
 """
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from math import inf
 from typing import Never
@@ -33,9 +33,10 @@ from attrs import define, field
 
 from dledger_py.actors import Inbox
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
+from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.log_commands import payloads_between
+from dledger_py.ledger.log_commands import Payload, payloads_between
 from dledger_py.ledger.machine import RoleView
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt
@@ -64,6 +65,7 @@ class DeduplicationLoader:
     the leader does not change, the window can be up to an eighth longer.
     """
     ledger: Ledger
+    losses: LogLosses
     host: Host
     on_loaded: Callable[[], None]
     """Called when the cache is fully loaded, so that this member can start serving as leader."""
@@ -145,9 +147,15 @@ class DeduplicationLoader:
     async def _expire_old_messages(self) -> None:
         while True:
             await trio.sleep(self.age_max_ms / 1000 / SAMPLES_PER_WINDOW)
-            self._end_positions.append(self.ledger.committed_position)
+            self._end_positions.append(self.losses.position_of(self.ledger.committed_position))
             if self.cache.enabled and len(self._end_positions) > SAMPLES_PER_WINDOW:
                 self.cache.oldest_position = self._end_positions[0]
+
+    def _payloads(self, first_index: int, last_index: int) -> Iterator[Payload]:
+        for data, start, end, position in payloads_between(
+            self.ledger.log, first_index, last_index
+        ):
+            yield data, start, end, self.losses.position_of(position)
 
     async def _load(self) -> None:
         loaded_event = self._loaded
@@ -159,7 +167,7 @@ class DeduplicationLoader:
             older_cache.load,
             raft_log.first_index,
             last_index,
-            partial(payloads_between, raft_log),
+            self._payloads,
             self.age_max_ms,
         )
         started_s = trio.current_time()

@@ -100,7 +100,7 @@ class Archiver:
             except MessagesTrimmed:
                 conflict = "a topic was deleted or trimmed while it was being copied"
             except ChunkTooLarge as error:
-                limit = error.position
+                limit = self.broker.state.log_losses.in_log(error.position)
                 continue
             if conflict is None and position == trim_point.position:
                 return
@@ -152,7 +152,9 @@ class Archiver:
             for queue_id in queue_ids:
                 await pacer.step(10)
                 first = state.queues.min_offset(topic, queue_id)
-                end = broker.queues.first_at(topic, queue_id, position)
+                end = broker.queues.first_at(
+                    topic, queue_id, state.log_losses.position_of(position)
+                )
                 if end <= first:
                     continue
                 kept = end if cut is None else max(first, cut.first_archived(queue_id))
@@ -164,10 +166,11 @@ class Archiver:
                 )
                 ranges = needs.union([*pending, (kept, end)])
                 archived = _fewer_ranges(ranges, max(1, RANGES_MAX // len(queue_ids)))
+                archived = state.queues.gaps(topic, queue_id).remove_from(archived)
                 queues.append(QueueTrim(topic, queue_id, first, end, archived))
                 if archived:
                     unit = broker.queues.range(topic, queue_id, archived[0][0], 1)
-                    first_copied = min(first_copied, unit.location()[0])
+                    first_copied = min(first_copied, state.log_losses.in_log(unit.location()[0]))
             if queues:
                 topics.append(
                     _TopicTrim(

@@ -124,7 +124,9 @@ class Copier:
                 builder.size_bytes > CHUNK_BYTES_MAX // 2 for builder in self._builders.values()
             ):
                 raise ChunkTooLarge(start)
-            end = min(start + max(size, window_bytes), self.broker.ledger.committed_position)
+            losses = self.broker.state.log_losses
+            applied = losses.position_of(self.broker.ledger.committed_position)
+            end = min(start + max(size, window_bytes), applied, losses.positions.next_gap(start))
             read = self.broker.indexed_reader.read_bytes
             window = Window(start, await self.broker.run_in_thread(read, start, end - start))
             while heap and heap[0][0] + heap[0][1] <= end:

@@ -57,11 +57,12 @@ class StorageHandler:
             archived = archived_size(state, topic, queue_id, (0, end))
             deleted = archived_size(state, topic, queue_id, (0, kept))
             totals.update(
-                log_messages=max(0, end - first),
+                log_messages=state.queues.gaps(topic, queue_id).count(first, end),
                 log_bytes=await rules.sizes.size_bytes(topic, queue_id, (first, end)),
                 archive_messages=archived.messages,
                 archive_bytes=archived.size_bytes,
-                deleted_messages=deleted.messages + max(0, kept - first),
+                deleted_messages=deleted.messages
+                + state.queues.gaps(topic, queue_id).count(first, kept),
                 deleted_bytes=deleted.size_bytes
                 + await rules.sizes.size_bytes(topic, queue_id, (first, kept)),
             )

@@ -314,7 +314,7 @@ class Retention(SupervisedTask):
             is_lite = topic.startswith(QUEUE_NAME_PREFIX)
             offset = queue.first_needed_offset(now_ms) if is_lite else None
             if offset is not None and (unit := broker.lite_index.range(topic, queue_id, offset, 1)):
-                positions.append(unit.location()[0])
+                positions.append(broker.state.log_losses.in_log(unit.location()[0]))
         if not positions:
             return None
         lowest = broker.ledger.log.end_position - int(limit_bytes * (1 + LITE_MARGIN))

@@ -216,8 +216,9 @@ class Rules:
         return total
 
     async def _offsets_at(self, topic: str, position: int) -> Offsets:
-        """Return each queue's first offset in the log at or after a position."""
+        """Return each queue's first offset in the log at or after a log position."""
         offsets, pacer = {}, Pacer()
+        position = self.broker.state.log_losses.position_of(position)
         for queue_id in self.broker.state.queues.queue_ids(topic):
             offsets[queue_id] = self.broker.queues.first_at(topic, queue_id, position)
             await pacer.step(20)  # A binary search reads about twenty units.

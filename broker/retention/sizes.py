@@ -31,12 +31,12 @@ def archived_size(tables: Tables, topic: str, queue_id: int, within: Range) -> S
     """Return the size of a queue's readable messages in the archive, within a range of offsets."""
     start = max(within[0], tables.archive.expired_offset(topic, queue_id))
     end = min(within[1], tables.queues.min_offset(topic, queue_id))
-    messages = size_bytes = 0
+    gaps, messages, size_bytes = tables.queues.gaps(topic, queue_id), 0, 0
     for span, _chunk in tables.archive.spans(topic, queue_id, start):
-        overlap = min(end, span.next_offset) - max(start, span.first_offset)
-        if overlap <= 0:
+        if span.first_offset >= end:
             break
-        length = span.next_offset - span.first_offset
+        overlap = gaps.count(max(start, span.first_offset), min(end, span.next_offset))
+        length = gaps.count(span.first_offset, span.next_offset)
         messages += span.messages * overlap // length
         size_bytes += span.size_bytes * overlap // length
     return Size(messages, size_bytes)
@@ -44,8 +44,9 @@ def archived_size(tables: Tables, topic: str, queue_id: int, within: Range) -> S
 
 def stored_messages(tables: Tables, topic: str, queue_id: int, within: Range) -> int:
     """Return the number of readable messages within a range of offsets."""
-    in_log = within[1] - max(within[0], tables.queues.min_offset(topic, queue_id))
-    return max(0, in_log) + archived_size(tables, topic, queue_id, within).messages
+    start = max(within[0], tables.queues.min_offset(topic, queue_id))
+    in_log = tables.queues.gaps(topic, queue_id).count(start, within[1])
+    return in_log + archived_size(tables, topic, queue_id, within).messages
 
 
 @define(eq=False)
@@ -60,9 +61,10 @@ class LogSizes:
         """Return the size of a queue's messages in the log, within a range of offsets."""
         state, blocks = self.broker.state, self._blocks_of(topic, queue_id)
         (offset, end), total = within, 0
-        while (offset := max(offset, state.queues.min_offset(topic, queue_id))) < end:
+        gaps = state.queues.gaps(topic, queue_id)
+        while (offset := gaps.skip(max(offset, state.queues.min_offset(topic, queue_id)))) < end:
             number = offset // BLOCK_UNITS
-            count = min(end, (number + 1) * BLOCK_UNITS) - offset
+            count = min(end, gaps.next_gap(offset), (number + 1) * BLOCK_UNITS) - offset
             if count == BLOCK_UNITS and number in blocks:
                 total += blocks[number]
             else:

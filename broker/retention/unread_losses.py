@@ -64,9 +64,10 @@ class UnreadLosses:
         """Count the unread messages that would leave the log without being archived."""
         losses = Losses()
         for topic, queue_id, first, end, archived in queues:
+            gaps = self.broker.state.queues.gaps(topic, queue_id)
             for group in readers.get(topic, ()):
-                for start, stop in self._unread_ranges(group, topic, queue_id, (first, end)):
-                    losses[topic, group] += stop - start - count_within(archived, (start, stop))
+                for unread in self._unread_ranges(group, topic, queue_id, (first, end)):
+                    losses[topic, group] += gaps.count(*unread) - count_within(archived, unread)
         return +losses
 
     def find_unread(self, readers: Readers, ends: Mapping[tuple[str, int], int]) -> list[Unread]:
@@ -112,7 +113,7 @@ class UnreadLosses:
         first_stored = state.queues.min_offset(LITE_INDEX, 0)
         if not state.lite_topics.count:
             return losses
-        first_kept = broker.queues.first_at(LITE_INDEX, 0, position)
+        first_kept = broker.queues.first_at(LITE_INDEX, 0, state.log_losses.position_of(position))
 
         def visit(parent: str, groups: Sequence[str], _name: str, row: LiteTopic) -> int:
             if row.queue_id >= first_kept or row.last_index_offset < first_stored:

@@ -79,6 +79,7 @@ from dledger_py.broker.state.commands.users import (
 )
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 from dledger_py.broker.state.put_messages import PutMessages, decode_put_messages
+from dledger_py.ledger.machine import is_loss_command
 
 COMMANDS: Final[Mapping[int, type[Command]]] = {
     2: Initialise,
@@ -167,6 +168,14 @@ def decode_command(payload: bytes | memoryview) -> Command | PutMessages:
     if tag not in COMMANDS or version != VERSION:
         raise UnknownCommand(tag, version)
     return _CONVERTERS[tag].from_primitives(decode(bytes(payload[2:])))
+
+
+def timestamp_of(payload: bytes | memoryview) -> int | None:
+    """Return the time at which a command was proposed, or None if the ledger added the command.
+
+    **Raises** the same errors as `decode_command`.
+    """
+    return None if is_loss_command(payload) else decode_command(payload).stamped_ms
 
 
 def messages_in(payload: bytes | memoryview) -> tuple[int, PutMessages] | None:

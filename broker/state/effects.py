@@ -13,6 +13,7 @@ from attrs import frozen
 from msgspec import Struct
 
 from dledger_py.broker.state.archive import ChunkId
+from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
 
 
 class Audience(Enum):
@@ -35,6 +36,8 @@ class IndexMessages(Struct, frozen=True, gc=False):
     first_offset: int
     units: bytes
     """One consume queue unit (`formats.UNIT`) per message, for consecutive offsets."""
+    initial_gaps: Gaps = NO_GAPS
+    """The offsets that the queue has left out, if these are its first messages."""
 
 
 @frozen
@@ -84,6 +87,29 @@ class TrimQueues:
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     queues: tuple[tuple[str, int, int], ...]
+
+
+@frozen
+class GapsChanged:
+    """Queues have left out offsets. Each item is (topic, queue id, all gaps of the queue)."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+    queues: tuple[tuple[str, int, Gaps], ...]
+
+
+@frozen
+class LossCovered:
+    """The log may have lost acknowledged entries, and queues continue at this offset."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+    offset: int
+
+
+@frozen
+class GapsEnabled:
+    """The feature level allows gaps, so the ledger can start to track losses."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
 
 
 @frozen
@@ -162,6 +188,9 @@ Effect = (
     | DropQueues
     | BeginQueues
     | TrimQueues
+    | GapsChanged
+    | LossCovered
+    | GapsEnabled
     | DropEntries
     | ChunksChanged
     | TopicsChanged

@@ -13,9 +13,10 @@ from typing import Protocol
 from attrs import define
 
 from dledger_py.broker.state.codec import decode_command
+from dledger_py.broker.state.commands.losses import leave_gaps, note_loss
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.tables import Tables
-from dledger_py.ledger.machine import Applied
+from dledger_py.ledger.machine import Applied, is_loss_command
 
 
 class CommittedEntry(Protocol):
@@ -40,9 +41,16 @@ class ReplicatedState(Tables):
         **Raises** `CannotApply` if this build cannot apply the entry. The state is then unchanged,
         and the member must stop.
         """
-        payload, position = committed.payload, committed.position
+        payload, losses = committed.payload, self.log_losses
+        if losses.is_gap_due and not is_loss_command(payload):
+            gaps = leave_gaps(self, committed.position, decode_command(payload).stamped_ms)
+            outcome = self.apply(committed)
+            return Applied(outcome.reply, [*gaps, *outcome.effects])
+        position = committed.position + losses.shift
         if (applied := self.try_put_compiled(payload, position)) is not None:
             return applied
+        if is_loss_command(payload):
+            return note_loss(self)
         command = decode_command(payload)
         if isinstance(command, PutMessages):
             return self.put_messages(command, position)

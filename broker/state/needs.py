@@ -15,9 +15,7 @@ from operator import itemgetter
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-
-Range = tuple[int, int]
-"""(first offset, offset after the last message). Lists of ranges are sorted and disjoint."""
+from dledger_py.remoting.commands.gaps import Range as Range
 
 
 def pending_ranges(

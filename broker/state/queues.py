@@ -1,25 +1,30 @@
 """Tracks the offset range of each queue, and assigns offsets to messages.
 
-Invariants: The offsets of a queue are consecutive. They start at 0, except in a re-created topic,
-where they continue from the end of the deleted queue (see `deletions`). A queue is added to the
-table with its first message, so unused queues cost nothing. The log positions of messages are not
-stored here. The `IndexMessages` effect passes them to the consume queues.
+Invariants: The offsets of a queue are consecutive, except for the gaps that follow a loss (see
+`log_losses`). Neither the first nor the next offset is ever in a gap. Offsets start at 0, except in
+a re-created topic, where they continue from the end of the deleted queue (see `deletions`). A queue
+is added to the table with its first message, so unused queues cost nothing. The positions of
+messages are not stored here. The `IndexMessages` effect passes them to the consume queues.
 """
 
 import struct
 from collections.abc import Iterable, Mapping
+from typing import Final
 
 from attrs import define, field, frozen
 
 from dledger_py import native
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.effects import Effect, IndexMessages
+from dledger_py.broker.state.effects import Effect, GapsChanged, IndexMessages
 from dledger_py.broker.state.errors import MalformedCommand
+from dledger_py.broker.state.names import HALF_TOPIC, LITE_INDEX
 from dledger_py.broker.state.put_messages import MESSAGE, PutMessages
 from dledger_py.broker.state.replies import MessageReply, Reason
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.ledger.machine import Applied
+from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
 
 
 @define
@@ -30,6 +35,12 @@ class QueueRange:
     next_offset: int = 0
     last_stored_ms: int = 0
     """The timestamp of the newest message, or 0 if the queue has never had a message."""
+    gaps: Gaps = NO_GAPS
+
+    def continue_at(self, offset: int) -> None:
+        """Leave a gap up to this offset."""
+        self.gaps = self.gaps.extended(self.next_offset, offset)
+        self.min_offset, self.next_offset = self.gaps.skip(self.min_offset), offset
 
 
 @frozen(kw_only=True)
@@ -42,6 +53,9 @@ class QueueTotals:
 
 _EMPTY_RANGE = QueueRange()
 
+_WITHOUT_GAPS: Final = DELAY_TOPICS | {HALF_TOPIC, LITE_INDEX}
+"""The queues whose offsets only the broker follows, so that they need no gap after a loss."""
+
 
 @define
 class Queues:
@@ -50,6 +64,8 @@ class Queues:
     messages_total: int = 0
     bytes_total: int = 0
     by_topic: dict[str, dict[int, QueueRange]] = field(factory=dict)
+    lowest_new_offset: int = 0
+    """The end of the latest gap. No new message has a lower offset."""
 
     def min_offset(self, topic: str, queue_id: int) -> int:
         """Return the first offset in the log, or 0 if the queue has never had a message."""
@@ -65,6 +81,10 @@ class Queues:
     def last_stored_ms(self, topic: str, queue_id: int) -> int:
         """Return the timestamp of the newest message, or 0 if there is none."""
         return self._get(topic, queue_id).last_stored_ms
+
+    def gaps(self, topic: str, queue_id: int) -> Gaps:
+        """Return the offsets that a queue has left out. Use them to count its messages."""
+        return self._get(topic, queue_id).gaps
 
     def all(self) -> tuple[tuple[str, int], ...]:
         """Return a sorted (topic, queue id) pair for every queue that has been used."""
@@ -84,7 +104,17 @@ class Queues:
 
     def state(self) -> Primitives:
         """Return the totals and all rows as primitives."""
-        return [self.messages_total, self.bytes_total, self.rows()]
+        after_loss = [self.lowest_new_offset, self.gap_rows()] if self.lowest_new_offset else []
+        return [self.messages_total, self.bytes_total, self.rows(), *after_loss]
+
+    def gap_rows(self) -> list[Primitives]:
+        """Return sorted rows of (topic, queue id, gaps) for the queues that have gaps."""
+        return [
+            (topic, queue_id, queue.gaps.ranges)
+            for topic in (sorted(self.by_topic) if self.lowest_new_offset else ())
+            for queue_id, queue in sorted(self.by_topic[topic].items())
+            if queue.gaps.ranges
+        ]
 
     def rows(self) -> list[Primitives]:
         """Return sorted rows of (topic, queue id, min offset, next offset, last store time)."""
@@ -102,6 +132,17 @@ class Queues:
         """Set the initial offsets of queues that have no messages yet."""
         for (topic, queue_id), offset in offsets.items():
             self.restore(topic, queue_id, QueueRange(min_offset=offset, next_offset=offset))
+
+    def leave_gaps(self, topics: Iterable[str]) -> list[Effect]:
+        """Make the used queues of these topics continue at `lowest_new_offset`."""
+        changed = []
+        for topic in topics:
+            queues = {} if topic in _WITHOUT_GAPS else self.by_topic.get(topic, {})
+            for queue_id, queue in queues.items():
+                if queue.next_offset < self.lowest_new_offset:
+                    queue.continue_at(self.lowest_new_offset)
+                    changed.append((topic, queue_id, queue.gaps))
+        return [GapsChanged(tuple(changed))] if changed else []
 
     def extend(self, name: str, count: int, stamped_ms: int) -> int:
         """Assign `count` offsets in a queue that belongs to no topic, and return the first one."""
@@ -124,7 +165,7 @@ class Queues:
         for topic, queue_id, first in starts:
             queue = self.by_topic.get(topic, {}).get(queue_id)
             if queue is not None and queue.min_offset < min(first, queue.next_offset):
-                queue.min_offset = min(first, queue.next_offset)
+                queue.min_offset = queue.gaps.skip(min(first, queue.next_offset))
                 new_starts.append((topic, queue_id, queue.min_offset))
         return tuple(new_starts)
 
@@ -177,9 +218,12 @@ class Queues:
                 target = targets[number]
                 assert isinstance(target, QueueRange)
                 topic, queue_id = command.queues[number]
-                if not target.next_offset:
-                    self.by_topic.setdefault(topic, {})[queue_id] = target
-                effects.append(IndexMessages(topic, queue_id, target.next_offset, queue_units))
+                queues = self.by_topic.setdefault(topic, {})
+                gaps = NO_GAPS if queues.get(queue_id) is target else target.gaps
+                queues[queue_id] = target
+                effects.append(
+                    IndexMessages(topic, queue_id, target.next_offset, queue_units, gaps)
+                )
                 count = len(queue_units) // UNIT.size
                 target.next_offset += count
                 target.last_stored_ms = stamped_ms
@@ -197,7 +241,11 @@ class Queues:
             return Reason.UNKNOWN_QUEUE
         queues = self.by_topic.get(topic)
         queue = queues.get(queue_id) if queues is not None else None
-        return QueueRange() if queue is None else queue
+        if queue is None:
+            queue = QueueRange()
+            if self.lowest_new_offset and topic not in _WITHOUT_GAPS:
+                queue.continue_at(self.lowest_new_offset)
+        return queue
 
 
 def _assign_offsets(

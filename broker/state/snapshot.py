@@ -37,6 +37,7 @@ VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
 # version 5 added feature levels above 1, and version 6 added suspended messages. Version 7 added
 # the keys of popped messages, and lite topics. Version 8 added the archive and users' quotas.
+# Version 9 added the tables of feature level 7.
 
 _FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),

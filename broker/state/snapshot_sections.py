@@ -5,6 +5,7 @@
     MOVES           [latest delivery time of any delivered delayed message, number of recalls]
     FEATURE_LEVEL   [feature level, number of recalls at the last topic deletion]
     ARCHIVE         [highest chunk id, version of the retention rules]
+    LOG_LOSSES      [whether a gap is due, lowest new offset, gaps in the positions]
     all others      the sorted rows of one table; a large table uses several sections
 
 Invariants: A section kind is never reused, and the format of its rows never changes. A new table
@@ -51,6 +52,7 @@ from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import PendingHalfMessage
+from dledger_py.remoting.commands.gaps import Gaps, Range
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 # The maximum number of rows per section. Encoding a full section holds the GIL for about 1 ms.
@@ -91,6 +93,8 @@ class SectionKind(IntEnum):
     EXPIRED_OFFSETS = 26
     CHUNKS = 27
     USER_QUOTAS = 28
+    LOG_LOSSES = 33
+    GAPS = 34
 
 
 @frozen(kw_only=True)
@@ -379,6 +383,25 @@ def _restore_chunk(tables: Tables, chunk: Chunk) -> None:
     archive.add(chunk)
 
 
+def _gaps(ranges: tuple[Range, ...]) -> Gaps:
+    if not (gaps := Gaps(ranges)).is_well_formed():
+        raise MalformedCommand(f"invalid gaps {ranges}")
+    return gaps
+
+
+def _restore_log_losses(tables: Tables, row: tuple[bool, int, tuple[Range, ...]]) -> None:
+    is_gap_due, tables.queues.lowest_new_offset, positions = row
+    tables.log_losses.restore(is_gap_due, _gaps(positions))
+
+
+def _restore_gaps(tables: Tables, row: tuple[str, int, tuple[Range, ...]]) -> None:
+    topic, queue_id, ranges = row
+    queue = tables.queues.by_topic.get(topic, {}).get(queue_id)
+    if queue is None or not ranges or ranges[-1][1] > queue.next_offset:
+        raise MalformedCommand(f"invalid gaps {ranges} for topic {topic!r}, queue {queue_id}")
+    queue.gaps = _gaps(ranges)
+
+
 def _bodies(rows: Sequence[Primitives]) -> Iterator[bytes]:
     """Encode the rows of a table as bodies, each limited by `ROWS_MAX` and `BODY_BYTES_MAX`."""
     for first in range(0, len(rows), ROWS_MAX):
@@ -596,6 +619,21 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         UserQuotaRow,
         lambda tables: tuple(tables.user_quotas.rows()),
         lambda tables, row: tables.user_quotas.restore(row, tables.users),
+        key=itemgetter(0, 1),
+    ),
+    SectionKind.LOG_LOSSES: _single_value_section(
+        tuple[bool, int, tuple[Range, ...]],
+        lambda tables: (
+            tables.log_losses.is_gap_due,
+            tables.queues.lowest_new_offset,
+            tables.log_losses.positions.ranges,
+        ),
+        _restore_log_losses,
+    ),
+    SectionKind.GAPS: _table_section(
+        tuple[str, int, tuple[Range, ...]],  # topic, queue id, gaps
+        lambda tables: tables.queues.gap_rows(),
+        _restore_gaps,
         key=itemgetter(0, 1),
     ),
 }

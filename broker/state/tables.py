@@ -23,6 +23,7 @@ from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import LiteTopics, lite_messages
 from dledger_py.broker.state.locks import Locks
+from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.pops import PopKey, Pops
@@ -64,6 +65,7 @@ class Tables:
     lite_subscriptions: LiteSubscriptions = field(factory=LiteSubscriptions)
     archive: Archive = field(factory=Archive)
     user_quotas: UserQuotas = field(factory=UserQuotas)
+    log_losses: LogLosses = field(factory=LogLosses)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
 
     def put_messages(self, command: PutMessages, position: int) -> Applied:
@@ -165,6 +167,7 @@ class Tables:
             *self.lite_subscriptions.state(),
             *self.archive.state(),
             *map(list, self.user_quotas.rows()),
+            *self.log_losses.state(),
         ]
 
     def state_digest(self) -> bytes:

@@ -3,10 +3,10 @@
 Each offset has a fixed-size index entry, called a *unit*. The newest units of a queue (its *tail*)
 are in memory, and the rest are in files.
 
-Invariants: Units can be read as soon as `index` returns. The units of a queue have no gaps, and
-indexing the same units again has no effect. To bound memory, a tail is written to its file when it
-reaches `TAIL_UNITS_MAX` units, or when all tails together exceed `TAILS_BYTES_MAX`. Only one thread
-may use the queues.
+Invariants: Units can be read as soon as `index` returns, and indexing the same units again has no
+effect. The files have no holes: a unit is stored at the rank of its offset (see `Gaps`). To
+bound memory, a tail is written to its file when it reaches `TAIL_UNITS_MAX` units, or when all
+tails together exceed `TAILS_BYTES_MAX`. Only one thread may use the queues.
 
 Below the first offset in the log, `range`, `min_offset`, `bounds` and `offset_by_time` continue
 into the archive (see `archived_queues`). The other methods cover only the log.
@@ -28,12 +28,13 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py import native
-from dledger_py.broker.formats import UNIT, UNITS_PER_FILE, queue_file_name
+from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNITS_PER_FILE, queue_file_name
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.store.archived_queues import ArchivedQueues
 from dledger_py.broker.store.checkpoints import OffsetRange, QueueCheckpoint, resume
 from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.broker.store.units import Units
+from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
 
 TAIL_UNITS_MAX: Final = 512  # A full tail is written as one 10 KiB block.
 TAILS_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -76,11 +77,17 @@ class ConsumeQueue:
     min_offset: int
     next_offset: int
     tail: bytearray = field(factory=bytearray)
+    gaps: Gaps = NO_GAPS
 
     @property
-    def tail_offset(self) -> int:
-        """The offset of the first unit in the tail. Earlier units are in the files."""
-        return self.next_offset - len(self.tail) // UNIT.size
+    def ranks(self) -> tuple[int, int]:
+        """The rank of the first unit, and the rank after the last unit."""
+        return self.gaps.rank(self.min_offset), self.gaps.rank(self.next_offset)
+
+    @property
+    def tail_rank(self) -> int:
+        """The rank of the first unit in the tail. Earlier units are in the files."""
+        return self.gaps.rank(self.next_offset) - len(self.tail) // UNIT.size
 
 
 _NO_QUEUES: Final[Mapping[int, ConsumeQueue]] = MappingProxyType({})
@@ -102,7 +109,7 @@ class ConsumeQueues:
     _flushes: int = field(default=0, init=False)
     _checkpoint: QueueCheckpoint | None = field(default=None, init=False)
     _pending_trims: dict[tuple[str, int], int] = field(factory=dict, init=False)
-    """The new first offsets of queues that were trimmed past a file boundary. Only trims since the
+    """The new first ranks of queues that were trimmed past a file boundary. Only trims since the
     start of the last checkpoint are included.
     """
     _checkpoint_trims: dict[tuple[str, int], int] = field(factory=dict, init=False)
@@ -135,9 +142,9 @@ class ConsumeQueues:
     ) -> None:
         """Restore the queues from the files of a checkpoint. The queues must be empty.
 
-        `ranges` contains the offset range of each queue at the start of the checkpoint, and
-        `snapshot_position` is the log position of the checkpoint. The caller then replays the later
-        entries, overwriting any of their units that are already in the files.
+        `ranges` contains the range of ranks of each queue at the start of the checkpoint, and
+        `snapshot_position` is the position of the checkpoint. The caller then sets the gaps, and
+        replays the later entries, overwriting any of their units that are already in the files.
 
         **Blocks** for about 30 µs per queue.
 
@@ -169,9 +176,9 @@ class ConsumeQueues:
         assert self._checkpoint is None, "a checkpoint is in progress"
         self._has_checkpoint = True
         new_files = [
-            (topic, queue_id, offset)
+            (topic, queue_id, rank)
             for (topic, queue_id), queue in self._unflushed_queues.items()
-            if (offset := queue.tail_offset) <= queue.min_offset or not offset % UNITS_PER_FILE
+            if (rank := queue.tail_rank) <= queue.ranks[0] or not rank % UNITS_PER_FILE
         ]
         self._checkpoint = QueueCheckpoint(
             self._files, list(self._unflushed_queues), self._flush, new_files
@@ -217,7 +224,7 @@ class ConsumeQueues:
             effects, added_bytes = native.compiled.append_units(effects, self._topics, full_bytes)
             self._tail_bytes += added_bytes
         for effect in effects:
-            queue = self._append(effect.topic, effect.queue_id, effect.first_offset, effect.units)
+            queue = self._append(effect)
             if len(queue.tail) >= full_bytes and writes_left:
                 writes_left -= 1
                 self._flush(effect.topic, effect.queue_id)
@@ -226,6 +233,8 @@ class ConsumeQueues:
 
     def range(self, topic: str, queue_id: int, offset: int, limit: int) -> Units:
         """Return up to `limit` units starting at `offset`, or none if `offset` is out of range.
+
+        If `offset` is in a gap, the units start after it. They never reach beyond the next gap.
 
         **Blocks** if a page of the file is not in the page cache.
 
@@ -236,8 +245,13 @@ class ConsumeQueues:
             if queue is not None and offset < queue.min_offset and self.archive is not None:
                 return self.archive.range(topic, queue_id, offset, limit, queue.min_offset)
             return Units(b"", (), offset)
-        end = min(offset + limit, queue.next_offset)
-        return Units(self._read(topic, queue_id, queue, offset, end), range(offset, end), end)
+        rank, end, gaps = offset, queue.next_offset, queue.gaps
+        if gaps.ranges:
+            rank, offset = gaps.rank(offset), gaps.skip(offset)
+            end = min(end, gaps.next_gap(offset))
+        end = min(offset + limit, end)
+        data = self._read(topic, queue_id, queue, rank, rank + end - offset)
+        return Units(data, range(offset, end), end)
 
     def has_moved(self, topic: str, queue_id: int, units: Units) -> bool:
         """Check whether the records of `range`'s result have been trimmed or rewritten since."""
@@ -251,26 +265,30 @@ class ConsumeQueues:
         assert queue_id not in queues
         queues[queue_id] = ConsumeQueue(offset, offset)
 
+    def set_gaps(self, topic: str, queue_id: int, gaps: Gaps) -> None:
+        """Replace a queue's gaps. Its units keep their ranks."""
+        queue = self._topics[topic][queue_id]
+        queue.min_offset, queue.next_offset = map(gaps.at_rank, queue.ranks)
+        queue.gaps = gaps
+
     def trim(self, topic: str, queue_id: int, first_offset: int) -> None:
         """Advance the first offset of a queue. A later checkpoint removes the obsolete files."""
         queue = self._get(topic, queue_id)
         if queue is not None and queue.min_offset < first_offset:
             assert first_offset <= queue.next_offset
-            if queue_file_name(first_offset) != queue_file_name(queue.min_offset):
-                self._pending_trims[topic, queue_id] = first_offset
+            rank = queue.gaps.rank(first_offset)
+            if queue_file_name(rank) != queue_file_name(queue.ranks[0]):
+                self._pending_trims[topic, queue_id] = rank
             queue.min_offset = first_offset
 
     def first_at(self, topic: str, queue_id: int, position: int) -> int:
-        """Return the offset of the first message at or after this log position.
+        """Return the offset of the first message at or after this position.
 
         If there is no such message, return the queue's next offset.
 
         **Blocks** while reading a few pages of the files.
         """
-        first, end = self.log_bounds(topic, queue_id)
-        return _binary_search(
-            first, end, lambda offset: self._position_at(topic, queue_id, offset) >= position
-        )
+        return self._search(topic, queue_id, lambda found: found >= position)
 
     def min_offset(self, topic: str, queue_id: int) -> int:
         """Return the first offset that can be looked up, or 0 if the queue was never used."""
@@ -306,7 +324,7 @@ class ConsumeQueues:
         """
         end = self.next_offset(topic, queue_id)
         offset = self.first_at(topic, queue_id, position)
-        if offset < end and self._position_at(topic, queue_id, offset) == position:
+        if offset < end and self.range(topic, queue_id, offset, 1).location()[0] == position:
             return offset
         return None
 
@@ -326,19 +344,17 @@ class ConsumeQueues:
         `stored_ms_of` returns the store time of the record at a log position. It is called about
         twenty times, and its exceptions are propagated.
         """
-        first, end = self.log_bounds(topic, queue_id)
-
-        def stored_ms(offset: int) -> int:
-            return stored_ms_of(self._position_at(topic, queue_id, offset))
-
+        queue = self._get(topic, queue_id) or ConsumeQueue(0, 0)
+        first = queue.min_offset
         archive = self.archive if first else None
         if boundary is Boundary.LOWER:
-            offset = _binary_search(first, end, lambda offset: stored_ms(offset) >= time_ms)
+            offset = self._search(topic, queue_id, lambda found: stored_ms_of(found) >= time_ms)
             if offset > first or archive is None:
                 return offset
             archived = archive.first_since(topic, queue_id, time_ms)
             return first if archived is None else min(archived, first)
-        offset = _binary_search(first, end, lambda offset: stored_ms(offset) > time_ms) - 1
+        newer = self._search(topic, queue_id, lambda found: stored_ms_of(found) > time_ms)
+        offset = queue.gaps.previous(newer)
         if offset >= first or archive is None:
             return max(first, offset)
         archived = archive.last_until(topic, queue_id, time_ms)
@@ -387,28 +403,43 @@ class ConsumeQueues:
         queues = self._topics.get(topic)
         return queues.get(queue_id) if queues else None
 
+    def _search(self, topic: str, queue_id: int, is_reached: Callable[[int], bool]) -> int:
+        """Return the first offset in the log whose position is reached, or else the next offset."""
+        queue = self._get(topic, queue_id)
+        if queue is None:
+            return 0
+        first, end = queue.ranks
+        while first < end:
+            middle = (first + end) // 2
+            unit = self._read(topic, queue_id, queue, middle, middle + 1)
+            if is_reached(UNIT_LOCATION.unpack(unit)[0]):
+                end = middle
+            else:
+                first = middle + 1
+        return queue.gaps.at_rank(first)
+
     def _read(self, topic: str, queue_id: int, queue: ConsumeQueue, first: int, end: int) -> bytes:
-        tail_offset = queue.tail_offset
-        tail_start, tail_end = (first - tail_offset) * UNIT.size, (end - tail_offset) * UNIT.size
+        """Return the units in a range of ranks."""
+        tail_rank = queue.tail_rank
+        tail_start, tail_end = (first - tail_rank) * UNIT.size, (end - tail_rank) * UNIT.size
         if tail_start >= 0:
             return bytes(queue.tail[tail_start:tail_end])
-        file_units = self._files.read(topic, queue_id, first, min(end, tail_offset) - first)
+        file_units = self._files.read(topic, queue_id, first, min(end, tail_rank) - first)
         return file_units + queue.tail[:tail_end] if tail_end > 0 else file_units
 
-    def _position_at(self, topic: str, queue_id: int, offset: int) -> int:
-        return self.range(topic, queue_id, offset, 1).location()[0]
-
-    def _append(self, topic: str, queue_id: int, first_offset: int, units: bytes) -> ConsumeQueue:
+    def _append(self, effect: IndexMessages) -> ConsumeQueue:
+        topic, queue_id, first_offset = effect.topic, effect.queue_id, effect.first_offset
         queues = self._topics.setdefault(topic, {})
         queue = queues.get(queue_id)
         if queue is None:
             # If the log has been trimmed, a queue starts at its first remaining message.
-            queue = queues[queue_id] = ConsumeQueue(first_offset, first_offset)
+            queue = ConsumeQueue(first_offset, first_offset, gaps=effect.initial_gaps)
+            queues[queue_id] = queue
         indexed_count = queue.next_offset - first_offset
         assert indexed_count >= 0, (
             f"gap of {-indexed_count} offsets in topic {topic!r}, queue {queue_id}"
         )
-        if units := units[indexed_count * UNIT.size :]:
+        if units := effect.units[indexed_count * UNIT.size :]:
             if not queue.tail:
                 self._unflushed_queues[topic, queue_id] = queue
             queue.tail += units
@@ -421,19 +452,8 @@ class ConsumeQueues:
         queue = self._unflushed_queues.get((topic, queue_id))
         if queue is None:
             return
-        self._files.write(topic, queue_id, queue.tail_offset, bytes(queue.tail))
+        self._files.write(topic, queue_id, queue.tail_rank, bytes(queue.tail))
         self._tail_bytes -= len(queue.tail)
         queue.tail = bytearray()
         del self._unflushed_queues[topic, queue_id]
         self._flushes += 1
-
-
-def _binary_search(first: int, end: int, predicate: Callable[[int], bool]) -> int:
-    """Return the first offset in [first, end) that satisfies the predicate, or else `end`."""
-    while first < end:
-        middle = (first + end) // 2
-        if predicate(middle):
-            end = middle
-        else:
-            first = middle + 1
-    return first

@@ -2,7 +2,7 @@
 
 from typing import Any, Final, NamedTuple, Protocol
 
-from dledger_py.broker.state.codec import decode_command, first_record_at
+from dledger_py.broker.state.codec import first_record_at, timestamp_of
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import KIND_COMMAND
@@ -46,9 +46,8 @@ def command_after(
 ) -> CommandPlace | None:
     """Find the first command after `index`, like `timestamp_after`."""
     for entry in _read(log, index + 1, search_bytes):
-        if entry.kind == KIND_COMMAND:
-            end_position = entry.payload_position + len(entry.payload)
-            return CommandPlace(decode_command(entry.payload).stamped_ms, end_position)
+        if entry.kind == KIND_COMMAND and (stamped_ms := timestamp_of(entry.payload)) is not None:
+            return CommandPlace(stamped_ms, entry.payload_position + len(entry.payload))
     return None
 
 

@@ -153,11 +153,12 @@ class KeySearch:
     async def _search_end(self, query: KeyQuery) -> tuple[int, int]:
         """Return the last entry index and the log position at which the search ends."""
         last_index, end = self.broker.applied_index_and_position()
-        if query.before >= end:
+        before = self.broker.state.log_losses.in_log(query.before)
+        if before >= end:
             return last_index, end
         first_index = self.broker.ledger.log.first_index
-        last_index = await self._read_log(_entry_at, query.before, first_index, last_index)
-        return last_index, query.before
+        last_index = await self._read_log(_entry_at, before, first_index, last_index)
+        return last_index, before
 
     async def _search_newest(
         self, query: KeyQuery, results: "_ResultCollector", last_index: int, end: int
@@ -181,10 +182,11 @@ class KeySearch:
         positions: deque[int] = deque(maxlen=_MATCHES_MAX)
         searched_bytes = 0
         while first_index <= last_index:
-            match_positions, first_index, size = await self._read_log(
+            log_positions, first_index, size = await self._read_log(
                 _search_slice, first_index, last_index, query
             )
-            positions += (position for position in match_positions if position < query.before)
+            found = map(self.broker.state.log_losses.position_of, log_positions)
+            positions += (position for position in found if position < query.before)
             searched_bytes += size
         return positions, searched_bytes
 

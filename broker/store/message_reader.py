@@ -22,6 +22,7 @@ from dledger_py import native
 from dledger_py.actors import FailStop
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNIT_TAGS_CODE
+from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
 from dledger_py.broker.store.units import GAP_BYTES_MAX, ArchivedRecords, Units
 from dledger_py.ledger.errors import Reopen, as_fail_stop
@@ -334,11 +335,16 @@ class StoredTimes:
 
 @define(eq=False)
 class LogReader:
-    """Reads the log at client-supplied positions. An invalid position raises `LookupError`."""
+    """Reads the log at the positions of messages. An invalid position raises `LookupError`."""
 
     ledger: Ledger
+    losses: LogLosses
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
+        if self.losses.shift:
+            if self.losses.positions.skip(position) != position:
+                raise LookupError(f"the message at position {position} has been lost")
+            position = self.losses.in_log(position)
         try:
             return self.ledger.log.read_bytes(position, length, nowait=nowait)
         except BlockingIOError:
@@ -375,7 +381,7 @@ class IndexedReader:
         try:
             return self.log.read_bytes(position, length, nowait=nowait)
         except LookupError as error:
-            if position < self.log.ledger.first_position:
+            if self.log.losses.in_log(position) < self.log.ledger.first_position:
                 raise MessagesTrimmed from error
             raise FailStop(
                 f"consume queue refers to a position outside the log: {error}"

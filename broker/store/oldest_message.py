@@ -2,6 +2,7 @@
 
 from attrs import define, field
 
+from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.store.entry_times import first_message
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.ledger.ledger import Ledger
@@ -13,6 +14,7 @@ class OldestMessage:
 
     ledger: Ledger
     reader: MessageReader
+    losses: LogLosses
     _first_index: int = field(default=-1, init=False)
     """The first index of the log at the time of the last lookup."""
     _position: int | None = field(default=None, init=False)
@@ -26,6 +28,6 @@ class OldestMessage:
         if self._position is None:
             return -1
         try:
-            return self.reader.stored_ms(self._position, nowait=True)
+            return self.reader.stored_ms(self.losses.position_of(self._position), nowait=True)
         except BlockingIOError:
             return -1

@@ -1,9 +1,10 @@
 """Rebuilds the consume queues from a snapshot and a trimmed log.
 
 The snapshot contains the next offset of each queue, and the log contains the last messages of each
-queue. Offsets are consecutive, so subtracting the number of remaining messages from the next offset
-gives the queue's first offset. The first pass counts the messages, and the second pass indexes
-them. If a topic was deleted, only the messages after its last deletion are included.
+queue. The queues are rebuilt without their gaps, which are added at the end. Subtracting the number
+of remaining messages from the next offset therefore gives the queue's first offset. The first pass
+counts the messages, and the second pass indexes them. If a topic was deleted, only the messages
+after its last deletion are included.
 
 The log is replayed on a temporary state machine, which determines the messages that each entry
 stored. Two things cannot be derived from the remaining log. First, the log does not show which
@@ -46,7 +47,9 @@ def rebuild_queues(
     **Raises** `FailStop` if the number of messages in the log contradicts the offsets in `state`.
     """
     next_offsets = {
-        (topic, queue_id): state.queues.next_offset(topic, queue_id)
+        (topic, queue_id): state.queues.gaps(topic, queue_id).rank(
+            state.queues.next_offset(topic, queue_id)
+        )
         for topic, queue_id in state.queues.all()
     }
     counts, deletions = _count(state, commands())
@@ -71,6 +74,7 @@ def rebuild_queues(
             case DropQueues(topic):
                 deletions[topic] -= 1
     for topic, queue_id in next_offsets:
+        queues.set_gaps(topic, queue_id, state.queues.gaps(topic, queue_id))
         queues.trim(topic, queue_id, state.queues.min_offset(topic, queue_id))
 
 
@@ -100,7 +104,8 @@ def _replay(
     machine.feature_level.number = state.feature_level.number
     machine.topics.put(map(_with_all_queues, state.topics), 0)
     for command in commands:
-        for effect in _effects(machine, state, command):
+        position = state.log_losses.position_of(command.position)
+        for effect in _effects(machine, state, command.payload, position):
             if isinstance(effect, IndexMessages | DropQueues):
                 yield effect
             elif isinstance(effect, IndexLiteMessages):
@@ -112,31 +117,32 @@ def _with_all_queues(config: TopicConfig) -> TopicConfig:
 
 
 def _effects(
-    machine: ReplicatedState, state: ReplicatedState, command: Committed
+    machine: ReplicatedState, state: ReplicatedState, payload: memoryview, position: int
 ) -> Iterable[Effect]:
-    if COMMANDS.get(command.payload[0]) is CleanUpLiteTopics:
+    if COMMANDS.get(payload[0]) is CleanUpLiteTopics:
         # Its index offsets could match the wrong messages here. Without it, a re-created lite topic
         # is linked to its predecessor, but readers never follow the link of offset 0.
         return ()
-    if COMMANDS.get(command.payload[0]) is PutTopic:
-        put = decode_command(command.payload)
+    if COMMANDS.get(payload[0]) is PutTopic:
+        put = decode_command(payload)
         assert isinstance(put, PutTopic)
         if put.attribute_changes and put.name in machine.topics:
             # Whether it was declined depends on the earlier attributes, which are unknown.
             machine.topics.put([_with_all_queues(machine.topics.by_name[put.name])], 0)
             return ()
-    if command.payload[0] not in CONDITIONAL_PUT_DECODERS:
-        return machine.apply(command).effects
+    if payload[0] not in CONDITIONAL_PUT_DECODERS:
+        return machine.apply(Committed(0, 0, position, payload)).effects
     return [
         effect
-        for messages, position in _accepted_puts(command, state.declined_puts)
-        for effect in machine.queues.put(messages, machine.topics, position).effects
+        for messages, start in _accepted_puts(payload, position, state.declined_puts)
+        for effect in machine.queues.put(messages, machine.topics, start).effects
     ]
 
 
-def _accepted_puts(command: Committed, declined: DeclinedPuts) -> Iterable[tuple[PutMessages, int]]:
+def _accepted_puts(
+    payload: memoryview, position: int, declined: DeclinedPuts
+) -> Iterable[tuple[PutMessages, int]]:
     """Return the messages that a conditional put stored, and the positions to apply them at."""
-    payload, position = command.payload, command.position
     put = CONDITIONAL_PUT_DECODERS[payload[0]](payload)
     if put.messages is None or position in declined:
         return ()

@@ -8,7 +8,7 @@ from the snapshot and the remaining log.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import ClassVar, Final
 
 import structlog
 from attrs import define, field
@@ -44,6 +44,7 @@ class BrokerStateMachine:
     queues: ConsumeQueues
     apply: Callable[[Committed], Applied] = field(init=False)
     """Starts as `_apply_first`, then becomes `machine.apply` to save one call per entry."""
+    accepts_loss_command: ClassVar[bool] = True
     _started: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -61,18 +62,26 @@ class BrokerStateMachine:
 
     def restore(self, body: bytes) -> bool:
         restored_state, point = self._read(body)
-        ranges = {
-            (topic, queue_id): OffsetRange(
-                min_offset=restored_state.queues.min_offset(topic, queue_id),
-                next_offset=restored_state.queues.next_offset(topic, queue_id),
-            )
-            for topic, queue_id in restored_state.queues.all()
+        queues = {
+            (topic, queue_id): queue
+            for topic, of_topic in restored_state.queues.by_topic.items()
+            for queue_id, queue in of_topic.items()
         }
+        ranges = {
+            key: OffsetRange(
+                min_offset=queue.gaps.rank(queue.min_offset),
+                next_offset=queue.gaps.rank(queue.next_offset),
+            )
+            for key, queue in queues.items()
+        }
+        position = restored_state.log_losses.position_of(point.position)
         try:
-            self.queues.resume(ranges, snapshot_position=point.position)
+            self.queues.resume(ranges, snapshot_position=position)
         except CannotResume as error:
             log.warning("snapshot.not_used", index=point.index, reason=str(error))
             return False
+        for key, queue in queues.items():
+            self.queues.set_gaps(*key, queue.gaps)
         self._started = True
         self.machine.replace_with(restored_state)
         return True

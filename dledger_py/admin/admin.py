@@ -166,6 +166,7 @@ class Admin(MemberAdmin, QuotaAdmin):
                 min_offset=offsets.min_offset,
                 max_offset=offsets.max_offset,
                 last_update_ms=offsets.last_update_timestamp,
+                gaps=offsets.gaps or (),
             )
             for stats in responses
             for queue, offsets in sorted(stats.offset_table.items(), key=lambda item: item[0])
@@ -337,6 +338,7 @@ class Admin(MemberAdmin, QuotaAdmin):
                     pull_offset=progress.pull_offset,
                     last_ms=progress.last_timestamp,
                     priority=progress.priority,
+                    gaps=progress.gaps or (),
                 )
                 for queue, progress in sorted(queues, key=lambda item: item[0])
             ),

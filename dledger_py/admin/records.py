@@ -6,6 +6,7 @@ from typing import Final
 from attrs import Factory, frozen
 
 from dledger_py.client.errors import ClientError, Refused, Unreachable
+from dledger_py.remoting.commands.gaps import Gaps
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.routes import ClusterInfo
 
@@ -209,6 +210,13 @@ class QueueState:
     """The offset at which the next message will be stored."""
     last_update_ms: int
     """The store time of the newest message in milliseconds since 1970, or 0 if there is none."""
+    gaps: tuple[tuple[int, int], ...] = ()
+    """The start and end of each range of offsets that was left out after a loss of data."""
+
+    @property
+    def messages(self) -> int:
+        """The number of stored messages. In a compacted topic, this is an upper bound."""
+        return Gaps(self.gaps).count(self.min_offset, self.max_offset)
 
 
 @frozen(kw_only=True)
@@ -241,6 +249,8 @@ class QueueLag:
     """The store time of the last consumed message in milliseconds, or 0 if there is none."""
     priority: int | None = None
     """The priority of the queue's messages, or None if the topic has no priorities."""
+    gaps: tuple[tuple[int, int], ...] = ()
+    """The start and end of each range of offsets that was left out after a loss of data."""
 
     @property
     def is_lite(self) -> bool:
@@ -250,12 +260,16 @@ class QueueLag:
     @property
     def lag(self) -> int:
         """The number of messages that have not been consumed yet."""
-        return self.broker_offset - self.consumer_offset
+        return self._distance_to(self.broker_offset)
 
     @property
     def inflight(self) -> int:
         """The number of messages that have been pulled but not yet consumed."""
-        return self.pull_offset - self.consumer_offset
+        return self._distance_to(self.pull_offset)
+
+    def _distance_to(self, offset: int) -> int:
+        gaps = Gaps(self.gaps)
+        return gaps.rank(offset) - gaps.rank(self.consumer_offset)
 
 
 @frozen(kw_only=True)

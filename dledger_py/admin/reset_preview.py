@@ -5,6 +5,7 @@ from attrs import frozen
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.groups import END_OF_QUEUE_MS
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
 from dledger_py.remoting.commands.offsets import SearchOffset
 from dledger_py.remoting.commands.operations import GetConsumeStats
 from dledger_py.remoting.commands.statistics import ConsumeStats, MessageQueue, QueueProgress
@@ -18,16 +19,17 @@ class OffsetMove:
     queue_id: int
     before: int
     after: int
+    gaps: Gaps = NO_GAPS
 
     @property
     def repeated(self) -> int:
         """The number of messages that will be redelivered to the group."""
-        return max(0, self.before - self.after)
+        return self.gaps.count(self.after, self.before)
 
     @property
     def skipped(self) -> int:
         """The number of messages that the group will skip."""
-        return max(0, self.after - self.before)
+        return self.gaps.count(self.before, self.after)
 
 
 async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tuple[OffsetMove, ...]:
@@ -57,6 +59,7 @@ async def preview_reset(admin: Admin, group: str, topic: str, at_ms: int) -> tup
             queue_id=queue.queue_id,
             before=progress[queue].consumer_offset,
             after=after,
+            gaps=Gaps(progress[queue].gaps or ()),
         )
 
     readable_queues = [

@@ -74,7 +74,7 @@ async def unread_queues(
             decode_response(GroupList, reply.body, address).group_list if offsets_by_queue else ()
         )
         waiting = {
-            queue_id: 0 if groups else offsets.max_offset - offsets.min_offset
+            queue_id: 0 if groups else offsets.count_from(0)
             for queue_id, offsets in offsets_by_queue.items()
         }
         for group in groups:
@@ -83,10 +83,9 @@ async def unread_queues(
                 ConsumeStats, reply.body, address
             ).offset_table.items():
                 if queue.queue_id in offsets_by_queue:
-                    first = max(
-                        progress.consumer_offset, offsets_by_queue[queue.queue_id].min_offset
+                    remaining = offsets_by_queue[queue.queue_id].count_from(
+                        progress.consumer_offset
                     )
-                    remaining = progress.broker_offset - first
                     waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
         return _unread(broker.broker_name, config, waiting)
 

@@ -72,7 +72,7 @@ class TopicSummary:
 
     @property
     def messages(self) -> int:
-        return sum(queue.max_offset - queue.min_offset for queue in self.queues)
+        return sum(queue.messages for queue in self.queues)
 
     @property
     def newest_ms(self) -> int:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from attrs import define, evolve, field
+from msgspec import Struct
 
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.app import Broker
@@ -123,8 +124,7 @@ class Connection:
             callback()
 
 
-@define
-class Entry:
+class Entry(Struct):
     position: int
     payload: bytes
 
@@ -163,6 +163,9 @@ class FakeLedger:
 
     def serve_channel(self, channel: str, serve: Any) -> None:
         """Do nothing, because no other member connects."""
+
+    def track_losses(self) -> None:
+        """Do nothing, because the log is in memory."""
 
     def guard_membership(self, guard: Any) -> None:
         """Do nothing, because the members never change."""
@@ -387,7 +390,6 @@ class BrokerHarness:
         environment = Environment(host=Clock(self), files=files)
         fakes: dict[str, Any] = {
             "make_ledger": lambda _machine: self.ledger,
-            "log_reader": self.ledger,
             "leadership": self.leadership,
             "cold_reads": self.cold_reads,
         }

@@ -15,6 +15,7 @@ from attrs import define, field
 from dledger_py.actors import Child, FailStop, Supervisor, fail_stop_in
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache, pack_location
 from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
+from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.machine import RoleView
 from dledger_py.storage import Corrupt
@@ -84,6 +85,7 @@ async def running():
         cache=DeduplicationCache(10),
         age_max_ms=1000,
         ledger=ledger,
+        losses=LogLosses(),
         host=threads,
         on_loaded=on_loaded.set,
     )

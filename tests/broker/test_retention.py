@@ -24,6 +24,7 @@ from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.store.entry_times import first_message
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.errors import NotLeader, Reopen
+from dledger_py.remoting.commands.gaps import NO_GAPS
 from dledger_py.remoting.commands.offsets import GetMinOffset
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.storage import Corrupt
@@ -114,6 +115,7 @@ class FakeDependencies:
         )
         queues = SimpleNamespace(
             all=lambda: self.queues,
+            gaps=lambda topic, queue_id: NO_GAPS,
             min_offset=lambda topic, queue_id: 3,
             first_at=lambda topic, queue_id, position: position // 1000 if topic == "a" else 3,
         )

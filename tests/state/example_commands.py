@@ -61,6 +61,7 @@ from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.pops import Claim, KeyedClaim
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.wire.message import encode_record, pack_host
 
 
@@ -666,6 +667,7 @@ _redeliveries = st.builds(
 
 payloads: st.SearchStrategy[bytes] = st.one_of(
     commands.map(encode_command),
+    st.just(LOSS_COMMAND),
     st.builds(encode_put_messages, _times, messages),
     st.builds(
         put_lite,

@@ -31,6 +31,7 @@ from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import GroupProgress, LiteTopics, Parent
 from dledger_py.broker.state.locks import Locks, QueueLock
+from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Moves, Recall
 from dledger_py.broker.state.names import HALF_TOPIC
@@ -55,6 +56,7 @@ from dledger_py.broker.state.snapshot import (
 )
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
+from dledger_py.ledger.machine import LOSS_COMMAND
 from tests.state.example_commands import (
     EXAMPLES,
     LITE_PUT,
@@ -147,6 +149,8 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(EXAMPLES["25-create-user"]),
             encode_command(EXAMPLES["40-put-user-quota"]),
         ]
+    if version >= 9:
+        log += [LOSS_COMMAND, encode_put_messages(1_700_000_009_000, MESSAGES), LOSS_COMMAND]
     return machine_of(log)
 
 
@@ -250,7 +254,7 @@ def test_a_snapshot_matches_its_golden_bytes() -> None:
     assert golden == encode_snapshot(example(), AT)
 
 
-@pytest.mark.parametrize("version", [4, 5, 6, 7])
+@pytest.mark.parametrize("version", [4, 5, 6, 7, 8])
 def test_an_earlier_release_can_read_snapshots_of_its_feature_level(version: int) -> None:
     golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
 
@@ -303,6 +307,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     }
     fields[Archive] = {f.name for f in attrs.fields(Archive)}
     fields[UserQuotas] = {f.name for f in attrs.fields(UserQuotas)}
+    fields[LogLosses] = {f.name for f in attrs.fields(LogLosses)}
     fields[Users] = {f.name for f in attrs.fields(Users)}
     fields[FeatureLevel] = {f.name for f in attrs.fields(FeatureLevel)}
 
@@ -321,12 +326,13 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "lite_subscriptions",
                 "archive",
                 "user_quotas",
+                "log_losses",
             ),
         },
         Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.
         Groups: {"data_version", "by_name"},
-        Queues: {"messages_total", "bytes_total", "by_topic"},
-        QueueRange: {"min_offset", "next_offset", "last_stored_ms"},
+        Queues: {"messages_total", "bytes_total", "by_topic", "lowest_new_offset"},
+        QueueRange: {"min_offset", "next_offset", "last_stored_ms", "gaps"},
         Offsets: {"_groups", "_pairs"},  # The last is derived from the first.
         Locks: {"_groups", "_keys"},  # The last is derived from the first.
         QueueLock: {"owner", "renewed_ms"},
@@ -380,6 +386,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         UserQuotas: {"by_user"},
         Users: {"_users", "_size_bytes"},
         FeatureLevel: {"number"},
+        LogLosses: {"is_gap_due", "positions", "shift"},  # The last is derived.
     } == fields
 
 
@@ -501,8 +508,8 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (b"x" + GOOD[1:], "not a snapshot: bad magic number"),
         (damaged(20), "corrupt snapshot header: CRC is"),
         (
-            with_header(9),
-            r"version 9 with flags 0 \(expected a version up to 8 with flags 0\)",
+            with_header(10),
+            r"version 10 with flags 0 \(expected a version up to 9 with flags 0\)",
         ),
         (with_header(0), "unsupported snapshot version 0 with flags 0"),
         (with_header(1, 1), "unsupported snapshot version 1 with flags 1"),

@@ -12,6 +12,7 @@
     quotas              change the quotas of users
     archive             record and drop chunks, and expire messages
     trims               archive and delete messages, after checking what is still needed
+    losses              leave gaps in the offsets and positions after the log has lost entries
     log                 trim the log, and raise the feature level
 
 Invariants: The proposer timestamps each command, so members can apply it without reading a clock. A

@@ -3,9 +3,15 @@
 from attrs import frozen
 
 from dledger_py.broker.state.commands.pops import trim_pops
-from dledger_py.broker.state.effects import DropEntries, Effect, TopicsChanged, TrimQueues
+from dledger_py.broker.state.effects import (
+    DropEntries,
+    Effect,
+    GapsEnabled,
+    TopicsChanged,
+    TrimQueues,
+)
 from dledger_py.broker.state.errors import UnknownLevel
-from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, HIGHEST
+from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.retention_rules import without_ignored_rules
 from dledger_py.broker.state.tables import Tables
@@ -40,7 +46,7 @@ class TrimLog:
             effects.append(TrimQueues(trimmed_queues))
             effects += trim_pops(tables, [start[:2] for start in trimmed_queues])
         if self.index > 0:
-            tables.declined_puts.trim(self.position)
+            tables.declined_puts.trim(tables.log_losses.position_of(self.position))
             effects.append(DropEntries(self.index))
         return Applied(Done(changed=bool(effects)), effects)
 
@@ -69,6 +75,8 @@ class RaiseFeatureLevel:
         if not tables.feature_level.has(ARCHIVE) and self.level >= ARCHIVE:
             cleared = tables.topics.put(without_ignored_rules(tables.topics), self.stamped_ms)
             effects += [TopicsChanged(tuple(sorted(cleared)))] if cleared else []
+        if not tables.feature_level.has(GAPS) and self.level >= GAPS:
+            effects.append(GapsEnabled())
         tables.feature_level.number = self.level
         tables.moves.compact_recalls()
         return Applied(Done(changed=True), effects)

@@ -224,6 +224,7 @@ def _start_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
         if ends := tables.deletions.ends(topic):
             tables.queues.begin_at({(topic, queue_id): offset for queue_id, offset in ends.items()})
             effects.append(BeginQueues(topic, tuple(sorted(ends.items()))))
+            effects += tables.queues.leave_gaps([topic])
     return effects
 
 

@@ -9,6 +9,7 @@ import logging
 import anyio
 
 from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
+from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 
 logger = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class FilterMonitor:
 
     def record_skipped(self, count: int) -> None:
         """Record that *count* messages did not match."""
-        if self._skipped_count is None:
+        if self._skipped_count is None or count >= OFFSET_GAP_MIN:  # A gap has no messages.
             return
         self._skipped_count += count
         if self._skipped_count >= UNMATCHED_MAX:

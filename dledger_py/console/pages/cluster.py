@@ -14,7 +14,11 @@ from dledger_py.console.cluster_status import BrokerGroupStatus, ClusterStatus
 from dledger_py.console.page_request import PageRequest
 
 EVENTS_CACHE_S: Final = 5.0
-DAY_LONG_WARNING_KEYS: Final = ("tls.certificate_expiring", "retention.deleted_unread")
+DAY_LONG_WARNING_KEYS: Final = (
+    "tls.certificate_expiring",
+    "retention.deleted_unread",
+    "log.gap_left",
+)
 SPANS_S: Final = {"all": None, "day": 86400, "hour": 3600, "5 minutes": 300}
 
 

@@ -43,9 +43,7 @@ async def topic(ctx: PageRequest) -> Response:
         is_system=summaries.is_system_topic(name),
         topic=summary,
         queues=ctx.slice(summary.queues),
-        largest_queue_size=max(
-            (state.max_offset - state.min_offset for state in summary.queues), default=0
-        ),
+        largest_queue_size=max((state.messages for state in summary.queues), default=0),
         groups=groups,
         parents=await summaries.parent_summary(reader, name),
         group_rows=await summaries.group_rows(reader, groups.rows, name),

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 
 from attrs import Factory, frozen
 
+from dledger_py.remoting.commands.gaps import Gaps, Range
 from dledger_py.remoting.commands.heartbeats import (
     ConsumeFromWhere,
     ConsumeType,
@@ -40,6 +41,11 @@ class QueueOffsets:
     min_offset: int
     max_offset: int
     last_update_timestamp: int = 0  # store time of the last message in ms, or 0 if there is none
+    gaps: tuple[Range, ...] | None = None  # Extension: the offsets left out after a loss, if any.
+
+    def count_from(self, offset: int) -> int:
+        """Count the stored messages at or after an offset."""
+        return Gaps(self.gaps or ()).count(max(offset, self.min_offset), self.max_offset)
 
 
 @frozen(kw_only=True)
@@ -59,6 +65,12 @@ class QueueProgress:
     pull_offset: int = 0
     last_timestamp: int = 0  # store time of the last consumed message in ms
     priority: int | None = None  # Extension: the queue's priority, if the topic has priorities.
+    gaps: tuple[Range, ...] | None = None  # Extension: as in `QueueOffsets`.
+
+    def distance_to(self, offset: int) -> int:
+        """Count the messages from the committed offset up to another. It is negative if lower."""
+        gaps = Gaps(self.gaps or ())
+        return gaps.rank(offset) - gaps.rank(self.consumer_offset)
 
 
 @frozen(kw_only=True)
