@@ -91,7 +91,7 @@ class ArchiveClients:
     popped: dict[str, None] = field(factory=dict)
     """The messages that have been popped from `POPPED`. They are never acknowledged."""
     compacted_away: int = 0
-    """The number of offsets of `COMPACTED` at which the last complete read found no message."""
+    """The number of acknowledged messages of `COMPACTED` that the last complete read lacked."""
     _released: list[str] = field(factory=list)
     """The acknowledged delayed and half messages."""
     _open: deque[tuple[float, EndTransaction]] = field(factory=deque)
@@ -255,7 +255,7 @@ class ArchiveClients:
     async def _read_at_random(self, name: str, connection: Connection) -> None:
         while await self._continues(READ_INTERVAL_S * len(self.members)):
             queue = self.random.choice(KEPT_QUEUES)
-            offset = self.random.randint(0, self.history.end(queue))
+            offset = self.random.choice(self.history.offsets_to_read(queue))
             try:
                 await self._read(name, connection, queue, offset)
             except Violation as violation:
@@ -302,7 +302,7 @@ class ArchiveClients:
                 raise Violation(f"W18: {queue} ends at offset {offsets[queue]} on {name}")
             if queue[0] == COMPACTED:
                 self.history.check_keys(name, queue, records[queue])
-                self.compacted_away += offsets[queue] - len(records[queue])
+                self.compacted_away += self.history.count_missing(queue, records[queue])
         released = Counter(value_of(record.body) for record in records[RELEASED, 0])
         for value, count in released.items():
             if count > 1:

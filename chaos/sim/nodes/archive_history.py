@@ -55,6 +55,8 @@ class ArchiveHistory:
     """The highest offset that each consumer group has tried to commit."""
     _acknowledged: dict[Queue, dict[int, SentMessage]] = field(factory=dict)
     _uncertain: dict[str, SentMessage] = field(factory=dict)
+    has_gaps: bool = False
+    """Whether a loss has been reported. Only acknowledged offsets must then have a message."""
     _newest_offsets: dict[str, int] = field(factory=dict)
     """The highest acknowledged offset of each key. A key is always sent to the same queue."""
 
@@ -72,6 +74,15 @@ class ArchiveHistory:
         """Return the offset after the last acknowledged message."""
         return max(self._acknowledged.get(queue, ()), default=-1) + 1
 
+    def offsets_to_read(self, queue: Queue) -> Sequence[int]:
+        """Return the offsets at which reads should start, some of which may be in gaps."""
+        return [0, *(offset + 1 for offset in self._acknowledged.get(queue, ()))]
+
+    def count_missing(self, queue: Queue, records: Sequence[Record]) -> int:
+        """Count the acknowledged messages that are not among these records."""
+        found = {record.queue_offset for record in records}
+        return len(self._acknowledged.get(queue, {}).keys() - found)
+
     def check_read(
         self, name: str, queue: Queue, offsets: range, records: Sequence[Record]
     ) -> None:
@@ -83,10 +94,12 @@ class ArchiveHistory:
         invariant = "W19" if topic == COMPACTED else "W18"
         where = f"queue {queue_id} of {topic} on {name}"
         found = {record.queue_offset: value_of(record.body) for record in records}
-        if [record.queue_offset for record in records] != [at for at in offsets if at in found]:
+        if [record.queue_offset for record in records] != sorted(
+            filter(offsets.__contains__, found)
+        ):
             raise Violation(f"{invariant}: a read of {offsets} in {where} returned {list(found)}")
         acknowledged = self._acknowledged.get(queue, {})
-        for offset in offsets:
+        for offset in filter(offsets.__contains__, acknowledged) if self.has_gaps else offsets:
             message = acknowledged.get(offset)
             if offset not in found and self._is_kept(topic, offset, message):
                 raise Violation(f"{invariant}: offset {offset} of {where} is lost: {message}")

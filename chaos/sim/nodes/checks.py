@@ -49,6 +49,7 @@ from dledger_py.raft.types import (
     Message,
     RequestVote,
     RequestVoteNow,
+    VoteAfterCrash,
     VoteGranted,
 )
 
@@ -120,7 +121,7 @@ class Checks:
             raise Violation(f"W3: {name} sent term {term} after term {max(before, stream.term)}")
         stream.term = term
         self._highest_sent_terms[name] = max(self._highest_sent_terms.get(name, 0), term)
-        if isinstance(message, VoteGranted):
+        if isinstance(message, VoteGranted | VoteAfterCrash):
             self._check_vote(name, term, hello.receiver)
         elif isinstance(message, RequestVote | RequestVoteNow):
             self._check_vote(name, term, name)
@@ -256,8 +257,10 @@ class Checks:
         assert member.broker is not None
         context = member.broker.context
         for topic, queue_id in context.state.queues.all():
-            expired = context.state.queues.min_offset(topic, queue_id)
-            expired -= context.state.deletions.first_offset(topic, queue_id)
+            expired = context.state.queues.gaps(topic, queue_id).count(
+                context.state.deletions.first_offset(topic, queue_id),
+                context.state.queues.min_offset(topic, queue_id),
+            )
             if expired and not member.config.retention_bytes:
                 raise Violation(f"W11: {expired} messages of {topic} expired on {member.name}")
         if not member.leads:
@@ -282,9 +285,13 @@ class Checks:
                 for queue_id in broker.context.state.queues.queue_ids(topic):
                     first = broker.context.state.queues.min_offset(topic, queue_id)
                     end = broker.context.state.queues.next_offset(topic, queue_id)
-                    units = broker.context.queues.range(topic, queue_id, first, end - first).data
+                    gaps = broker.context.state.queues.gaps(topic, queue_id)
+                    units = b"".join(
+                        broker.context.queues.range(topic, queue_id, start, stop - start).data
+                        for start, stop in gaps.remove_from([(first, end)])
+                    )
                     name, expected = queues.setdefault((topic, queue_id), (member.name, units))
-                    if expected != units or len(units) != (end - first) * 20:
+                    if expected != units or len(units) != gaps.count(first, end) * 20:
                         raise Violation(
                             f"W8: queue {queue_id} of {topic} differs between {member.name} and "
                             f"{name}: {len(units)} and {len(expected)} bytes for offsets {first} "

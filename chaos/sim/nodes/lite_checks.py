@@ -62,7 +62,7 @@ class LiteChecks:
             await commit(cleanup, **expired)
 
         def record_and_trim(command: TrimLog, tables: Tables) -> Applied:
-            self._discard(None, command.position)
+            self._discard(None, tables.log_losses.position_of(command.position))
             return trim(command, tables)
 
         def clean_up_and_check(command: CleanUpLiteTopics, tables: Tables, at: int) -> Applied:

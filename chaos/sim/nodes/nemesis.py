@@ -13,6 +13,8 @@ from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
+from dledger_py.broker.state.feature_level import GAPS
+from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES, SEGMENT_SUFFIX, segment_start
 
 
@@ -68,6 +70,8 @@ def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
             return not skewed_members or (
                 len(skewed_members) == 1 and len(world.members) > 3 and operator.has_all_voters()
             )
+        case "reported loss":
+            return member.broker is not None and member.broker.context.state.feature_level.has(GAPS)
         case "torn write" | "torn chunk" | "lost queues":
             return member.alive
         case _:
@@ -277,6 +281,15 @@ async def _transfer(world: World, fault: Fault, member: Member, other: Member) -
     await world.clients[0].transfer(member.name, other.name)
 
 
+async def _report_loss(world: World, fault: Fault, member: Member, other: Member) -> None:
+    """Report a loss although nothing is lost, as the ledger does if it cannot rule one out."""
+    assert member.broker is not None
+    world.has_gaps = True
+    if world.archive is not None:
+        world.archive.clients.history.has_gaps = True
+    member.broker.context.ledger.propose(LOSS_COMMAND, on_complete=lambda _outcome: None)
+
+
 async def _remove_and_add_back(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Have the operator remove the member from the broker group and add it back later."""
     excluded = world.operator.excluded
@@ -389,6 +402,7 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "transfer": _transfer,
     "send away": _remove_and_add_back,
     "empty": _empty,
+    "reported loss": _report_loss,
     "lost queues": _lose_queues,
     "damaged chunk": _damage_chunk,
     "lost chunk": _damage_chunk,

@@ -133,6 +133,17 @@ def draw_lost_queues(random: Random, members: tuple[str, ...], seconds: float) -
     )
 
 
+def draw_reported_losses(
+    random: Random, members: tuple[str, ...], seconds: float
+) -> tuple[Fault, ...]:
+    """Generate reports of a loss for half of the runs, so that gaps meet every other feature."""
+    draw_fault = _uniform_fault("reported loss", (0, 0))
+    return tuple(
+        draw_fault(random, random.uniform(2.0, seconds), LEADER, members[0])
+        for _ in range(random.choice((0, 0, 2, 5)))
+    )
+
+
 ARCHIVE_FAULT_INTERVAL_S = 6.0
 _FOLDER_FAULTS = (
     _uniform_fault("damaged chunk", (0.05, 2.0), (0, 1)),

@@ -14,7 +14,13 @@ from chaos.sim.nodes.crash_points import CrashPoint
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.nemesis import Nemesis
-from chaos.sim.nodes.plan import Fault, draw, draw_archive_faults, draw_lost_queues
+from chaos.sim.nodes.plan import (
+    Fault,
+    draw,
+    draw_archive_faults,
+    draw_lost_queues,
+    draw_reported_losses,
+)
 from chaos.sim.nodes.world import Workload, World
 
 
@@ -80,6 +86,7 @@ def plan_of(seed: int, members: int, seconds: float) -> tuple[Fault, ...]:
     if workload_of(seed).has_archive:
         has_bucket = workload_of(seed) is Workload.BUCKET
         faults += draw_archive_faults(random, names, seconds, has_bucket=has_bucket)
+    faults += draw_reported_losses(random, names, seconds)
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 

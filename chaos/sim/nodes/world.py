@@ -143,6 +143,8 @@ class World:
     """The member whose disk may be corrupt or was wiped."""
     operator: Operator = field(init=False)
     _namesrv_enabled: trio.Event = field(factory=trio.Event)
+    has_gaps: bool = False
+    """Whether a loss has been reported, so that offsets need not be consecutive."""
     failure: Violation | None = None
 
     def __attrs_post_init__(self) -> None:
@@ -219,7 +221,8 @@ class World:
             except Violation as violation:
                 self._fail(violation)
                 raise
-        skipped = COMPLETENESS_CHECKERS if self._is_trimmed else ()
+        skipped = [*(COMPLETENESS_CHECKERS if self._is_trimmed else ())]
+        skipped += [messages.holes] if self.has_gaps else []
         self._check_history([checker for checker in messages.CHECKERS if checker not in skipped])
         self._check_history(sequences.SAFETY_CHECKERS)
 
