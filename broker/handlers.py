@@ -9,6 +9,7 @@ from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.lite_topics import LiteAdminHandler
 from dledger_py.broker.admin.lookups import LookupHandler
+from dledger_py.broker.admin.lost_chunks import LostChunkHandler
 from dledger_py.broker.admin.members import MemberHandler
 from dledger_py.broker.admin.operations import StatusHandler
 from dledger_py.broker.admin.queue_statistics import QueueStatisticsHandler
@@ -112,6 +113,7 @@ def request_handlers(
                 ReplicationStatusHandler(broker),
                 CleanupHandler(broker, retention),
                 StorageHandler(broker, retention),
+                LostChunkHandler(broker, retention),
                 events,
             )
         )

@@ -14,6 +14,7 @@ from attrs import define
 from dledger_py.access.permissions import GET
 from dledger_py.broker.clients.client_table import has_unsubscribed
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.monitoring.lite_progress import count_in_flight, offset_sums
@@ -223,7 +224,13 @@ class QueueStatisticsHandler:
         entries: list[tuple[int, tuple[int, int, int]]] = []
         offset = request.index
         while len(entries) < limit:  # The entries may be in several chunks and in the log.
-            units = broker.queues.range(topic.name, request.queue_id, offset, limit - len(entries))
+            try:
+                count = limit - len(entries)
+                units = broker.queues.range(topic.name, request.queue_id, offset, count)
+            except ArchiveUnavailable:
+                if not entries:
+                    raise
+                break
             entries += zip(units.offsets, UNIT.iter_unpack(units.data), strict=True)
             if units.next_offset == offset:
                 break

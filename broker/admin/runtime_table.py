@@ -12,6 +12,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py import __version__
+from dledger_py.broker.archive.health import chunk_label
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
@@ -25,6 +26,8 @@ POOLS: Final = ("send", "pull", "litePull", "query", "ack")
 
 FREE_BUFFERS_WITHOUT_POOL: Final = 2**31 - 1
 """RocketMQ reports this number of free buffers when it has no buffer pool."""
+
+CHUNKS_MAX: Final = 3  # `dledger health` names this many unreadable chunks.
 
 _UNITS: Final = "KMGTPE"
 
@@ -110,7 +113,7 @@ class RuntimeTable:
         """Return the number of messages in the timing wheel. RocketMQ does not have this key."""
         state, topic = self.broker.state, TIMER_TOPIC
         count = sum(
-            state.queues.next_offset(topic, queue_id) - state.moves.cursor(topic, queue_id)
+            state.moves.count_waiting(topic, queue_id, state.queues.next_offset(topic, queue_id))
             for queue_id in state.queues.queue_ids(topic)
         )
         return {"timersPending": str(count)}
@@ -166,6 +169,7 @@ class RuntimeTable:
         return {
             "archiveMissingChunks": str(len(health.missing)),
             "archiveDamagedChunks": str(health.damaged_chunks),
+            "archiveUnreadableChunks": ", ".join(map(chunk_label, health.unreadable(CHUNKS_MAX))),
             "archiveFailure": health.failure() or "",
             "archiveTrimmingDelay": health.trimming_delay or "",
         }

@@ -28,7 +28,8 @@ import trio
 from dledger_py.broker.archive.bucket import Bucket, object_name, writer_of
 from dledger_py.broker.archive.copying import distribute
 from dledger_py.broker.archive.errors import StoreFailed
-from dledger_py.broker.archive.health import ArchiveHealth
+from dledger_py.broker.archive.failing_objects import HANG_S, FailingObject
+from dledger_py.broker.archive.health import ArchiveHealth, chunk_label
 from dledger_py.broker.archive.open_chunks import OpenChunks, file_name
 from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.errors import ArchiveUnavailable
@@ -115,18 +116,32 @@ class MemberArchive:
         BlockingIOError instead of blocking, and ArchiveUnavailable if the chunk is missing, damaged
         or unreachable. This also applies to the reads in the `with` block. Damage starts a repair.
         """
+        host = self._broker.environment.host
+        started_s = host.monotonic_s()
         try:
             with self.open_chunks.open(chunk, nowait=nowait) as reader:
-                yield reader
+                if chunk.in_bucket and self.has_failed(chunk):
+                    source = FailingObject(reader.source, chunk.id, self.health, host)
+                    yield ChunkReader(reader.index, source)
+                else:
+                    yield reader
         except BlockingIOError:
             raise
         except (CorruptChunk, OSError) as error:
+            self.health.failed_reads.setdefault(chunk.id, {})
+            name = f"chunk {chunk_label(chunk.id)} of topic {chunk.topic!r}"
             if isinstance(error, ObjectStoreError) and not isinstance(error, ObjectNotFound):
-                raise ArchiveUnavailable("the object store is failing") from error
+                if host.monotonic_s() - started_s >= HANG_S:
+                    self.health.hanging_objects[chunk.id] = None
+                raise ArchiveUnavailable(f"the object store is failing for {name}") from error
             if file_name(chunk) in self.held:  # Otherwise it is already being fetched.
                 self.suspects[chunk.id] = None
-            reason = f"a chunk of topic {chunk.topic!r} is missing or damaged"
+            reason = f"{name} is missing or damaged (see 'dledger admin unreadableChunks')"
             raise ArchiveUnavailable(reason) from error
+
+    def has_failed(self, chunk: Chunk) -> bool:
+        """Check whether a read of the chunk has failed since the chunk was last repaired."""
+        return chunk.id in self.health.failed_reads
 
     async def run_read(self, read: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run a function that may wait for the bucket in a worker thread."""
@@ -200,6 +215,7 @@ class MemberArchive:
             self.open_chunks.evict(key)
             self.health.missing.pop(key, None)
             self.health.damaged_files.pop(key, None)
+            self.health.failed_reads.pop(key, None)
 
     def chunks_changed(self, effect: ChunksChanged) -> None:
         """Start to fetch the chunks that were recorded, and to delete those that were dropped."""

@@ -10,6 +10,7 @@ names, separated by line feeds. A response's header is `[0]`, or `[1, reason]` a
 | 2 | copy the files from the sender, durably | empty |
 | 3 | report which of the files are stored | one byte per file: 1 if it is stored |
 | 4 | list the group's writers (see `bucket`) | 8 bytes for each |
+| 5 | verify the files soon, because copying them failed (feature level 7) | empty |
 
 A piece is the file's size (8 bytes, 0 if it is missing), a length (4 bytes) and that many bytes.
 
@@ -56,6 +57,7 @@ class Kind(IntEnum):
     HOLD = 2
     INVENTORY = 3
     WRITERS = 4
+    VERIFY = 5
 
 
 @frozen

@@ -20,6 +20,7 @@ from dledger_py.broker.archive.channel import (
     PeerRequest,
     open_peer,
 )
+from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.members import Members
 from dledger_py.storage.archive_folder import ArchiveFolder, Piece
@@ -99,6 +100,10 @@ async def copy_from(broker: "BrokerContext", peer: str, names: Sequence[str]) ->
                 copied += finished
                 at += sum(piece.is_last for piece in pieces)
                 offset = 0 if pieces[-1].is_last else pieces[-1].end
+            # The member may believe that it has these files, which would block membership changes.
+            failed = sorted(set(names).difference(copied))[:NAMES_MAX]
+            if failed and broker.state.feature_level.has(LOST_CHUNKS):
+                await connection.call(PeerRequest(Kind.VERIFY, failed))
     except (FetchFailed, OSError, trio.Cancelled):
         with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(OSError):
             await archive.run_on_disk(archive.folder.abandon, copy_id)

@@ -1,6 +1,7 @@
 """Collects the archive's problems, for metrics, events and health checks."""
 
 from collections import deque
+from heapq import nsmallest
 from typing import Final
 
 from attrs import define, field
@@ -27,6 +28,12 @@ class ArchiveHealth:
     """The description of the damage to each local file."""
     damaged_objects: dict[ChunkId, str] = field(factory=dict, init=False)
     """The description of the damage to each object in the bucket, or of its absence."""
+    failed_reads: dict[ChunkId, dict[tuple[int, int], float]] = field(factory=dict, init=False)
+    """The chunks that a reader could not read since they were last repaired. Each has the ranges of
+    its object that are not requested until a certain time (see `failing_objects`).
+    """
+    hanging_objects: dict[ChunkId, None] = field(factory=dict, init=False)
+    """The chunks whose object did not respond. Readers fail immediately until it does."""
     unreported_damage: deque[str] = field(factory=lambda: deque(maxlen=REPORTS_MAX), init=False)
     copied_files: int = field(default=0, init=False)
     trimming_delay: str | None = field(default=None, init=False)
@@ -36,6 +43,17 @@ class ArchiveHealth:
     @property
     def damaged_chunks(self) -> int:
         return len(self.damaged_files.keys() | self.damaged_objects.keys())
+
+    def unreadable(self, count_max: int) -> list[ChunkId]:
+        """Return the damaged chunks, followed by those that are only missing."""
+        damaged = self.damaged_files.keys() | self.damaged_objects.keys()
+        missing = nsmallest(count_max, self.missing.keys() - damaged)
+        return [*nsmallest(count_max, damaged), *missing][:count_max]
+
+    def problem(self, chunk_id: ChunkId) -> str | None:
+        """Return the reason why a chunk is `unreadable`, or None."""
+        damage = self.damaged_objects.get(chunk_id) or self.damaged_files.get(chunk_id)
+        return damage or ("the file is missing" if chunk_id in self.missing else None)
 
     def failed(self, operation: str, reason: str) -> None:
         self.failures += 1
@@ -68,7 +86,7 @@ class ArchiveHealth:
 
     def _found(self, damaged: dict[ChunkId, str], chunk_id: ChunkId, reason: str) -> None:
         if damaged.pop(chunk_id, None) is None:
-            self.unreported_damage.append(reason)
+            self.unreported_damage.append(f"chunk {chunk_label(chunk_id)} is unreadable: {reason}")
         damaged[chunk_id] = reason  # The first item is the one that was checked longest ago.
 
     def forget(self, chunk_id: ChunkId) -> None:
@@ -76,3 +94,10 @@ class ArchiveHealth:
         self.missing.pop(chunk_id, None)
         self.damaged_files.pop(chunk_id, None)
         self.damaged_objects.pop(chunk_id, None)
+        self.hanging_objects.pop(chunk_id, None)
+        self.failed_reads.pop(chunk_id, None)
+
+
+def chunk_label(chunk_id: ChunkId) -> str:
+    """Return the name by which operators refer to a chunk."""
+    return f"{chunk_id.term}-{chunk_id.sequence}"

@@ -68,6 +68,10 @@ class PeerServer:
                 return b""
             case Kind.INVENTORY:
                 return bytes(name in archive.held for name in request.names)
+            case Kind.VERIFY:
+                held = filter(archive.held.__contains__, request.names)
+                archive.suspects.update(dict.fromkeys(filter(None, map(parse_name, held))))
+                return b""
             case Kind.WRITERS:
                 return encode_writers(await self.writers.load())
 

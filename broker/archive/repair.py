@@ -4,10 +4,13 @@ The same mechanism serves a member that missed a chunk, a new member, and a memb
 replaced. A file comes from any other member, and an index may also come from the bucket. A damaged
 file stays in place until it is replaced, because most of its blocks can still be read.
 
+Invariants: The repair of local chunks never waits for the bucket, and an object that fails does not
+prevent the work on other objects.
+
 See also: `copying` transfers the files, and `garbage` notices objects that have disappeared.
 """
 
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Final
 
 import structlog
@@ -16,11 +19,11 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.archive.bucket import object_name
-from dledger_py.broker.archive.channel import NAMES_MAX
+from dledger_py.broker.archive.channel import NAMES_MAX, open_peer
 from dledger_py.broker.archive.copying import RESERVE_DIVISOR, copy_from, write_pieces
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.archive import Chunk
+from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.storage.archive_folder import MISSING_NAME, Piece
 from dledger_py.storage.chunk_format import CorruptChunk
@@ -38,6 +41,8 @@ RETRY_INTERVAL_MAX_S: Final = 10.0
 OBJECT_CHECK_INTERVAL_S: Final = 60.0
 """The interval at which suspect objects are verified, which downloads them."""
 
+BUCKET_PAUSE_S: Final = 2.0  # After a failed request, so that the next one is not refused too.
+
 SCRUB_INTERVAL_S: Final = 3600.0  # Without a pause, a small archive would be reread constantly.
 SCRUB_FILE_BYTES_MIN: Final = 64 << 10  # A small file costs about as much as this to read.
 
@@ -49,6 +54,8 @@ class Repair(SupervisedTask):
     broker: BrokerContext
     _listed_missing: list[str] | None = field(default=None, init=False)
     _suspect_objects: list[Chunk] = field(factory=list, init=False)
+    _wanted_indexes: dict[ChunkId, None] = field(factory=dict, init=False)
+    """The indexes that no member could supply. The first one has waited the longest."""
 
     async def work(self) -> None:
         archive = self.broker.archive
@@ -57,6 +64,8 @@ class Repair(SupervisedTask):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(archive.read_ahead.run)
             nursery.start_soon(self._verify_suspect_objects)
+            nursery.start_soon(self._download_indexes)
+            nursery.start_soon(self._probe_hanging_objects)
             if bytes_per_s := self.broker.config.ledger.scrub_max_bytes_per_s:
                 nursery.start_soon(self._scrub, bytes_per_s)
             await self._repair()
@@ -71,6 +80,7 @@ class Repair(SupervisedTask):
                     pause_s, retry_at = CHECK_INTERVAL_S, 0.0
                 await self._list_missing()
                 if archive.health.missing and trio.current_time() >= retry_at:
+                    await self._adopt_intact_files()
                     await self._fetch_missing()
                     await self._list_missing()
                     retry_at = trio.current_time() + pause_s
@@ -95,7 +105,8 @@ class Repair(SupervisedTask):
             await trio.lowlevel.checkpoint()
         for chunk_id in list(archive.suspects):
             chunk = table.get(chunk_id)
-            if chunk is not None and file_name(chunk) in archive.held:
+            is_known = chunk_id in archive.health.damaged_objects
+            if chunk is not None and file_name(chunk) in archive.held and not is_known:
                 archive.open_chunks.evict(chunk_id)  # The open file may have been replaced.
                 if not await self._verify_file(chunk):
                     has_found = True
@@ -114,9 +125,27 @@ class Repair(SupervisedTask):
                 archive.health.missing[chunk.id] = None
                 archive.health.found_damaged_file(chunk.id, str(error))
             return False
-        if chunk.id in archive.health.damaged_files:  # The read error was temporary.
-            archive.files_copied([name])
+        if chunk.id in archive.health.missing:
+            with suppress(OSError):
+                await archive.run_on_disk(self._sync, name)
+                archive.files_copied([name])
         return True
+
+    def _sync(self, name: str) -> None:
+        folder = self.broker.archive.folder
+        with closing(folder.files.open(folder.path(name))) as file:
+            file.fsync()
+        folder.sync()
+
+    async def _adopt_intact_files(self) -> None:
+        """Look for files that an operator has restored, or whose read error was temporary."""
+        archive = self.broker.archive
+        present = set(await archive.run_on_disk(archive.folder.names))
+        chunks = [chunk for name, chunk in self._missing_chunks().items() if name in present]
+        turns = {chunk_id: turn for turn, chunk_id in enumerate(archive.health.damaged_files)}
+        for chunk in sorted(chunks, key=lambda chunk: turns.get(chunk.id, -1)):
+            if not await self._verify_file(chunk):
+                break  # This limits the effort. The next attempt starts with another file.
 
     def _missing_chunks(self) -> dict[str, Chunk]:
         archive, table = self.broker.archive, self.broker.state.archive
@@ -139,18 +168,50 @@ class Repair(SupervisedTask):
         for peer in peers:
             names = [name for name in chunks if not (name in archive.held or name in in_progress)]
             try:
+                if names:  # A file that the member knows to be damaged is not worth reading.
+                    async with open_peer(broker.ledger, peer) as connection:
+                        names = sorted(await connection.inventory(names))
                 if names:
                     await copy_from(broker, peer, names)
             except FetchFailed as error:
                 log.debug("archive.not_fetched", peer=peer, reason=str(error))
         for name, chunk in chunks.items():
             if chunk.in_bucket and name not in archive.held and name not in in_progress:
+                self._wanted_indexes[chunk.id] = None
+
+    async def _download_indexes(self) -> None:
+        archive, wanted = self.broker.archive, self._wanted_indexes
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            while wanted:
+                del wanted[chunk_id := next(iter(wanted))]
+                chunk = self.broker.state.archive.get(chunk_id)
+                if chunk is None or chunk_id not in archive.health.missing:
+                    continue
                 try:
                     await self._download_index(chunk)
                 except (CorruptChunk, ObjectNotFound) as error:
                     self._report_object(chunk, error)
                 except ObjectStoreError:
-                    return  # The bucket has reported the failure.
+                    await trio.sleep(BUCKET_PAUSE_S)  # The bucket has reported the failure.
+                except OSError as error:
+                    archive.health.failed("repair", str(error))
+                    break
+
+    async def _probe_hanging_objects(self) -> None:
+        """Let readers use an object again as soon as it responds."""
+        archive = self.broker.archive
+        hanging = archive.health.hanging_objects
+        while True:
+            await trio.sleep(CHECK_INTERVAL_S)
+            for chunk_id in list(hanging):
+                try:
+                    if chunk := self.broker.state.archive.get(chunk_id):
+                        with suppress(ObjectNotFound):  # The next reader reports this.
+                            await archive.run_read(self._object(chunk).read, 0, 1)
+                    hanging.pop(chunk_id, None)
+                except ObjectStoreError:
+                    await trio.sleep(BUCKET_PAUSE_S)
 
     async def _download_index(self, chunk: Chunk) -> None:
         broker, archive, source = self.broker, self.broker.archive, self._object(chunk)
@@ -176,7 +237,9 @@ class Repair(SupervisedTask):
             chunks = [chunk for chunk in self._suspect_objects if chunk.id not in damaged]
             self._suspect_objects.clear()
             if trio.current_time() >= recheck_at:
-                chunks += filter(None, map(table.get, list(damaged)[:1]))
+                for chunk_id in list(damaged)[:1]:
+                    damaged[chunk_id] = damaged.pop(chunk_id)  # Even a failed check ends its turn.
+                    chunks += filter(None, [table.get(chunk_id)])
                 recheck_at = trio.current_time() + OBJECT_CHECK_INTERVAL_S
             for chunk in chunks:
                 with suppress(ObjectStoreError):
@@ -190,6 +253,7 @@ class Repair(SupervisedTask):
             self._report_object(chunk, error)
         else:
             archive.health.damaged_objects.pop(chunk.id, None)
+            archive.health.failed_reads.pop(chunk.id, None)
 
     def _report_object(self, chunk: Chunk, error: Exception) -> None:
         if chunk.id in self.broker.state.archive:

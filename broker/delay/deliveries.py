@@ -11,6 +11,9 @@ If a message becomes due in its queue before its delivery time, it moves to anot
 `state.timer_wheel`). A message is dropped if it was recalled or has no destination topic. It is
 also dropped if the topic was deleted after the send, even if the topic has since been re-created.
 
+Messages in a chunk that cannot be read stay in their queue, and are tried again regularly. The
+later messages of the queue overtake them.
+
 Invariants:
 
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
@@ -23,7 +26,7 @@ See also: `state.moves` explains why no message is moved twice. `retention` call
 `first_needed_position` to keep delayed messages in the log.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -36,7 +39,9 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.record_copies import copy_record
+from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.delays import encode_move
+from dledger_py.broker.state.feature_level import ARCHIVE, LOST_CHUNKS
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message
@@ -47,6 +52,7 @@ from dledger_py.broker.state.timer_wheel import (
     longest_wait_ms,
     queue_for_time,
 )
+from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, tags_code
@@ -66,11 +72,6 @@ consumers of its queues, which costs as much as moving dozens of messages.
 PAUSE_MS: Final = 100
 """How long to pause all moves after a rejection, since other moves would be rejected for the same
 reason.
-"""
-
-UNAVAILABLE_MS: Final = 1_000
-"""How long a queue waits if its messages are in a chunk that cannot be read. The other queues
-continue, so their messages can overtake these.
 """
 
 _SLOW_PATH_MARKERS: Final = (props.RETRY_TOPIC.encode(), PACKED_SIZE_PROPERTY.encode())
@@ -99,6 +100,18 @@ class _DueRange:
     count: int
     """The number of leading units that are due."""
     next_offset: int
+    chunk_id: ChunkId | None
+
+
+@frozen
+class _Stretch:
+    """Offsets of a delay queue that have not been moved, and are in one chunk or in none."""
+
+    first_offset: int
+    next_offset: int
+    stored_offset: int
+    """The offset from which the messages are looked up. There are none before it."""
+    chunk_id: ChunkId | None = None
 
 
 @define(eq=False)
@@ -110,6 +123,7 @@ class Deliveries(Scheduler[Queue]):
     dropped: int = field(default=0, init=False)
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
     """For each queue with a move in flight, the first offset that has not been proposed yet."""
+    _unreadable: PassedOver = field(factory=PassedOver, init=False)
     _paused_until_ms: int = field(default=0, init=False)
     _has_moved: bool = field(default=False, init=False)
     """Whether the last call of `start_due` started a move."""
@@ -123,15 +137,19 @@ class Deliveries(Scheduler[Queue]):
         ]
 
     def due_ms(self, key: Queue) -> int | None:
-        return self._due_ms_at(key, self.broker.state.moves.cursor(*key))
+        due_ms = self._due_ms_at(key, 0)
+        if (retry_ms := self._unreadable.retry_ms(key)) is None:
+            return due_ms
+        return retry_ms if due_ms is None else min(due_ms, retry_ms)
 
     def role_changed(self) -> None:
         self._paused_until_ms = 0
+        self._unreadable.clear()
         super().role_changed()
 
     def indexed(self, topic: str, queue_id: int) -> None:
-        """Schedule a delay queue that has received a message, unless it is already scheduled."""
-        if (topic, queue_id) not in self.due:
+        """Schedule a delay queue that has received a message, unless an earlier one is next."""
+        if (topic, queue_id) not in self.due or self._unreadable.retry_ms((topic, queue_id)):
             self.schedule((topic, queue_id))
 
     def first_needed_position(self) -> int | None:
@@ -140,10 +158,9 @@ class Deliveries(Scheduler[Queue]):
         positions = []
         for topic in DELAY_TOPICS:
             for queue_id in broker.state.queues.queue_ids(topic):
-                cursor = broker.state.moves.cursor(topic, queue_id)
-                first = max(cursor, broker.state.queues.min_offset(topic, queue_id))
-                unit = broker.queues.range(topic, queue_id, first, 1)
-                if unit:
+                in_log = broker.queues.log_bounds(topic, queue_id)
+                waiting = broker.state.moves.waiting(topic, queue_id, in_log)
+                if waiting and (unit := broker.queues.range(topic, queue_id, waiting[0][0], 1)):
                     positions.append(unit.location()[0])
         return min(positions, default=None)
 
@@ -194,21 +211,44 @@ class Deliveries(Scheduler[Queue]):
         return left_ms if 0 < left_ms <= PAUSE_MS else 0
 
     def _due_ms_at(self, queue: Queue, offset: int) -> int | None:
-        """Return the due time of the message at this offset, or None if it does not exist."""
-        try:
-            unit = self._units_from(queue, offset, 1)
-        except ArchiveUnavailable:
-            return self.broker.now_ms() + UNAVAILABLE_MS
-        if not unit:
+        """Return the due time of the next readable message from this offset on, or None."""
+        if (found := self._look_up(queue, offset, 1)) is None:
             return None
-        due_ms: int = UNIT.unpack(unit.data)[2]
-        return self._corrected_due_ms(queue, due_ms)
+        _stretch, unit = found
+        if not unit:
+            return self.broker.now_ms()
+        return self._corrected_due_ms(queue, UNIT.unpack(unit.data)[2])
 
-    def _units_from(self, queue: Queue, offset: int, limit: int) -> Units:
-        """Look up the next messages that still exist."""
-        queues = self.broker.queues
-        units = queues.range(*queue, max(offset, queues.min_offset(*queue)), limit)
-        return units or queues.range(*queue, units.next_offset, limit)
+    def _look_up(self, queue: Queue, offset: int, limit: int) -> tuple[_Stretch, Units] | None:
+        """Return the first readable stretch and its leading units."""
+        for stretch in self._stretches(queue, offset):
+            if not self._unreadable.has(queue, stretch.chunk_id):
+                if stretch.stored_offset >= stretch.next_offset:
+                    return stretch, Units(b"", (), stretch.next_offset)
+                try:
+                    units = self.broker.queues.range(*queue, stretch.stored_offset, limit)
+                except ArchiveUnavailable:
+                    self._unreadable.add(queue, stretch.chunk_id, self.broker.now_ms())
+                else:
+                    return stretch, units.before(stretch.next_offset)
+            if not self.broker.state.feature_level.has(LOST_CHUNKS):
+                break
+        return None
+
+    def _stretches(self, queue: Queue, offset: int) -> Iterator[_Stretch]:
+        """Divide the waiting offsets from this one on. A stretch may have lost all its messages."""
+        state = self.broker.state
+        log_offset, end_offset = self.broker.queues.log_bounds(*queue)
+        min_offset = self.broker.queues.min_offset(*queue)
+        for first, end in state.moves.waiting(*queue, (offset, end_offset)):
+            for span, chunk in state.archive.spans(*queue, first):
+                if max(first, span.first_offset) >= min(end, log_offset):
+                    break
+                stop = min(span.next_offset, end, log_offset)
+                yield _Stretch(first, stop, max(first, span.first_offset, min_offset), chunk.id)
+                first = stop
+            if first < end:
+                yield _Stretch(first, end, max(first, log_offset))
 
     def _corrected_due_ms(self, queue: Queue, due_ms: int) -> int:
         """Return the due time, corrected if it was computed from a fast clock."""
@@ -218,12 +258,11 @@ class Deliveries(Scheduler[Queue]):
     def begin(self, queue: Queue, now_ms: int) -> None:
         """Read a queue's due messages, and then propose a move for them."""
         broker = self.broker
-        first = broker.state.moves.cursor(*queue)
-        try:
-            units = self._units_from(queue, first, MESSAGES_MAX)
-        except ArchiveUnavailable as error:
-            self._on_read_failed(queue, error)
+        self._unreadable.expire(queue, broker.now_ms())
+        if (found := self._look_up(queue, 0, MESSAGES_MAX)) is None:
+            self.finish(queue)
             return
+        stretch, units = found
         count = size = 0
         for _position, record_size, due_ms in UNIT.iter_unpack(units.data):
             size += record_size
@@ -231,27 +270,30 @@ class Deliveries(Scheduler[Queue]):
             if not is_due or (count and size > BYTES_MAX):
                 break
             count += 1
-        if not count:  # The clock was set back, or the messages were already moved.
+        if units and not count:  # The clock was set back, or the messages were moved.
             self.finish(queue)
             return
         self._has_moved = True
         self._has_backlog |= count == MESSAGES_MAX or size > BYTES_MAX
-        next_offset = units.offsets[count - 1] + 1
-        due_range = _DueRange(queue, first, units, count, next_offset)
+        first = stretch.first_offset
+        if count:
+            next_offset = units.offsets[count - 1] + 1
+        else:  # The move only passes a gap.
+            next_offset = min(stretch.next_offset, units.next_offset)
+        assert first < next_offset
+        due_range = _DueRange(queue, first, units, count, next_offset, stretch.chunk_id)
         self._unproposed_offsets[queue] = first
         broker.cold_reads.read(
             partial(self._read, due_range),
             partial(self._propose, due_range),
-            partial(self._on_read_failed, queue),
+            partial(self._on_read_failed, due_range),
         )
 
-    def _on_read_failed(self, queue: Queue, error: Exception) -> None:
+    def _on_read_failed(self, due_range: _DueRange, error: Exception) -> None:
         """Try again later. If the log has just been trimmed, the next read uses the archive."""
-        if isinstance(error, ArchiveUnavailable):
-            self._unproposed_offsets.pop(queue, None)
-            self.finish(queue, not_before_ms=self.broker.now_ms() + UNAVAILABLE_MS)
-        else:
-            self._finish(queue, pause=True)
+        if is_unavailable := isinstance(error, ArchiveUnavailable):
+            self._unreadable.add(due_range.queue, due_range.chunk_id, self.broker.now_ms())
+        self._finish(due_range.queue, pause=not is_unavailable)
 
     def _read(self, due_range: _DueRange, *, nowait: bool) -> bytes:
         """Read the records of the due messages.
@@ -294,7 +336,9 @@ class Deliveries(Scheduler[Queue]):
             if not isinstance(outcome, Declined):
                 self.delivered += copy_count - rescheduled_count
                 self.rescheduled += rescheduled_count
-                self.dropped += due_range.next_offset - due_range.first_offset - copy_count
+                self.dropped += due_range.count - copy_count
+                if not broker.state.feature_level.has(ARCHIVE):  # Trimming may have deleted some.
+                    self.dropped += due_range.next_offset - due_range.first_offset - due_range.count
             self._finish(due_range.queue)
 
         def failed(_error: Exception) -> None:

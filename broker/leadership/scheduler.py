@@ -79,6 +79,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     broker: BrokerContext
     due: DueList[KeyT] = field(factory=DueList, init=False)
     _in_flight: set[KeyT] = field(factory=set, init=False)
+    _without_slot: set[KeyT] = field(factory=set, init=False)
     _wakeup: trio.Event = field(factory=trio.Event, init=False)
 
     def all_keys(self) -> Iterable[KeyT]:
@@ -124,8 +125,13 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:
         """Record that a key's work has completed, and schedule the key again."""
         self._in_flight.discard(key)
+        self._without_slot.discard(key)
         self.schedule(key, not_before_ms)
         self._wakeup.set()
+
+    def free_slot(self, key: KeyT) -> None:
+        """Stop counting a key's work towards `IN_FLIGHT_MAX`, because it may wait for long."""
+        self._without_slot.add(key)
 
     def start_due(self) -> None:
         """Start all work that is due, up to the limit on work in flight."""
@@ -137,7 +143,8 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     def may_start(self) -> bool:
         """Check whether a key is scheduled and could be started as soon as it is due."""
         leads = self.broker.leadership.leads
-        return leads and bool(self.due) and len(self._in_flight) < IN_FLIGHT_MAX
+        used_slots = len(self._in_flight) - len(self._without_slot)
+        return leads and bool(self.due) and used_slots < IN_FLIGHT_MAX
 
     def rest_s(self) -> float:
         """Return how long to wait after `start_due`, even if more work becomes due meanwhile."""

@@ -33,6 +33,7 @@ LEVELS: Final = {
     "archive.trimming_resumed": logging.INFO,
     "archive.damage_found": logging.ERROR,
     "archive.repaired": logging.INFO,
+    "archive.chunk_given_up": logging.WARNING,
     "tls.certificate_expiring": logging.WARNING,
     "consumer.stuck": logging.WARNING,
     "consumer.resumed": logging.INFO,

@@ -201,7 +201,7 @@ def collect_timers(out: Samples, deliveries: Deliveries, pops: RedeliveryStatist
     if not broker.leadership.leads:
         return
     delayed_count = sum(
-        state.queues.next_offset(*queue) - state.moves.cursor(*queue)
+        state.moves.count_waiting(*queue, state.queues.next_offset(*queue))
         for queue in deliveries.all_keys()
     )
     late_ms = max(0, broker.now_ms() - deliveries.due.first()[0]) if deliveries.due else 0

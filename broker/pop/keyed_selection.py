@@ -20,6 +20,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import matches
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
@@ -95,7 +96,7 @@ class KeyedSelection:
         self._find_free_keys()
         try:
             self._look_ahead()
-        except BlockingIOError:
+        except (BlockingIOError, ArchiveUnavailable):
             if not self._has_result():
                 raise
         if self._has_result():

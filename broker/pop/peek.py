@@ -16,6 +16,7 @@ from attrs import define
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.pop.lite_queues import LiteQueues
 from dledger_py.broker.pop.queues import COUNTED_QUEUES_MAX, PopQueues
@@ -96,11 +97,20 @@ class PeekHandler:
         handles.
         """
         self.pop_queues.check(request, request.max_msg_nums)
-        parts, remaining_count = self._select_next(request)
+        failures: list[ArchiveUnavailable] = []
+        parts, remaining_count = self._select_next(request, failures)
         deferred: DeferredResponse[Any] = context.deferred()
 
         def read(*, nowait: bool) -> bytes:
-            return b"".join(part.read(self.broker.reader, nowait=nowait) for part in parts)
+            bodies = []
+            for part in parts:
+                try:
+                    bodies.append(part.read(self.broker.reader, nowait=nowait))
+                except ArchiveUnavailable as error:
+                    failures.append(error)
+            if failures and not bodies:
+                raise failures[0]
+            return b"".join(bodies)
 
         def on_read(body: bytes) -> None:
             # Even a peek at an ordinary topic includes messages from retry topics.
@@ -112,7 +122,9 @@ class PeekHandler:
         self.broker.cold_reads.read(read, on_read, deferred.refuse)
         return deferred
 
-    def _select_next(self, request: PeekMessage) -> tuple[list[SelectedMessages], int]:
+    def _select_next(
+        self, request: PeekMessage, failures: list[ArchiveUnavailable]
+    ) -> tuple[list[SelectedMessages], int]:
         """Return the messages that a pop would claim, and the number that would remain."""
         messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
         parts: list[SelectedMessages] = []
@@ -127,6 +139,9 @@ class PeekHandler:
                 InFlightLimitReached,
                 BlockingIOError,
             ):  # Filtering a shared retry topic may read the disk.
+                continue
+            except ArchiveUnavailable as error:  # A pop would pass over this queue too.
+                failures.append(error)
                 continue
             if isinstance(part, SelectedMessages) and part.count:
                 parts.append(part)

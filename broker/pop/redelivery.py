@@ -3,7 +3,8 @@
 The leader reads these messages and proposes moving them to the retry topic,
 `%RETRY%<group>+<topic>`. Messages that have been retried too many times go to the consumer group's
 dead-letter topic instead. Messages from one queue share a log entry if they are due at the same
-time. Each queue has at most one entry in flight.
+time. Each queue has at most one entry in flight. Messages in a chunk that cannot be read stay in
+flight, and the other messages of the queue overtake them.
 
 Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
@@ -16,6 +17,7 @@ See also: `state.pops` explains why a message is never both acknowledged and red
 Source: PopReviveService.java.
 """
 
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
@@ -27,10 +29,11 @@ from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.original_topics import origin_digest, retried_topic, with_retried_topic
-from dledger_py.broker.pop.selected import UNAVAILABLE_MS, Span, read_spans, spans_of
+from dledger_py.broker.pop.selected import Span, read_spans, spans_of
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names
+from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
@@ -45,6 +48,8 @@ from dledger_py.broker.state.topics import (
     dead_letter_topic,
     pop_retry_topic,
 )
+from dledger_py.broker.store.cold_reads import BucketReadNeeded
+from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
@@ -95,6 +100,8 @@ class _DueBatch:
     """The messages of one queue that are due for redelivery."""
 
     key: PopKey
+    chunk_ids: frozenset[ChunkId]
+    """The chunks that each of the checkpoints needs, so that a failed read identifies them."""
     checkpoints: tuple[DueCheckpoint, ...]
     spans: Sequence[Span]
     deliveries: Sequence[_Delivery]
@@ -107,6 +114,7 @@ class Redelivery(Scheduler[PopKey]):
 
     retried: int = field(default=0, init=False)
     dead_lettered: int = field(default=0, init=False)
+    _unreadable: PassedOver = field(factory=PassedOver, init=False)
 
     def all_keys(self) -> Iterable[PopKey]:
         return [key for key, _queue in self.broker.state.pops.queues()]
@@ -114,6 +122,10 @@ class Redelivery(Scheduler[PopKey]):
     def due_ms(self, key: PopKey) -> int | None:
         queue = self.broker.state.pops.get(key)
         return queue.due_ms if queue is not None else None
+
+    def role_changed(self) -> None:
+        self._unreadable.clear()
+        super().role_changed()
 
     def first_needed_position(self) -> int | None:
         """Return the first position in the log that messages in flight need, or None."""
@@ -138,23 +150,22 @@ class Redelivery(Scheduler[PopKey]):
 
     def begin(self, key: PopKey, now_ms: int) -> None:
         """Read the due messages of a queue, and then propose moving them."""
-        try:
-            batch = self._due_batch(key, now_ms)
-        except ArchiveUnavailable as error:
-            self._on_read_failed(key, error)
-            return
-        if batch is None:
-            self.finish(key)  # The messages were acknowledged, or the clock went back.
-            return
-        self.broker.cold_reads.read(
-            partial(self._read, batch),
-            partial(self._propose, batch),
-            partial(self._on_read_failed, key),
-        )
+        self._unreadable.expire(key, self.broker.now_ms())
+        if (batch := self._due_batch(key, now_ms)) is not None:
+            self.broker.cold_reads.read(
+                partial(self._read, batch),
+                partial(self._propose, batch),
+                partial(self._on_read_failed, batch),
+            )
+        else:  # The messages are unreadable or were acknowledged, or the clock went back.
+            self.finish(key, not_before_ms=self._unreadable.retry_ms(key) or 0)
 
-    def _on_read_failed(self, key: PopKey, error: Exception) -> None:
-        is_unavailable = isinstance(error, ArchiveUnavailable)
-        self._finish(key, pause_ms=UNAVAILABLE_MS if is_unavailable else PAUSE_MS)
+    def _on_read_failed(self, batch: _DueBatch, error: Exception) -> None:
+        if isinstance(error, ArchiveUnavailable):
+            self._unreadable.add(batch.key, batch.chunk_ids, self.broker.now_ms())
+            self._finish(batch.key)
+        else:
+            self._finish(batch.key, pause_ms=PAUSE_MS)
 
     def _due_batch(self, key: PopKey, now_ms: int) -> _DueBatch | None:
         """Return the oldest expired pops and their unacknowledged messages."""
@@ -167,9 +178,21 @@ class Redelivery(Scheduler[PopKey]):
         spans: list[Span] = []
         deliveries: list[_Delivery] = []
         size = 0
+        batch_chunk_ids = frozenset[ChunkId]()
         for handle, checkpoint in queue.due(now_ms):
-            # Messages that have been deleted, for example by compaction, are not redelivered.
-            pop_spans = spans_of(self.broker.queues, key, offsets_to_runs(checkpoint.in_flight()))
+            offsets = checkpoint.in_flight()
+            chunk_ids = self._chunks_of(key, offsets)
+            if self._unreadable.has(key, chunk_ids):
+                continue
+            if checkpoints and chunk_ids != batch_chunk_ids:
+                break
+            batch_chunk_ids = chunk_ids
+            try:
+                # Messages that have been deleted, for example by compaction, are not redelivered.
+                pop_spans = spans_of(self.broker.queues, key, offsets_to_runs(offsets))
+            except ArchiveUnavailable:
+                self._unreadable.add(key, chunk_ids, self.broker.now_ms())
+                continue
             count = sum(len(span.chosen) for span in pop_spans)
             size += sum(span.size for span in pop_spans)
             if checkpoints and (size > BYTES_MAX or len(deliveries) + count > MESSAGES_MAX):
@@ -182,8 +205,18 @@ class Redelivery(Scheduler[PopKey]):
         if not checkpoints:
             return None
         return _DueBatch(
-            key=key, checkpoints=tuple(checkpoints), spans=spans, deliveries=deliveries
+            key=key,
+            chunk_ids=batch_chunk_ids,
+            checkpoints=tuple(checkpoints),
+            spans=spans,
+            deliveries=deliveries,
         )
+
+    def _chunks_of(self, key: PopKey, offsets: Sequence[int]) -> frozenset[ChunkId]:
+        state, (_group, topic, queue_id) = self.broker.state, key
+        archived = offsets[: bisect_left(offsets, state.queues.min_offset(topic, queue_id))]
+        found = (state.archive.find(topic, queue_id, offset) for offset in archived)
+        return frozenset(chunk.id for _span, chunk in filter(None, found))
 
     def _read(self, batch: _DueBatch, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.
@@ -193,7 +226,11 @@ class Redelivery(Scheduler[PopKey]):
         **Raises** `FailStop` if the log is corrupt or cannot be read, `MessagesTrimmed` if the
         messages have been trimmed, or `ArchiveUnavailable`.
         """
-        return decode_records(read_spans(self.broker.reader, batch.spans, nowait=nowait))
+        try:
+            return decode_records(read_spans(self.broker.reader, batch.spans, nowait=nowait))
+        except BucketReadNeeded:
+            self.free_slot(batch.key)
+            raise
 
     def _propose(self, batch: _DueBatch, records: Sequence[Record]) -> None:
         broker = self.broker

@@ -35,6 +35,7 @@ from dledger_py.broker.state.commands.lite import (
 )
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
+from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
 from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
@@ -118,6 +119,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     39: AbandonChunks,
     40: PutUserQuota,
     45: TrimMessages,
+    53: GiveUpChunk,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

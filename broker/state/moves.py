@@ -4,10 +4,13 @@ A delayed message is stored in a delay topic. Its due time is kept in the consum
 the tag code. When messages are due, one `MoveMessages` command stores them in their target topics
 and advances the cursor of the delay queue.
 
-Invariants: The messages of a queue are moved in offset order. A move is declined unless its first
-offset matches the cursor, so every message is moved once, even if the move is proposed repeatedly.
-A recalled message is never delivered. A pending move is declined if a conflicting recall is applied
-first. The leader then proposes a new move without the recalled message.
+From feature level 7, a move may start after the cursor, to overtake messages that cannot be read.
+The cursor stays at those messages, and the table remembers what was moved ahead of it.
+
+Invariants: A move is declined unless all its messages are still waiting, so every message is moved
+once, even if the move is proposed repeatedly. A recalled message is never delivered. A pending move
+is declined if a conflicting recall is applied first. The leader then proposes a new move without
+the recalled message.
 
 See also: `commands.delays` defines the commands, `delay.deliveries` decides when messages are due,
 and `timer_wheel` chooses the queue in which a message waits.
@@ -18,6 +21,7 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.recalls import MINUTE_MS, Recalls
 
 RECALLS_MAX: Final = 100_000
@@ -74,6 +78,10 @@ class Moves:
     """
     recall_hashes_by_minute: Recalls = field(factory=Recalls)
     _cursors: dict[tuple[str, int], int] = field(factory=dict)
+    _moved_ahead: dict[tuple[str, int], list[tuple[int, int]]] = field(factory=dict)
+    """The sorted ranges of offsets after each cursor that have been moved. They do not touch, so
+    there is at most one for each unreadable chunk.
+    """
     _recalls: dict[tuple[str, str, int], Recall] = field(factory=dict)
     """The recalls in sequence order, keyed by (topic, unique id, delivery time in ms). The time is
     part of the key because a client may resend a message with the same id but a different delivery
@@ -84,14 +92,29 @@ class Moves:
         """Return the first offset of a delay queue that has not been moved yet."""
         return self._cursors.get((topic, queue_id), 0)
 
+    def waiting(self, topic: str, queue_id: int, within: tuple[int, int]) -> list[tuple[int, int]]:
+        """Return the sorted ranges of offsets within this range that have not been moved yet."""
+        start, end = max(within[0], self.cursor(topic, queue_id)), within[1]
+        ranges = []
+        for moved_start, moved_end in (*self._moved_ahead.get((topic, queue_id), ()), (end, end)):
+            if start < min(moved_start, end):
+                ranges.append((start, min(moved_start, end)))
+            start = max(start, moved_end)
+        return ranges
+
+    def count_waiting(self, topic: str, queue_id: int, next_offset: int) -> int:
+        """Return the number of offsets before the end of a queue that have not been moved yet."""
+        return sum(end - start for start, end in self.waiting(topic, queue_id, (0, next_offset)))
+
     def recalled(self, topic: str, unique_id: str, deliver_ms: int) -> bool:
         """Check whether the message with this id and delivery time was recalled."""
         message = (topic, unique_id, deliver_ms)
         return message in self.recall_hashes_by_minute or message in self._recalls
 
     def admits(self, move: Move) -> bool:
-        """Check that the move starts at the cursor and was proposed after all relevant recalls."""
-        if self.cursor(move.topic, move.queue_id) != move.first_offset:
+        """Check that the messages are waiting, and that the move saw all relevant recalls."""
+        offsets = move.first_offset, move.next_offset
+        if self.waiting(move.topic, move.queue_id, offsets) != [offsets]:
             return False
         if move.recalls_seen < self.recall_count_at_last_deletion:
             return False
@@ -106,15 +129,24 @@ class Moves:
                 return False
         return True
 
-    def advance(self, move: Move) -> None:
-        """Advance the cursor past the messages of an accepted move."""
-        self._cursors[move.topic, move.queue_id] = move.next_offset
-        before_ms, self.delivered_up_to_ms = (
-            self.delivered_up_to_ms,
-            max(self.delivered_up_to_ms, move.latest_ms),
-        )
-        if self.delivered_up_to_ms // MINUTE_MS > before_ms // MINUTE_MS:
-            self.recall_hashes_by_minute.forget(self.delivered_up_to_ms)
+    def advance(self, move: Move) -> bool:
+        """Record an accepted move. Return whether `delivered_up_to_ms` has reached a new minute."""
+        self.mark_moved(move.topic, move.queue_id, move.first_offset, move.next_offset)
+        before_ms = self.delivered_up_to_ms
+        self.delivered_up_to_ms = max(before_ms, move.latest_ms)
+        return self.delivered_up_to_ms // MINUTE_MS > before_ms // MINUTE_MS
+
+    def mark_moved(self, topic: str, queue_id: int, first_offset: int, next_offset: int) -> None:
+        """Record that a range of waiting offsets has been moved."""
+        queue = topic, queue_id
+        joined = [(0, self.cursor(*queue))]
+        for start, end in sorted([*self._moved_ahead.pop(queue, ()), (first_offset, next_offset)]):
+            if start == joined[-1][1]:
+                start = joined.pop()[0]
+            joined.append((start, end))
+        self._cursors[queue] = joined[0][1]
+        if len(joined) > 1:
+            self._moved_ahead[queue] = joined[1:]
 
     def recall(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
         """Recall a message.
@@ -160,6 +192,7 @@ class Moves:
         return [
             *(self.delivered_up_to_ms, self.recalls_count, self.recall_count_at_last_deletion),
             *(self.cursors(), self.legacy_recalls(), self.recall_hashes_by_minute.state()),
+            *self.moved_ahead(),
         ]
 
     def cursors(self) -> Primitives:
@@ -177,6 +210,21 @@ class Moves:
         """Restore a cursor from a snapshot."""
         self._cursors[topic, queue_id] = offset
 
+    def moved_ahead(self) -> list[tuple[str, int, int, int]]:
+        """Return sorted rows of (topic, queue id, first offset, next offset)."""
+        queues = sorted(self._moved_ahead.items())
+        return [(*queue, *offsets) for queue, ranges in queues for offsets in ranges]
+
+    def restore_moved_ahead(self, topic: str, queue_id: int, first: int, end: int) -> None:
+        """Restore a row of `moved_ahead`. **Raises** `MalformedCommand` if it is inconsistent."""
+        # The offset before the range must be waiting too, because ranges that touch are joined.
+        is_waiting = self.waiting(topic, queue_id, (first - 1, end)) == [(first - 1, end)]
+        if (topic, queue_id) not in self._cursors or first >= end or not is_waiting:
+            raise MalformedCommand(
+                f"invalid moved offsets {first}-{end} for delay topic {topic!r}, queue {queue_id}"
+            )
+        self.mark_moved(topic, queue_id, first, end)
+
     def restore_recall(self, topic: str, unique_id: str, recall: Recall) -> None:
         """Restore a recall from a snapshot. Recalls must be restored in sequence order."""
         self._recalls[topic, unique_id, recall.deliver_ms] = recall
@@ -185,6 +233,8 @@ class Moves:
         """Remove the cursors of a deleted topic."""
         for queue in [key for key in self._cursors if key[0] == topic]:
             del self._cursors[queue]
+        for queue in [key for key in self._moved_ahead if key[0] == topic]:
+            del self._moved_ahead[queue]
 
     def _remove_obsolete_recalls(self) -> None:
         self._recalls = {

@@ -36,7 +36,7 @@ def pending_ranges(
                 offsets += checkpoint.in_flight()
     ranges = [(offset, offset + 1) for offset in offsets if start <= offset < end]
     if topic in DELAY_TOPICS:
-        ranges.append((max(start, tables.moves.cursor(topic, queue_id)), end))
+        ranges += tables.moves.waiting(topic, queue_id, within)
     return union(ranges)
 
 

@@ -93,6 +93,7 @@ class SectionKind(IntEnum):
     EXPIRED_OFFSETS = 26
     CHUNKS = 27
     USER_QUOTAS = 28
+    MOVED_AHEAD = 32
     LOG_LOSSES = 33
     GAPS = 34
 
@@ -620,6 +621,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tuple(tables.user_quotas.rows()),
         lambda tables, row: tables.user_quotas.restore(row, tables.users),
         key=itemgetter(0, 1),
+    ),
+    SectionKind.MOVED_AHEAD: _table_section(
+        tuple[str, int, int, int],  # topic, queue id, first offset, next offset
+        lambda tables: tables.moves.moved_ahead(),
+        lambda tables, row: tables.moves.restore_moved_ahead(*row),
+        key=itemgetter(0, 1, 2),
     ),
     SectionKind.LOG_LOSSES: _single_value_section(
         tuple[bool, int, tuple[Range, ...]],

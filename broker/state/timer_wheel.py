@@ -79,7 +79,18 @@ def longest_wait_ms(topic: str, queue_id: int) -> int:
     """Return the longest time that a message can wait in this delay queue."""
     if topic == names.SCHEDULE_TOPIC:
         return LEVELS_MS[min(queue_id, len(LEVELS_MS) - 1)]
-    return next(ring.ahead_ms for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
+    return _ring_of(queue_id).ahead_ms
+
+
+def earliest_delivery_ms(queue_id: int, stored_ms: int) -> int:
+    """Return the earliest delivery time of a message that entered this slot after `stored_ms`."""
+    ring = _ring_of(queue_id)
+    slot = stored_ms // ring.slot_ms
+    return (slot + (queue_id - ring.first_queue - slot) % ring.slots) * ring.slot_ms
+
+
+def _ring_of(queue_id: int) -> _Ring:
+    return next(ring for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
 
 
 def queue_for_level(level: int, now_ms: int) -> DelayQueue:

@@ -6,7 +6,8 @@ The indexes are searched in worker threads, and only records with a matching has
 See also: `key_search` searches the log first, and then continues here.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter, itemgetter
@@ -17,7 +18,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import SearchAborted
+from dledger_py.broker.errors import ArchiveUnavailable, SearchAborted
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.store.cold_reads import wait_for_read
@@ -53,6 +54,7 @@ class ArchivedKeySearch:
     """The chunks that have not been searched, oldest first."""
     _candidates: list[_Candidate] = field(factory=list, init=False)
     _until_ms: int = field(init=False)
+    _failure: ArchiveUnavailable | None = field(default=None, init=False)
 
     def __attrs_post_init__(self) -> None:
         table, query = self.broker.state.archive, self.query
@@ -75,7 +77,8 @@ class ArchivedKeySearch:
     async def next_record(self) -> bytes | None:
         """Return the next matching record, or None if there are no more.
 
-        **Raises** `SearchAborted` if the search takes too long, or `ArchiveUnavailable`.
+        **Raises** `SearchAborted` if the search takes too long. If a chunk could not be read, it
+        raises `ArchiveUnavailable` after the records of all other chunks.
         """
         chunks, candidates = self._chunks, self._candidates
         while chunks or candidates:
@@ -88,16 +91,31 @@ class ArchivedKeySearch:
                     self._search, step, abandon_on_cancel=True
                 )
                 candidates.sort()
-            elif (record := await self._read(candidates.pop())) is not None:
-                return record
+                continue
+            # Searches run one at a time, so this one must not wait for a bucket that hangs.
+            left_s = (self._until_ms - self.broker.monotonic_ms()) / 1000
+            with trio.move_on_after(max(0, left_s)) as timeout, self._postponing_failure():
+                if (record := await self._read(candidates.pop())) is not None:
+                    return record
+            if timeout.cancelled_caught:
+                raise SearchAborted
+        if self._failure is not None:
+            raise self._failure
         return None
+
+    @contextmanager
+    def _postponing_failure(self) -> Iterator[None]:
+        try:
+            yield
+        except ArchiveUnavailable as error:
+            self._failure = error
 
     def _search(self, chunks: Sequence[Chunk]) -> list[_Candidate]:
         """Search the indexes of these chunks. This method blocks."""
         key_hash = crc32(self.query.key.encode())
         candidates: list[_Candidate] = []
         for chunk in chunks:
-            with self.broker.archive.open(chunk) as reader:
+            with self._postponing_failure(), self.broker.archive.open(chunk) as reader:
                 index = reader.index
                 for _queue_id, places in groupby(index.find_key(key_hash)[::-1], itemgetter(0)):
                     found = (self._candidate(index, *place) for place in places)

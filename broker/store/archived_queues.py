@@ -52,6 +52,8 @@ class ArchivedQueues:
         for span, chunk in islice(spans, CHUNKS_PER_LOOKUP_MAX):
             if count == limit or span.first_offset >= log_offset:
                 break
+            if count and self.store.has_failed(chunk):  # Its failure must not affect the others.
+                break
             try:
                 with self.store.open(chunk) as reader:
                     offsets, units = reader.index.messages(queue_id, offset, limit - count)

@@ -37,6 +37,10 @@ class ChunkStore(Protocol):
         """Open a chunk in any thread. Damage and failed reads become `ArchiveUnavailable`."""
         ...
 
+    def has_failed(self, chunk: Chunk) -> bool:
+        """Check whether a read of the chunk has failed since the chunk was last repaired."""
+        ...
+
 
 class ChunkPart(NamedTuple):
     """The units with the indexes from `first` up to `end`, which come from one chunk."""

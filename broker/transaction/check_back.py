@@ -26,6 +26,7 @@ request.
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
 """
 
+from collections import Counter
 from functools import partial
 from typing import Final
 
@@ -46,9 +47,11 @@ from dledger_py.broker.produce.half_records import (
     read_half,
 )
 from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
 from dledger_py.broker.state.commands.transactions import CheckedTransactions, Verdict
+from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.transaction.stored_halves import source_of
@@ -64,6 +67,11 @@ SCAN_INTERVAL_S: Final = 1.0
 EXAMINED_PER_SCAN_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
 HANDLED_PER_SCAN_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
+
+FAILED_READS_MAX: Final = 16
+"""How many reads of one chunk may fail in a scan. Its other half messages then wait for a whole
+interval, so that they do not use up the following scans.
+"""
 
 CHECKS_BEFORE_BACKOFF: Final = 5
 """The number of checks that use the base interval. Each further check doubles the interval.
@@ -126,6 +134,8 @@ class CheckBack(SupervisedTask):
     _newest_position: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
     _metadata: dict[int, _HalfMetadata] = field(factory=dict, init=False)
+    _failed_reads: Counter[ChunkId] = field(factory=Counter, init=False)
+    """The number of failed reads of each chunk in the current scan."""
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _checks_sent: int = field(default=0, init=False)
 
@@ -171,6 +181,7 @@ class CheckBack(SupervisedTask):
     async def check(self) -> None:
         """Check the half messages that are due, up to the limits for one scan."""
         self._schedule_new()
+        self._failed_reads.clear()
         now_ms = self.broker.now_ms()
         to_check: list[tuple[int, Record]] = []
         due_count = read_bytes = 0
@@ -219,12 +230,18 @@ class CheckBack(SupervisedTask):
         self._newest_position = newest
 
     async def _read(self, position: int, half: PendingHalfMessage) -> Record | None:
-        """Read a half message. If that is not possible now, leave it for the next scan."""
+        """Read a half message. If that is not possible now, leave it for a later scan."""
         broker = self.broker
+        placed = broker.state.archive.find(HALF_TOPIC, 0, half.queue_offset)
+        if placed and self._failed_reads[placed[1].id] >= FAILED_READS_MAX:
+            self._due.add(position, broker.now_ms() + self.times.interval_ms)
+            return None
         try:
             read = partial(read_half, source_of(broker, half), position, half)
             record: Record = await wait_for_read(read, broker.environment.host.run_in_thread)
         except Refused:  # The log has just been trimmed, or the archive is unavailable.
+            if placed:
+                self._failed_reads[placed[1].id] += 1
             self._due.add(position, broker.now_ms() + int(SCAN_INTERVAL_S * 1000))
             return None
         return record

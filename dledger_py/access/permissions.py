@@ -416,6 +416,8 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.PREPARE_TO_LEAD: _UPDATES_CLUSTER,
     Code.SET_QUOTA: _UPDATES_CLUSTER,
     Code.GET_QUOTAS: _READS_CLUSTER,
+    Code.GET_UNREADABLE_CHUNKS: _READS_CLUSTER,
+    Code.GIVE_UP_CHUNK: _UPDATES_CLUSTER,
     # Servers send these requests to clients and do not handle them.
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,

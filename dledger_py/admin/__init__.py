@@ -19,16 +19,19 @@ from dledger_py.admin.records import (
     UnknownName,
 )
 from dledger_py.remoting.commands.events import Event
+from dledger_py.remoting.commands.lost_chunks import ChunkLoss, LostMessages, UnreadableChunk
 from dledger_py.remoting.commands.quotas import QuotaStatus
 
 __all__ = [
     "Admin",
     "BrokerState",
+    "ChunkLoss",
     "Event",
     "Finding",
     "GroupHealth",
     "GroupProgress",
     "Health",
+    "LostMessages",
     "MemberState",
     "MembersOutOfReach",
     "NameServerState",
@@ -40,5 +43,6 @@ __all__ = [
     "RaftState",
     "Severity",
     "UnknownName",
+    "UnreadableChunk",
     "User",
 ]

@@ -27,6 +27,7 @@ from typing import TypeVar
 
 from attrs import frozen
 
+from dledger_py.admin.lost_chunks import ChunkAdmin
 from dledger_py.admin.members import MemberAdmin
 from dledger_py.admin.quotas import QuotaAdmin
 from dledger_py.admin.records import (
@@ -77,7 +78,7 @@ ValueT = TypeVar("ValueT")
 
 
 @frozen
-class Admin(MemberAdmin, QuotaAdmin):
+class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin):
     """Inspects and changes a cluster.
 
     *name_servers* contains the name server addresses, either as a sequence or as a string such as

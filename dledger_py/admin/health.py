@@ -229,6 +229,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         clock_skew_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,
         missing_chunks=member.index("archiveMissingChunks") or 0,
         damaged_chunks=member.index("archiveDamagedChunks") or 0,
+        unreadable_chunks=member.runtime.get("archiveUnreadableChunks", ""),
         archive_failure=member.runtime.get("archiveFailure")
         or member.runtime.get("archiveTrimmingDelay", ""),
     )

@@ -81,7 +81,10 @@ async def without_gaps(admin: Admin, queue: Queue, offsets: range) -> list[int]:
 async def newest(
     admin: Admin, topic: str, queues: Sequence[QueueState], count: int
 ) -> list[ListedMessage]:
-    """Return the last *count* messages in these queues, newest first."""
+    """Return the last *count* messages in these queues, newest first.
+
+    A queue is omitted if its last messages are in a chunk whose index cannot be read.
+    """
     non_empty = [candidate for candidate in queues if candidate.max_offset > candidate.min_offset]
     recent = sorted(non_empty, key=lambda candidate: -candidate.last_update_ms)[:count]
     entries_with_times: list[tuple[float, ListedMessage]] = []
@@ -91,9 +94,13 @@ async def newest(
         entries: list[ListedMessage] = []
         for state in broker_queues:
             queue = Queue(topic, broker, state.queue_id)
-            entries += await _last_entries(
-                admin, address, queue, state.min_offset, state.max_offset, count
-            )
+            try:
+                entries += await _last_entries(
+                    admin, address, queue, state.min_offset, state.max_offset, count
+                )
+            except ResponseError as error:
+                if error.code != ResponseCode.SERVICE_NOT_AVAILABLE:
+                    raise
         entries.sort(key=lambda entry: -entry.position)
         stored_s = broker_queues[0].last_update_ms / 1000
         for fetched in await _fetch_messages(admin, address, entries[:count]):

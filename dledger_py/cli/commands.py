@@ -2,6 +2,7 @@
 
 from dledger_py.cli import (  # noqa: F401 (importing them registers their commands)
     broker_commands,
+    chunk_commands,
     dead_letter_commands,
     group_commands,
     member_commands,

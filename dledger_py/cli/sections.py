@@ -38,6 +38,7 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Message groups and lite topics": WORK_QUEUES,
     "Producers": PRODUCERS,
     "Quotas": ("quota",),
+    "Archive": ("unreadableChunks", "giveUpChunk"),
     "Messages": MESSAGES,
 }
 

@@ -74,6 +74,8 @@ class MemberReport:
     """How far the member's wall clock is ahead of the group time, or 0 if the skew is tolerable."""
     missing_chunks: int = 0
     damaged_chunks: int = 0
+    unreadable_chunks: str = ""
+    """The ids of the first few damaged or missing chunks."""
     archive_failure: str = ""
     """The reason why the member's archive is failing or delays trimming, or empty."""
 
@@ -200,11 +202,17 @@ def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
     if member.archive_failure:
         text = f"is failing: {member.archive_failure}"
     elif member.damaged_chunks:
-        text = f"has {member.damaged_chunks} damaged chunks (see 'dledger events')"
+        text = f"has {member.damaged_chunks} damaged chunks"
     elif member.missing_chunks:
         text = f"lacks {member.missing_chunks} chunks, which the member is trying to fetch"
     else:
         return None
+    if member.unreadable_chunks:
+        text += (
+            f"; it cannot read {member.unreadable_chunks} (see 'dledger admin unreadableChunks')"
+        )
+    elif member.damaged_chunks:  # Release 0.8 does not name them.
+        text += " (see 'dledger events')"
     return Finding(
         severity=Severity.DEGRADED if is_voter else Severity.NOTE,
         about="archive",

@@ -148,13 +148,14 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
     "problems with the archive": (
         judged(
             member(0, archiveTrimmingDelay="the bucket is unreachable"),
-            member(1, archiveMissingChunks="3"),
+            member(1, archiveMissingChunks="3", archiveUnreadableChunks="1-1, 1-2, 2-1"),
             member(2, archiveMissingChunks="2", archiveDamagedChunks="2"),
         ),
         Severity.DEGRADED,
         [
             "the archive of n0 of broker-a is failing: the bucket is unreachable",
-            "the archive of n1 of broker-a lacks 3 chunks, which the member is trying to fetch",
+            "the archive of n1 of broker-a lacks 3 chunks, which the member is trying to fetch; "
+            "it cannot read 1-1, 1-2, 2-1 (see 'dledger admin unreadableChunks')",
             "the archive of n2 of broker-a has 2 damaged chunks (see 'dledger events')",
         ],
     ),

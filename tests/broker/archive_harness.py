@@ -44,16 +44,23 @@ class MemoryChunks:
     cold_reads: BucketThreads = field(factory=BucketThreads)
     has_indexes: bool = True
     is_reachable: bool = True
+    damaged: set[ChunkId] = field(factory=set)
+    """The chunks whose records cannot be read."""
+    failed_reads: list[ChunkId] = field(factory=list)
 
     def chunks_changed(self, effect: object) -> None:
         """Do nothing, because there is nothing to copy or delete."""
 
+    def has_failed(self, chunk: Chunk) -> bool:
+        return chunk.id in self.failed_reads
+
     @contextmanager
     def open(self, chunk: Chunk, *, nowait: bool = False) -> Iterator[ChunkReader]:
         if not self.has_indexes or chunk.id not in self.contents:
+            self.failed_reads.append(chunk.id)
             raise ArchiveUnavailable("the chunk is missing")
         source = BytesSource("chunk", self.contents[chunk.id])
-        data: Any = _RemoteSource(self, source)
+        data: Any = _RemoteSource(self, source, chunk.id)
         yield ChunkReader(ChunkIndex.open(source), data)
 
 
@@ -61,12 +68,16 @@ class MemoryChunks:
 class _RemoteSource:
     chunks: MemoryChunks
     source: BytesSource
+    chunk_id: ChunkId
 
     def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
         if nowait:
             raise BlockingIOError
         if not self.chunks.is_reachable:
             raise ArchiveUnavailable("the bucket is unreachable")
+        if self.chunk_id in self.chunks.damaged:
+            self.chunks.failed_reads.append(self.chunk_id)
+            raise ArchiveUnavailable("the chunk is damaged")
         return self.source.read(start, size)
 
 

@@ -608,6 +608,7 @@ def test_a_cold_read_that_timed_out_in_the_queue_is_retried(harness) -> None:
 
 
 def test_a_trimmed_delayed_message_does_not_block_others(harness, monkeypatch) -> None:
+    harness.machine.feature_level.number = 5
     send(harness, b"1", DELAY="1")
 
     def gone(*_args: object, **_how: object) -> None:

@@ -56,6 +56,8 @@ CODES_WITHOUT_RULE = {
     Code.CALL_SHARED_CLIENT: UPDATES,
     Code.SET_QUOTA: UPDATES,
     Code.GET_QUOTAS: READS,
+    Code.GET_UNREADABLE_CHUNKS: READS,
+    Code.GIVE_UP_CHUNK: UPDATES,
     Code.PREPARE_TO_LEAD: UPDATES,
     Code.GET_BLOCKED_MESSAGE_GROUPS: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Get")},
     Code.GET_TOPIC_STORAGE: {("Topic:{topic}", "Get")},

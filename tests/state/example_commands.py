@@ -23,6 +23,7 @@ from dledger_py.broker.state.commands.lite import (
 )
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
+from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
 from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
 from dledger_py.broker.state.commands.pops import (
     Ack,
@@ -309,6 +310,9 @@ EXAMPLES: dict[str, Command] = {
         stamped_ms=1_700_000_000_000, rules_version=1, queues=(("bills", 0, 5),)
     ),
     "39-abandon-chunks": AbandonChunks(stamped_ms=1_700_000_000_000, up_to=ChunkId(7, 300)),
+    "53-give-up-chunk": GiveUpChunk(
+        stamped_ms=1_700_000_000_000, chunk_id=ChunkId(2, 7), lost_halves=((3, 5),)
+    ),
     "45-trim-messages": TrimMessages(
         stamped_ms=1_700_000_000_000,
         rules_version=1,
@@ -576,6 +580,7 @@ _archiving = st.one_of(
         dropped=_chunk_id_lists,
     ),
     st.builds(AbandonChunks, stamped_ms=_times, up_to=_chunk_ids),
+    st.builds(GiveUpChunk, stamped_ms=_times, chunk_id=_chunk_ids, remainder=st.none() | _chunks),
     st.builds(RecordChunk, stamped_ms=_times, chunk=_chunks, replaces=_chunk_id_lists),
     st.builds(DropChunks, stamped_ms=_times, rules_version=st.just(0), chunks=_chunk_id_lists),
     st.builds(

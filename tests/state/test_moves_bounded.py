@@ -31,11 +31,12 @@ def move_of(table: Moves, deliver_ms: int, first_offset: int) -> Move:
 def delivered(table: Moves, deliver_ms: int) -> None:
     move = move_of(table, deliver_ms, table.cursor("later", 0))
     assert table.admits(move)
-    table.advance(move)
+    if table.advance(move):
+        table.recall_hashes_by_minute.forget(table.delivered_up_to_ms)
 
 
-@pytest.mark.parametrize("first_offset, admitted", [(0, False), (1, True), (2, False)])
-def test_a_waiting_queue_is_moved_in_order_without_gaps(table, first_offset, admitted) -> None:
+@pytest.mark.parametrize("first_offset, admitted", [(0, False), (1, True), (2, True)])
+def test_a_move_is_admitted_only_for_waiting_messages(table, first_offset, admitted) -> None:
     delivered(table, HOUR_MS)
 
     assert admitted is table.admits(move_of(table, HOUR_MS, first_offset))

@@ -150,6 +150,11 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(EXAMPLES["40-put-user-quota"]),
         ]
     if version >= 9:
+        log += [
+            encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=7)),
+            encode_put_messages(1_700_000_004_000, waiting),
+            encode_move(evolve(MOVE, first_offset=4, next_offset=5, recalls_seen=100), []),
+        ]
         log += [LOSS_COMMAND, encode_put_messages(1_700_000_009_000, MESSAGES), LOSS_COMMAND]
     return machine_of(log)
 
@@ -342,6 +347,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "recalls_count",
                 "recall_count_at_last_deletion",
                 "_cursors",
+                "_moved_ahead",
                 "_recalls",
                 "recall_hashes_by_minute",
             ),

@@ -12,6 +12,7 @@
     quotas              change the quotas of users
     archive             record and drop chunks, and expire messages
     trims               archive and delete messages, after checking what is still needed
+    lost_chunks         give up a chunk that cannot be read
     losses              leave gaps in the offsets and positions after the log has lost entries
     log                 trim the log, and raise the feature level
 

@@ -12,11 +12,13 @@ from attrs import frozen
 from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import LIFECYCLES
+from dledger_py.broker.state.feature_level import LIFECYCLES, LOST_CHUNKS
 from dledger_py.broker.state.moves import Move
+from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
+from dledger_py.broker.state.timer_wheel import earliest_delivery_ms
 from dledger_py.ledger.machine import Applied
 
 MOVE_TAG: Final = 13
@@ -46,14 +48,17 @@ class MoveMessages:
                 tables.declined_puts.add(position)
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
-        tables.moves.advance(self.move)
+        if tables.moves.advance(self.move):
+            tables.moves.recall_hashes_by_minute.forget(_all_delivered_up_to_ms(tables))
         return applied
 
     def _error(self, tables: Tables) -> str | None:
         """Return the reason why the messages cannot be moved in the current state, or None."""
         move = self.move
         end = tables.queues.next_offset(move.topic, move.queue_id)
-        if move.next_offset > end or not tables.moves.admits(move):
+        overtakes = move.first_offset != tables.moves.cursor(move.topic, move.queue_id)
+        is_permitted = not overtakes or tables.feature_level.has(LOST_CHUNKS)
+        if move.next_offset > end or not is_permitted or not tables.moves.admits(move):
             return "the state has changed since the move was proposed"
         for topic, queue_id in self.messages.queues:
             config = tables.topics.get(topic)
@@ -61,6 +66,20 @@ class MoveMessages:
             if config is not None and not 0 <= queue_id < config.queues:
                 return f"topic {topic!r} has fewer queues than when the move was proposed"
         return None
+
+
+def _all_delivered_up_to_ms(tables: Tables) -> int:
+    """Return a delivery time before which no message is waiting.
+
+    A message in an unreadable chunk can be late by any amount, and its recall must outlast it.
+    """
+    times_ms = [tables.moves.delivered_up_to_ms]
+    if tables.feature_level.has(LOST_CHUNKS):
+        for queue_id in tables.queues.queue_ids(TIMER_TOPIC):
+            cursor = tables.moves.cursor(TIMER_TOPIC, queue_id)
+            if placed := tables.archive.find(TIMER_TOPIC, queue_id, cursor):
+                times_ms.append(earliest_delivery_ms(queue_id, placed[1].oldest_ms))
+    return min(times_ms)
 
 
 def encode_move(move: Move, messages: Sequence[Message]) -> bytes:

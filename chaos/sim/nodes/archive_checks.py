@@ -78,6 +78,10 @@ class ArchiveChecks:
             for chunk in self.recorded.values()
         )
 
+    def is_current(self, chunk_id: ChunkId) -> bool:
+        """Check whether a chunk is still recorded."""
+        return chunk_id in self._current
+
     def check_applied(self, member: Member) -> None:
         """Check the chunks that a member has just recorded. **Raises** Violation."""
         assert member.broker is not None

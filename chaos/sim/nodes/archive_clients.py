@@ -92,6 +92,8 @@ class ArchiveClients:
     """The messages that have been popped from `POPPED`. They are never acknowledged."""
     compacted_away: int = 0
     """The number of acknowledged messages of `COMPACTED` that the last complete read lacked."""
+    ruined: bytes = b""
+    """The contents of the chunks that were damaged on all members."""
     _released: list[str] = field(factory=list)
     """The acknowledged delayed and half messages."""
     _open: deque[tuple[float, EndTransaction]] = field(factory=deque)
@@ -307,7 +309,8 @@ class ArchiveClients:
         for value, count in released.items():
             if count > 1:
                 raise Violation(f"W20: {value} was released {count} times")
-        return [value for value in self._released if value not in released]
+        missing = (value for value in self._released if value not in released)
+        return [value for value in missing if value.encode() not in self.ruined]
 
 
 async def _pull(

@@ -9,6 +9,7 @@ import trio
 from attrs import define, field
 
 from chaos.sim.nodes.archive_checks import folder_of, id_of
+from chaos.sim.nodes.lost_chunks import ruin_chunk
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.scheduling import random_source
@@ -407,6 +408,7 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "damaged chunk": _damage_chunk,
     "lost chunk": _damage_chunk,
     "torn chunk": _torn_chunk,
+    "ruined chunk": ruin_chunk,
     "bucket errors": _bucket_errors,
     "bucket hangs": _bucket_hangs,
     "name server kill": _name_server_kill,

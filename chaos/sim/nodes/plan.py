@@ -148,6 +148,7 @@ ARCHIVE_FAULT_INTERVAL_S = 6.0
 _FOLDER_FAULTS = (
     _uniform_fault("damaged chunk", (0.05, 2.0), (0, 1)),
     _uniform_fault("lost chunk", (0.05, 2.0), (0, 1)),
+    _uniform_fault("ruined chunk", (0.5, 15.0)),
     _uniform_fault("torn chunk", (0.05, 2.0), (0, 12)),
     _uniform_fault("torn chunk", (0.05, 2.0), (0, 12)),
 )

@@ -130,6 +130,8 @@ class RequestCode(IntEnum):
     GET_TOPIC_STORAGE = 59010  # extension: from admin tools to brokers
     SET_QUOTA = 59016  # extension: from admin tools to brokers
     GET_QUOTAS = 59017  # extension: from admin tools to brokers
+    GET_UNREADABLE_CHUNKS = 59020  # extension: from admin tools to brokers
+    GIVE_UP_CHUNK = 59021  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
