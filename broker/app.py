@@ -24,6 +24,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ key index            indexes the log in the background for lookups by key
     ├─ check back           * asks producers for the state of open transactions
     ├─ feature level        * raises the group's feature level once all members support it
+    ├─ subscription sync    * copies subscriptions from the other broker groups
     ├─ preferred leader     * transfers leadership to the preferred member
     ├─ client sharing       copies the other members' clients, if the group has a stable address
     ├─ lost pulls           restarts consumers that have reconnected to a stable address
@@ -64,6 +65,7 @@ from dledger_py.broker.archive.writers import Writers
 from dledger_py.broker.client_listener import ClientListener
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.sharing import ClientSharing
+from dledger_py.broker.clients.subscription_sync import SubscriptionSync
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.components import Components
@@ -199,6 +201,8 @@ class Broker:
             Child("check back", lambda: self.check_back),
             Child("feature level", lambda: self.feature_levels),
         ]
+        if config.namesrv:
+            children.append(Child("subscription sync", lambda: SubscriptionSync(context)))
         if config.preferred_leader not in ("", config.node):
             children.append(Child("preferred leader", lambda: self.preferred_leader))
         if config.stable_address:
@@ -315,6 +319,7 @@ class Broker:
             self._was_leading = is_leader
             context.long_polls.wake_all()  # Consumers may need to switch to another member.
             self.pop_queues.selection.forget()
+            context.new_subscriptions.forget()
             context.quotas.release_all()  # Later sends must not overtake the held ones.
             self._reschedule()
         if is_leader:

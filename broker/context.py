@@ -19,6 +19,7 @@ from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.clients.client_table import ClientTable
+from dledger_py.broker.clients.new_subscriptions import NewSubscriptions
 from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
@@ -182,6 +183,9 @@ class BrokerContext:
         proposer.messages = self.put_batch
         self.pop_batch = PopBatch(proposer, now_ms)
         self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms)
+        self.new_subscriptions = NewSubscriptions(
+            state, proposer, now_ms, has_name_servers=bool(self.config.namesrv)
+        )
         self.half_messages = HalfMessages(
             pending=state.transactions,
             feature_level=state.feature_level,

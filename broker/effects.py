@@ -127,6 +127,7 @@ class EffectPerformer:
                 broker.long_polls.wake_topics(topics)
                 broker.held_pops.polls.wake_topics(topics)
                 broker.registrar.changed(topics)
+                broker.new_subscriptions.topics_changed(topics)
             case GroupsChanged(groups):
                 for group in groups:
                     self.lite_clients.group_changed(group)

@@ -17,7 +17,6 @@ from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.admin.whole_group import combine_responses
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.examination import Examination, examine
-from dledger_py.broker.archive.health import chunk_label
 from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
@@ -114,7 +113,7 @@ class LostChunkHandler:
     def _describe(self, chunk: Chunk) -> UnreadableChunk:
         config, problem = self.broker.config, self.broker.archive.health.problem(chunk.id)
         return UnreadableChunk(
-            chunk=chunk_label(chunk.id),
+            chunk=str(chunk.id),
             broker_name=config.broker_name,
             topic=chunk.topic,
             kind=_kind_of(chunk.topic),

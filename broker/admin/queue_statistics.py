@@ -368,7 +368,7 @@ class QueueStatisticsHandler:
             topics = [] if has_unsubscribed(online_group, topic) else [topic]
         else:
             subscriptions = online_group.subscriptions if online_group else {}
-            topics = sorted({*broker.state.offsets.topics_of(group), *subscriptions})
+            topics = sorted({*broker.state.subscribed_topics(group), *subscriptions})
             retry_topic = names.retry_topic_name(group)
             if retry_topic in broker.state.topics and retry_topic not in topics:
                 topics.append(retry_topic)

@@ -316,6 +316,11 @@ class ResetHandler:
                 yield destination, topic, queue_id, -1
             for queue_id, offset in source_offsets.items():
                 yield destination, topic, queue_id, offset
+            # The destination must not skip as history what the source has yet to read.
+            if subscriber := broker.state.subscribers.by_pair.get((destination, topic)):
+                for queue_id in subscriber.history_ends.keys() - source_offsets.keys():
+                    first = broker.state.first_readable_offset(topic, queue_id)
+                    yield destination, topic, queue_id, first
 
 
 def _no_op() -> None:

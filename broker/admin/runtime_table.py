@@ -12,7 +12,6 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py import __version__
-from dledger_py.broker.archive.health import chunk_label
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
@@ -169,7 +168,7 @@ class RuntimeTable:
         return {
             "archiveMissingChunks": str(len(health.missing)),
             "archiveDamagedChunks": str(health.damaged_chunks),
-            "archiveUnreadableChunks": ", ".join(map(chunk_label, health.unreadable(CHUNKS_MAX))),
+            "archiveUnreadableChunks": ", ".join(map(str, health.unreadable(CHUNKS_MAX))),
             "archiveFailure": health.failure() or "",
             "archiveTrimmingDelay": health.trimming_delay or "",
         }

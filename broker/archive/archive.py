@@ -29,7 +29,7 @@ from dledger_py.broker.archive.bucket import Bucket, object_name, writer_of
 from dledger_py.broker.archive.copying import distribute
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.failing_objects import HANG_S, FailingObject
-from dledger_py.broker.archive.health import ArchiveHealth, chunk_label
+from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.archive.open_chunks import OpenChunks, file_name
 from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.errors import ArchiveUnavailable
@@ -129,7 +129,7 @@ class MemberArchive:
             raise
         except (CorruptChunk, OSError) as error:
             self.health.failed_reads.setdefault(chunk.id, {})
-            name = f"chunk {chunk_label(chunk.id)} of topic {chunk.topic!r}"
+            name = f"chunk {chunk.id} of topic {chunk.topic!r}"
             if isinstance(error, ObjectStoreError) and not isinstance(error, ObjectNotFound):
                 if host.monotonic_s() - started_s >= HANG_S:
                     self.health.hanging_objects[chunk.id] = None

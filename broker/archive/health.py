@@ -86,7 +86,7 @@ class ArchiveHealth:
 
     def _found(self, damaged: dict[ChunkId, str], chunk_id: ChunkId, reason: str) -> None:
         if damaged.pop(chunk_id, None) is None:
-            self.unreported_damage.append(f"chunk {chunk_label(chunk_id)} is unreadable: {reason}")
+            self.unreported_damage.append(f"chunk {chunk_id} is unreadable: {reason}")
         damaged[chunk_id] = reason  # The first item is the one that was checked longest ago.
 
     def forget(self, chunk_id: ChunkId) -> None:
@@ -96,8 +96,3 @@ class ArchiveHealth:
         self.damaged_objects.pop(chunk_id, None)
         self.hanging_objects.pop(chunk_id, None)
         self.failed_reads.pop(chunk_id, None)
-
-
-def chunk_label(chunk_id: ChunkId) -> str:
-    """Return the name by which operators refer to a chunk."""
-    return f"{chunk_id.term}-{chunk_id.sequence}"

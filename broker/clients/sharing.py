@@ -325,6 +325,8 @@ class ClientSharing(SupervisedTask):
             # Create the group here if necessary, because the member that reported the client may be
             # a follower.
             ensure_groups(broker, (shared_client.group,))
+            if broker.leadership.leads:
+                broker.new_subscriptions.add_connected(changes.changed)
 
     def _remove_remote(self, identity: ClientIdentity) -> None:
         connection = self._remote_connections.pop(identity, None)

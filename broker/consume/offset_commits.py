@@ -12,7 +12,7 @@ from attrs import define, field
 
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
-from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets
+from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, StartQueue
 
 # A crash loses at most this many milliseconds of commits, compared with 5 s in RocketMQ.
 BATCH_DELAY_MS: Final = 50
@@ -59,6 +59,17 @@ class OffsetCommits:
             self._callbacks.append(on_committed)
         if len(self.gathered) >= BATCH_SIZE_MAX:
             self.propose()
+
+    def start_queue(
+        self, group: str, topic: str, queue_id: int, offset: int, on_committed: CommitCallback
+    ) -> None:
+        """Record the offset of a group's first pull from a queue, without waiting for a batch."""
+        command = StartQueue(
+            stamped_ms=self._now_ms(), group=group, topic=topic, queue_id=queue_id, offset=offset
+        )
+        self._proposer.submit(
+            encode_command(command), lambda _reply: on_committed(None), on_committed
+        )
 
     def end_reset(self, group: str, topic: str, queue_id: int, offset: int) -> None:
         """Complete an offset reset, because the consumers have moved to the new offset.

@@ -15,7 +15,9 @@ from attrs import define
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue
+from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.consume_queues import Boundary
+from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, ConsumeType
 from dledger_py.remoting.commands.offsets import (
     GetEarliestTime,
     GetMaxOffset,
@@ -72,7 +74,7 @@ class OffsetHandler:
     def committed(
         self, request: QueryConsumerOffset, context: RequestContext
     ) -> Response[OffsetReply] | DeferredResponse[OffsetReply]:
-        """Return the consumer group's committed offset.
+        """Return the consumer group's committed offset, or the offset at which it starts.
 
         The result is never older than a commit that has already been acknowledged.
         """
@@ -80,29 +82,53 @@ class OffsetHandler:
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
         check_has_queue_offsets(self.broker.state, request.consumer_group, request.topic)
-        return self._respond_after_barrier(context, lambda: self._committed_offset(request))
+        deferred = context.deferred()
 
-    def _committed_offset(self, request: QueryConsumerOffset) -> Response[OffsetReply]:
-        broker = self.broker
-        topic, queue_id = request.topic, request.queue_id
-        offset = broker.state.offsets.get(request.consumer_group, topic, queue_id)
-        if offset is not None:
+        def respond(error: Exception | None) -> None:
+            if error is None:
+                self._respond_after_barrier(deferred, lambda: self._start_offset(request))
+            else:
+                deferred.refuse(error)
+
+        # Tools set `setZeroIfNotFound` to false, or name a group that does not exist.
+        is_consumer = request.set_zero_if_not_found is not False and (
+            request.consumer_group in self.broker.state.groups
+            and request.topic in self.broker.state.topics
+        )
+        subscriptions = self.broker.new_subscriptions
+        if not (is_consumer and subscriptions.add(request.consumer_group, request.topic, respond)):
+            respond(None)
+        return deferred
+
+    def _start_offset(self, request: QueryConsumerOffset) -> Response[OffsetReply]:
+        state = self.broker.state
+        group, topic, queue_id = key = request.consumer_group, request.topic, request.queue_id
+        if (offset := state.offsets.get(*key)) is not None:
+            offset = state.queues.gaps(topic, queue_id).skip(offset)
             return Response(rendered=_OFFSET_TEMPLATE % offset)
-        topic_config = broker.state.topics.get(topic)
-        first = broker.state.deletions.first_offset(topic, queue_id)
-        if (
-            topic_config is not None
-            and 0 <= queue_id < topic_config.queues
-            and broker.queues.log_bounds(topic, queue_id)[0] == first
-            and request.set_zero_if_not_found is not False
-        ):
-            # If the queue has never been trimmed, a new consumer group starts at the first offset.
-            # This includes empty queues. After a "not found" response the client would query the
-            # end of the queue, and would miss any messages sent between the two requests.
-            # A queue with archived messages counts as trimmed, so that a consumer that asks to
-            # start at the end does not receive the whole history.
-            return Response(rendered=_OFFSET_TEMPLATE % first)
-        raise OffsetNotFound
+        config = state.topics.get(topic)
+        if request.set_zero_if_not_found is False or not (config and 0 <= queue_id < config.queues):
+            raise OffsetNotFound
+        # After a "not found" response, most clients query the end of the queue. They would miss any
+        # message that has arrived since they subscribed.
+        if (end := history_end(state, *key)) is None:
+            offset = state.first_readable_offset(topic, queue_id)
+            return Response(rendered=_OFFSET_TEMPLATE % offset)
+        if (group, topic) in state.subscribers.by_pair and self._starts_at_end(group):
+            return Response(rendered=_OFFSET_TEMPLATE % end)
+        raise OffsetNotFound  # The consumer chooses, and its first pull records the choice.
+
+    def _starts_at_end(self, name: str) -> bool:
+        """Check whether a group's consumers have announced that they skip the history.
+
+        Apache's pull consumers announce this regardless of their settings, so they do not count.
+        """
+        group = self.broker.client_table.consumer_group(name)
+        return (
+            group is not None
+            and group.consume_type is ConsumeType.CONSUME_PASSIVELY
+            and group.consume_from_where is ConsumeFromWhere.CONSUME_FROM_LAST_OFFSET
+        )
 
     @handles(GetMaxOffset)
     def end(
@@ -114,7 +140,7 @@ class OffsetHandler:
             return broker.leadership.relay(context)
         known_queue(broker.state, request.topic, request.queue_id)
         return self._respond_after_barrier(
-            context,
+            context.deferred(),
             lambda: Response(
                 rendered=_OFFSET_TEMPLATE
                 % broker.queues.next_offset(request.topic, request.queue_id)
@@ -154,7 +180,9 @@ class OffsetHandler:
         return Response(TimestampReply(timestamp=-1 if stored_ms is None else stored_ms))
 
     def _respond_after_barrier(
-        self, context: RequestContext, build_response: Callable[[], Response[OffsetReply]]
+        self,
+        deferred: DeferredResponse[OffsetReply],
+        build_response: Callable[[], Response[OffsetReply]],
     ) -> DeferredResponse[OffsetReply]:
         """Respond once all previously acknowledged writes have been applied.
 
@@ -163,7 +191,6 @@ class OffsetHandler:
         proves that this member is still the leader, so a read barrier is needed only if no commits
         are pending.
         """
-        deferred = context.deferred()
 
         def on_barrier(error: object) -> None:
             if error is not None:

@@ -23,6 +23,8 @@ Invariants:
   follower may be lagging, and its response would make consumers receive messages again. Similarly,
   only the leader announces offset resets (see `state.resets`), because other members may not know
   that a reset has completed.
+- The leader serves the pull with which a consumer group chooses how much of a queue's history it
+  reads, and records that choice (see `state.positions`).
 
 Source: docs/development/protocol/consuming.md; PullMessageProcessor.java.
 """
@@ -33,6 +35,7 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
+from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
@@ -57,6 +60,7 @@ from dledger_py.broker.message_access import MessageAccess, RetryWithheld, match
 from dledger_py.broker.original_topics import is_retry_topic_of, may_hold_messages_from_other_topics
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.names import RETRY_PREFIX
+from dledger_py.broker.state.positions import undecided_history_end
 from dledger_py.broker.state.resets import Reset
 from dledger_py.broker.store.cold_reads import threads_for
 from dledger_py.broker.store.message_reader import (
@@ -158,6 +162,11 @@ class PullHandler:
             and broker.leadership.leads
         ):
             return self._pull_after_reset(request, message_filter, context)
+        end = undecided_history_end(
+            broker.state, request.consumer_group, request.topic, request.queue_id
+        )
+        if end is not None:
+            return self._first_pull(request, message_filter, context, end)
         if (
             request.sys_flag & COMMITS_OFFSET
             and request.commit_offset >= 0
@@ -174,11 +183,12 @@ class PullHandler:
         self, request: PullMessage, message_filter: MessageFilter, context: RequestContext
     ) -> _Pull:
         is_checked = self.broker.guard.checks and may_hold_messages_from_other_topics(request.topic)
+        may_wait = request.sys_flag & MAY_SUSPEND and FORWARDED_BY not in context.frame.fields
         return _Pull(
             request,
             message_filter,
             context.deferred(),
-            context.connection if request.sys_flag & MAY_SUSPEND else None,
+            context.connection if may_wait else None,
             request.queue_offset,
             context if is_checked else None,
             self.broker.quotas.user_of(context),
@@ -227,13 +237,49 @@ class PullHandler:
         except Refused as error:
             pull.deferred.refuse(error)
 
-    def _run_after_throttle(self, pull: _Pull) -> None:
-        """Continue a pull that waited for a quota, unless it has become invalid meanwhile."""
+    def _run_after_wait(self, pull: _Pull) -> None:
+        """Continue a pull that had to wait, unless it has become invalid meanwhile."""
         try:
             self._admit(pull.request)
             self._run(pull)
         except Refused as error:
             pull.deferred.refuse(error)
+
+    def _first_pull(
+        self,
+        request: PullMessage,
+        message_filter: MessageFilter,
+        context: RequestContext,
+        history_end: int,
+    ) -> DeferredResponse[Any]:
+        """Record where a group starts in a queue's history, and then serve the pull.
+
+        A subscribed consumer that would also skip later messages is moved back. This happens if it
+        has looked up the end of the queue, or a timestamp, after those messages arrived.
+        """
+        broker = self.broker
+        if not broker.leadership.leads:
+            return broker.leadership.relay(context, repeatable=True)
+        pull = self._start(request, message_filter, context)
+        group = broker.client_table.consumer_group(request.consumer_group)
+        is_subscribed = (
+            group is not None
+            and group.message_model is MessageModel.CLUSTERING
+            and request.topic in group.subscriptions
+        )
+
+        def on_recorded(error: Exception | None) -> None:
+            if error is not None:
+                pull.deferred.refuse(error)
+            elif is_subscribed and pull.offset > history_end:
+                self._respond_empty(pull, MOVED, "OFFSET_RESET", history_end)
+            else:
+                self._run_after_wait(pull)
+
+        broker.offset_commits.start_queue(
+            request.consumer_group, request.topic, request.queue_id, pull.offset, on_recorded
+        )
+        return pull.deferred
 
     # --- resets ----------------------------------------------------------------------------------
 
@@ -299,7 +345,7 @@ class PullHandler:
         limit = max(1, min(request.max_msg_nums, MESSAGES_MAX))
         reads, group = broker.quotas.reads, request.consumer_group
         if not (limit := reads.allowance(group, pull.user, limit)):
-            reads.wait(group, pull.user, pull.deferred, partial(self._run_after_throttle, pull))
+            reads.wait(group, pull.user, pull.deferred, partial(self._run_after_wait, pull))
             return
         units = broker.queues.range(
             topic, queue_id, offset, limit if message_filter is None else SCANNED_MAX

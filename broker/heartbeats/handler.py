@@ -3,7 +3,7 @@
 Each member can respond from its own client table, because it receives all heartbeats, either
 directly from the consumers or from other members (see `sharing`). The leader also creates the
 consumer groups named in a heartbeat, along with their retry topics, because clients look up those
-topics immediately.
+topics immediately, and records their subscriptions.
 
 A client with a duplicate id stays in the table, but each of its heartbeats gets an error response.
 Clients log this error and continue.
@@ -154,6 +154,10 @@ class HeartbeatHandler:
         )
         if not create_commands and not (data.consumer_data_set and broker.leadership.leads):
             return response
+        groups = (
+            broker.client_table.consumer_group(item.group_name) for item in data.consumer_data_set
+        )
+        broker.new_subscriptions.add_connected(filter(None, groups))
         deferred = context.deferred()
         if not create_commands:  # Another consumer may have created the group a moment ago.
             broker.registrar.when_registered(lambda: deferred.respond(response))
@@ -222,17 +226,23 @@ class HeartbeatHandler:
     # --- called by other components ---------------------------------------------------------------
 
     def role_changed(self) -> None:
-        """Create any missing consumer groups after this member has become the leader.
+        """Record the groups and their subscriptions after this member has become the leader.
 
-        The member could not create them when the heartbeats arrived, because it was a follower.
+        The member could not do so when the heartbeats arrived, because it was a follower.
         """
         consumers = self.broker.client_table.consumer_groups()
         ensure_groups(self.broker, (group.name for group in consumers))
+        self._record_subscriptions()
 
     def expire(self) -> None:
         """Remove clients whose heartbeats have timed out."""
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.release_expired()
+        self._record_subscriptions()  # A proposal may have failed, or the feature level has risen.
+
+    def _record_subscriptions(self) -> None:
+        if self.broker.leadership.leads:
+            self.broker.new_subscriptions.add_connected(self.broker.client_table.consumer_groups())
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set

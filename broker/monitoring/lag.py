@@ -272,10 +272,11 @@ class LagSurvey:
 
 
 def consumer_groups(broker: BrokerContext) -> list[str]:
-    """Return the consumer groups that have an offset, a connected consumer or a parent topic."""
+    """Return the consumer groups that have a position, a connected consumer or a parent topic."""
     online_group = (group.name for group in broker.client_table.consumer_groups())
     bound = (name for groups in lite_progress.lite_groups(broker.state).values() for name in groups)
-    return list(dict.fromkeys((*broker.state.offsets.groups(), *online_group, *bound)))
+    subscribed = (group for group, _topic in broker.state.subscribers.by_pair)
+    return list(dict.fromkeys((*broker.state.offsets.groups(), *subscribed, *online_group, *bound)))
 
 
 def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
@@ -286,7 +287,7 @@ def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
     if (parent := state.groups.options(group).lite_parent) in state.topics:
         return [parent]
     topics = [
-        *state.offsets.topics_of(group),
+        *state.subscribed_topics(group),
         *(online_group.subscriptions if online_group else ()),
     ]
     topics += [names.pop_retry_topic_name(group, topic) for topic in topics]

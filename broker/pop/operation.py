@@ -4,11 +4,12 @@
                ├─► WAITING                         no message is available
                ├─► LOADING                         records must be read before the claim
                ├─► THROTTLED                       a quota allows no message yet
+               ├─► SUBSCRIBING                     the group has not read the topic before
                └─► PAUSED                          the search has used up its time slice
 
-WAITING, THROTTLED, LOADING and PAUSED lead back to SEARCHING, and so does CLAIMING if the pop
-receives no message. Each state has one method that enters it. The `_on_*` methods are the callbacks
-that end a state. Pops use callbacks to avoid the cost of starting a task for each request.
+The last five states lead back to SEARCHING, and so does CLAIMING if the pop receives no message.
+Each state has one method that enters it. The `_on_*` methods are the callbacks that end a state.
+Pops use callbacks to avoid the cost of starting a task for each request.
 
 Invariants: A pop has at most one pending callback, and it receives exactly one response unless its
 connection closes. Messages are sent only after their claim has been committed.
@@ -60,6 +61,7 @@ class PopState(Enum):
     """What a pop is doing or waiting for."""
 
     SEARCHING = auto()
+    SUBSCRIBING = auto()
     PAUSED = auto()
     LOADING = auto()
     WAITING = auto()
@@ -96,7 +98,7 @@ class PopOperation:
     _stamped_ms: int = field(default=0, init=False)
     _results: Sequence[PopResponse] = field(default=(), init=False)
 
-    # --- SEARCHING, PAUSED and LOADING -----------------------------------------------------------
+    # --- SEARCHING, SUBSCRIBING, PAUSED and LOADING ----------------------------------------------
 
     def search(self) -> None:
         """Claim messages, wait for messages, or respond that there are none."""
@@ -111,6 +113,12 @@ class PopOperation:
 
     def _run_search(self) -> bool:
         """Search the queues and enter the next state. Return False if there are no messages."""
+        request = self.request
+        if self.broker.new_subscriptions.add(
+            request.consumer_group, request.topic, self._on_subscribed
+        ):
+            self.state = PopState.SUBSCRIBING
+            return True
         if self.state is not PopState.PAUSED:
             self._allowance = self.broker.quotas.reads.allowance(
                 self.request.consumer_group, self._user, max(1, self.request.max_msg_nums)
@@ -140,6 +148,12 @@ class PopOperation:
                 self._record_empty_search()
                 return False
         return True
+
+    def _on_subscribed(self, error: Exception | None) -> None:
+        if error is None:
+            self._on_resumed()
+        else:
+            self._fail(error)
 
     def _queries(self) -> Iterator[QueueQuery]:
         """Return the queues to search. A queue whose records have just been loaded comes first."""

@@ -29,6 +29,7 @@ from dledger_py.broker.produce.message_types import PRIORITY, is_fifo, topic_typ
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
+from dledger_py.broker.state.positions import needs_subscription
 from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     Notification,
@@ -134,9 +135,10 @@ class PopQueues:
             ensure_group(self.broker, request.consumer_group)
 
     def knows(self, request: PopMessage) -> bool:
-        """Check whether this member knows both the topic and the consumer group."""
-        state = self.broker.state
-        return request.topic in state.topics and request.consumer_group in state.groups
+        """Check whether this member knows the topic, the consumer group and its subscription."""
+        state, group, topic = self.broker.state, request.consumer_group, request.topic
+        is_known = topic in state.topics and group in state.groups
+        return is_known and not needs_subscription(state, group, topic)
 
     def queries(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter

@@ -42,6 +42,7 @@ from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import Claim, KeyedClaim, PopKey, PopQueue, offsets_to_runs
+from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader, matching_indexes
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
@@ -250,13 +251,9 @@ class PopSelection:
         else:
             offset = next_pop_offset(broker.state, key)
         if offset is None:
-            # As with pulls, a new consumer group starts at the first message if the queue has never
-            # been trimmed from the log.
-            initial_offset = broker.state.deletions.first_offset(topic, queue_id)
-            is_untrimmed = broker.state.queues.min_offset(topic, queue_id) == initial_offset
-            if query.init_mode == FROM_FIRST or is_untrimmed:
-                return first
-            return max(first, broker.queues.next_offset(topic, queue_id) - 1)
+            end = None if query.init_mode == FROM_FIRST else history_end(broker.state, *key)
+            # As in RocketMQ, a group that skips the history still receives its last message.
+            return first if end is None else max(first, end - 1)
         return max(offset, first)
 
     def _is_in_flight(self, key: PopKey) -> bool:

@@ -111,7 +111,7 @@ class Rules:
             group, sources = parts[0], parts[1:]
         else:
             group = topic.removeprefix(names.RETRY_PREFIX)
-            sources = self.broker.state.offsets.topics_of(group)
+            sources = self.broker.state.subscribed_topics(group)
         if not (inherited := [rules[source] for source in sources if source in rules]):
             return None
         limits = RetentionRule(
@@ -123,7 +123,7 @@ class Rules:
         return TopicCut(unneeded=_highest(unneeded, over_limits), consumed=consumed)
 
     def _subscribers(self, topic: str) -> list[str]:
-        """Return the groups that have an offset in the topic, or are connected and subscribed."""
+        """Return the subscribed groups, including those whose subscription is not recorded yet."""
         state = self.broker.state
         connected = (
             group.name
@@ -132,7 +132,7 @@ class Rules:
             and group.message_model is not MessageModel.BROADCASTING
             and not names.is_system_group(group.name)
         )
-        return [*filter(state.groups.__contains__, state.offsets.groups_of(topic)), *connected]
+        return [*filter(state.groups.__contains__, state.subscribed_groups(topic)), *connected]
 
     def _consumed(
         self, topic: str, groups: Sequence[str]

@@ -36,7 +36,13 @@ from dledger_py.broker.state.commands.lite import (
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
-from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
+from dledger_py.broker.state.commands.offsets import (
+    CommitOffsets,
+    EndResets,
+    ResetOffsets,
+    StartQueue,
+    Subscribe,
+)
 from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
     AcknowledgeMessages,
@@ -119,6 +125,8 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     39: AbandonChunks,
     40: PutUserQuota,
     45: TrimMessages,
+    46: Subscribe,
+    47: StartQueue,
     53: GiveUpChunk,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""

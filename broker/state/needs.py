@@ -43,9 +43,9 @@ def pending_ranges(
 def consumed_offset(tables: Tables, topic: str, queue_id: int) -> int | None:
     """Return the lowest offset among a topic's consumer groups, or None if it has no groups.
 
-    A group that has an offset only in other queues of the topic has consumed nothing of this one.
+    A subscribed group that has no offset in this queue has consumed nothing of it.
     """
-    groups = (group for group in tables.offsets.groups_of(topic) if group in tables.groups)
+    groups = (group for group in tables.subscribed_groups(topic) if group in tables.groups)
     return min((tables.offsets.get(group, topic, queue_id) or 0 for group in groups), default=None)
 
 

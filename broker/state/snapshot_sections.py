@@ -49,6 +49,7 @@ from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.quotas import UserQuotaRow
 from dledger_py.broker.state.recalls import split_into_sections
 from dledger_py.broker.state.request_modes import RequestMode
+from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.state.transactions import PendingHalfMessage
@@ -93,6 +94,7 @@ class SectionKind(IntEnum):
     EXPIRED_OFFSETS = 26
     CHUNKS = 27
     USER_QUOTAS = 28
+    SUBSCRIBERS = 29
     MOVED_AHEAD = 32
     LOG_LOSSES = 33
     GAPS = 34
@@ -620,6 +622,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         UserQuotaRow,
         lambda tables: tuple(tables.user_quotas.rows()),
         lambda tables, row: tables.user_quotas.restore(row, tables.users),
+        key=itemgetter(0, 1),
+    ),
+    SectionKind.SUBSCRIBERS: _table_section(
+        SubscriberRow,
+        lambda tables: tables.subscribers.rows(),
+        lambda tables, row: tables.subscribers.put(row),
         key=itemgetter(0, 1),
     ),
     SectionKind.MOVED_AHEAD: _table_section(

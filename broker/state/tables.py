@@ -32,6 +32,7 @@ from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.quotas import UserQuotas
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
+from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.ledger.machine import Applied
@@ -65,6 +66,7 @@ class Tables:
     lite_subscriptions: LiteSubscriptions = field(factory=LiteSubscriptions)
     archive: Archive = field(factory=Archive)
     user_quotas: UserQuotas = field(factory=UserQuotas)
+    subscribers: Subscribers = field(factory=Subscribers)
     log_losses: LogLosses = field(factory=LogLosses)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
 
@@ -115,6 +117,17 @@ class Tables:
             for config in self.topics
             if config.attributes and (rule := self.retention_rule(config.name))
         }
+
+    def subscribed_groups(self, topic: str) -> list[str]:
+        """Return the groups that have subscribed to a topic or have an offset in it."""
+        return [
+            *dict.fromkeys((*self.offsets.groups_of(topic), *self.subscribers.groups_of(topic)))
+        ]
+
+    def subscribed_topics(self, group: str) -> list[str]:
+        """Return the existing topics to which a group has subscribed or in which it has offsets."""
+        topics = dict.fromkeys((*self.offsets.topics_of(group), *self.subscribers.topics_of(group)))
+        return [topic for topic in topics if topic in self.topics]
 
     def progress(self, key: PopKey) -> int | None:
         """Return a consumer group's offset in a queue or a lite topic, or None if it has none."""
@@ -167,6 +180,7 @@ class Tables:
             *self.lite_subscriptions.state(),
             *self.archive.state(),
             *map(list, self.user_quotas.rows()),
+            *map(list, self.subscribers.rows()),
             *self.log_losses.state(),
         ]
 

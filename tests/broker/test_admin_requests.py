@@ -312,6 +312,8 @@ def test_current_and_former_consumer_groups_of_a_topic_are_listed(harness) -> No
         UpdateConsumerOffset(consumer_group="did", topic="orders", queue_id=0, commit_offset=1)
     )
 
-    assert {"groupList": ["did", "now"]} == parse(
-        harness.ask(QueryTopicGroups(topic="orders")).body
-    )
+    assert {
+        "groupList": ["did", "now"],
+        "subscribedMs": {"did": 0, "now": harness.now_ms},
+        "nowMs": harness.now_ms,
+    } == parse(harness.ask(QueryTopicGroups(topic="orders")).body)

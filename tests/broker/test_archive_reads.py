@@ -272,10 +272,10 @@ def test_a_peek_shows_what_the_next_pop_gets(harness) -> None:
 
 def test_a_new_group_that_starts_at_the_end_does_not_receive_the_history(harness) -> None:
     with_gaps(harness)
-    query = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
+    query = QueryConsumerOffset(consumer_group="new", topic="orders", queue_id=0)
 
     assert ResponseCode.QUERY_NOT_FOUND == harness.answer(query).code
-    assert [19] == offsets_in(harness.pop(init_mode=1 - FROM_FIRST))
+    assert [19] == offsets_in(harness.pop(consumer_group="new", init_mode=1 - FROM_FIRST))
 
 
 def test_an_archived_message_can_be_sent_back(harness) -> None:

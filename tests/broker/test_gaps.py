@@ -17,7 +17,7 @@ from tests.broker.work_queue_harness import WorkQueueHarness
 @pytest.fixture
 def harness(tmp_path):
     """Return a broker with the messages a and b before a gap, and c and d after it."""
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = WorkQueueHarness(tmp_path, deduplication_messages=100).populate()
     harness.send(b"a", b"b")
     harness.advance(1000)
     harness.ledger.apply(LOSS_COMMAND)

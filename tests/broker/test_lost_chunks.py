@@ -15,7 +15,6 @@ from dledger_py.admin import Admin, queue_browser
 from dledger_py.admin.requester import Requester
 from dledger_py.broker.archive import archive, bucket, membership, repair
 from dledger_py.broker.archive.bucket import object_name
-from dledger_py.broker.archive.health import chunk_label
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.environment import Environment
@@ -112,11 +111,11 @@ class Session:
         return decode_body(ChunkList, (await self.client.call(GetUnreadableChunks())).body).chunks
 
     async def examine(self, chunk):
-        reply = await self.client.call(GetUnreadableChunks(chunk=chunk_label(chunk.id)))
+        reply = await self.client.call(GetUnreadableChunks(chunk=str(chunk.id)))
         return decode_body(ChunkLoss, reply.body)
 
     async def give_up(self, chunk, accepted=1000, client=None):
-        request = GiveUpChunk(chunk=chunk_label(chunk.id), lost_messages_max=accepted)
+        request = GiveUpChunk(chunk=str(chunk.id), lost_messages_max=accepted)
         return decode_body(ChunkLoss, (await (client or self.client).call(request)).body)
 
     def serve_routes(self, monkeypatch):
@@ -152,7 +151,7 @@ async def test_giving_up_a_chunk_loses_only_its_damaged_messages(tmp_path, new_s
     store = new_store and new_store()
     async with running(tmp_path, bucket=store) as session:
         chunk, context = await session.archive_orders(), session.context
-        label, health = chunk_label(chunk.id), context.archive.health
+        label, health = str(chunk.id), context.archive.health
         await context.proposer.commit(EnsureGroups(stamped_ms=1, groups=(GroupConfig(name="g"),)))
         await context.proposer.commit(CommitOffsets(stamped_ms=1, commits=(("g", "orders", 0, 5),)))
         with pytest.raises(ResponseError, match="has an intact copy"):
@@ -297,7 +296,7 @@ async def test_the_commands_give_up_a_chunk_only_after_a_confirmation(
     async with running(tmp_path) as session:
         chunk = await session.archive_orders()
         session.serve_routes(monkeypatch)
-        label, health = chunk_label(chunk.id), session.context.archive.health
+        label, health = str(chunk.id), session.context.archive.health
         target = ("-b", "broker-a", "--chunk", label)
         with structlog.testing.capture_logs():
             assert "n0 has an intact copy" in (await dledger("giveUpChunk", *target, "--force"))[2]

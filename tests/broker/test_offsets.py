@@ -86,6 +86,7 @@ def test_a_consumer_that_starts_with_its_topic_gets_the_first_messages(harness) 
 
 def test_a_new_group_has_no_offset_in_a_trimmed_queue(harness) -> None:
     send(harness, 3)
+    harness.machine.queues.trim([("orders", 0, 2)])
     harness.queues.trim("orders", 0, 2)
 
     assert -22 == offset(harness, query())

@@ -181,7 +181,7 @@ def test_a_new_group_starts_at_the_beginning_or_the_end(harness, init_mode, expe
     harness.machine.queues.trim([("orders", 0, 1)])
     harness.queues.trim("orders", 0, 1)
 
-    assert expected == harness.pop(init_mode=init_mode).bodies
+    assert expected == harness.pop(consumer_group="new", init_mode=init_mode).bodies
 
 
 def test_a_new_group_reads_an_untrimmed_queue_from_the_start(harness) -> None:

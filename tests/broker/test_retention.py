@@ -21,6 +21,7 @@ from dledger_py.broker.state.feature_level import ARCHIVE, FeatureLevel
 from dledger_py.broker.state.groups import Groups
 from dledger_py.broker.state.lite_topics import LiteTopics
 from dledger_py.broker.state.offsets import Offsets
+from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.store.entry_times import first_message
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.errors import NotLeader, Reopen
@@ -130,6 +131,7 @@ class FakeDependencies:
                 queues=queues,
                 feature_level=FeatureLevel(ARCHIVE - 1),
                 offsets=Offsets(),
+                subscribers=Subscribers(),
                 groups=Groups(),
                 lite_topics=LiteTopics(),
                 transactions=SimpleNamespace(lowest_position=lambda: None),

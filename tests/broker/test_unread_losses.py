@@ -1,9 +1,12 @@
 """Tests that the leader reports messages that retention deletes before they are consumed."""
 
+import trio
+
 from dledger_py.admin import Admin
 from dledger_py.client import connect
 from dledger_py.embedded import open_cluster
 from tests.monitoring.scraping import scrape
+from tests.polling import wait_next_poll
 
 
 async def test_each_group_that_loses_messages_is_reported_with_topic_and_count():
@@ -36,3 +39,23 @@ async def test_each_group_that_loses_messages_is_reported_with_topic_and_count()
         "retention deleted 2 messages of Orders that pops had not consumed",
     ]
     assert scraped.values("dledger_expired_unread_total", topic="Orders") == [9, 2]
+
+
+async def test_a_loss_is_reported_for_an_offline_group_that_never_received_a_message():
+    async with open_cluster() as cluster, connect(cluster.address) as mq:
+        await mq.create_topic("Orders")
+        async with connect(cluster.address) as worker, worker.pop_consumer("idle", "Orders"):
+            state = (await cluster.group.wait_leader()).broker.context.state
+            with trio.fail_after(60):
+                while not state.subscribed_groups("Orders"):
+                    await wait_next_poll()
+        for queue in range(3):
+            await mq.send("Orders", b"x", queue=queue)
+
+        await cluster.clock.advance(days=4)
+        await cluster.clock.advance(days=4)
+        events = await Admin(cluster.address).events()
+
+    assert [event.text for event in events if event.key == "retention.deleted_unread"] == [
+        "retention deleted 3 messages of Orders that idle had not consumed"
+    ]

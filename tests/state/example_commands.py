@@ -24,7 +24,13 @@ from dledger_py.broker.state.commands.lite import (
 from dledger_py.broker.state.commands.locks import LockQueues, UnlockQueues
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
 from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
-from dledger_py.broker.state.commands.offsets import CommitOffsets, EndResets, ResetOffsets
+from dledger_py.broker.state.commands.offsets import (
+    CommitOffsets,
+    EndResets,
+    ResetOffsets,
+    StartQueue,
+    Subscribe,
+)
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
@@ -61,6 +67,7 @@ from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.pops import Claim, KeyedClaim
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
+from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.wire.message import encode_record, pack_host
@@ -323,6 +330,13 @@ EXAMPLES: dict[str, Command] = {
         expired=(("bills", 1, 5),),
         dropped=(ChunkId(2, 7),),
     ),
+    "46-subscribe": Subscribe(
+        stamped_ms=1_700_000_000_000,
+        rows=(SubscriberRow("shop", "refunds", 1_699_999_999_000, ((0, 5), (2, 9))),),
+    ),
+    "47-start-queue": StartQueue(
+        stamped_ms=1_700_000_000_000, group="shop", topic="bills", queue_id=2, offset=7
+    ),
 }
 
 MOVE = Move(
@@ -568,6 +582,25 @@ _chunks = st.builds(
     id=_chunk_ids,
     topic=_names,
 )
+_subscribing = st.one_of(
+    st.builds(
+        Subscribe,
+        stamped_ms=_times,
+        rows=st.tuples(
+            st.builds(
+                SubscriberRow, _groups, _names, _times, st.tuples(st.tuples(_queue_ids, _small))
+            )
+        ),
+    ),
+    st.builds(
+        StartQueue,
+        stamped_ms=_times,
+        group=_groups,
+        topic=_names,
+        queue_id=_queue_ids,
+        offset=_small,
+    ),
+)
 _archiving = st.one_of(
     st.builds(
         TrimMessages,
@@ -593,6 +626,7 @@ _archiving = st.one_of(
 
 commands: st.SearchStrategy[Command] = st.one_of(
     _archiving,
+    _subscribing,
     st.builds(
         Initialise,
         stamped_ms=_times,

@@ -54,6 +54,7 @@ from dledger_py.broker.state.snapshot import (
     encode_snapshot,
     restore_snapshot,
 )
+from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import PendingHalfMessage, Transactions
 from dledger_py.ledger.machine import LOSS_COMMAND
@@ -152,6 +153,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
     if version >= 9:
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=7)),
+            encode_command(EXAMPLES["46-subscribe"]),
             encode_put_messages(1_700_000_004_000, waiting),
             encode_move(evolve(MOVE, first_offset=4, next_offset=5, recalls_seen=100), []),
         ]
@@ -312,6 +314,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
     }
     fields[Archive] = {f.name for f in attrs.fields(Archive)}
     fields[UserQuotas] = {f.name for f in attrs.fields(UserQuotas)}
+    fields[Subscribers] = {f.name for f in attrs.fields(Subscribers)}
     fields[LogLosses] = {f.name for f in attrs.fields(LogLosses)}
     fields[Users] = {f.name for f in attrs.fields(Users)}
     fields[FeatureLevel] = {f.name for f in attrs.fields(FeatureLevel)}
@@ -331,6 +334,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "lite_subscriptions",
                 "archive",
                 "user_quotas",
+                "subscribers",
                 "log_losses",
             ),
         },
@@ -390,6 +394,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         # `rows` and `_topics` are derived from the chunks.
         Archive: {"highest_id", "rules_version", "chunks", "_expired", "rows", "_topics"},
         UserQuotas: {"by_user"},
+        Subscribers: {"by_pair"},
         Users: {"_users", "_size_bytes"},
         FeatureLevel: {"number"},
         LogLosses: {"is_gap_due", "positions", "shift"},  # The last is derived.

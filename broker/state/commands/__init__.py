@@ -1,7 +1,7 @@
 """The commands of the replicated log, and the code that applies them.
 
     topics_and_groups   create, update and delete topics and consumer groups
-    offsets             commit and reset consumer offsets
+    offsets             record subscriptions, and commit and reset consumer offsets
     locks               lock and unlock queues for ordered consumption
     delays              move delayed messages when they are due, or recall them
     transactions        resolve half messages, and count transaction checks

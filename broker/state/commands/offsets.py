@@ -1,12 +1,14 @@
-"""Commands that commit and reset the offsets of consumer groups."""
+"""Commands that record the subscriptions of consumer groups, and commit and reset offsets."""
 
 from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.effects import OffsetsReset
 from dledger_py.broker.state.feature_level import LIFECYCLES
+from dledger_py.broker.state.positions import can_subscribe, undecided_history_end
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.resets import RESETS_MAX
+from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -15,6 +17,41 @@ Commit = tuple[str, str, int, int]
 
 QueuePosition = tuple[int, int]
 """(queue id, offset)."""
+
+
+@frozen(kw_only=True)
+class Subscribe:
+    """Record that consumer groups have subscribed to topics. The first subscription wins."""
+
+    stamped_ms: int
+    rows: tuple[SubscriberRow, ...]
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        recorded = tables.subscribers.by_pair
+        count = len(recorded)
+        for row in self.rows:
+            if row[:2] not in recorded and can_subscribe(tables, row.group, row.topic):
+                tables.subscribers.put(row)
+        return Applied(Done(changed=len(recorded) > count))
+
+
+@frozen(kw_only=True)
+class StartQueue:
+    """Store the offset of a group's first pull from a queue, at most the end of the history."""
+
+    stamped_ms: int
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        key = self.group, self.topic, self.queue_id
+        if (end := undecided_history_end(tables, *key)) is None or self.topic not in tables.topics:
+            return Applied(Done(changed=False))
+        first = tables.first_readable_offset(self.topic, self.queue_id)
+        tables.offsets.put(*key, max(first, min(self.offset, end)))
+        return Applied(Done(changed=True))
 
 
 @frozen(kw_only=True)

@@ -25,8 +25,10 @@ from dledger_py.broker.state.effects import (
 )
 from dledger_py.broker.state.feature_level import ARCHIVE, LIFECYCLES, SEPARATE_RETRIES
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.positions import can_subscribe
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.retention_rules import rule_error
+from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.state.topics import TopicConfig
@@ -109,7 +111,10 @@ class PutTopic:
 
 @frozen(kw_only=True)
 class DeleteTopic:
-    """Delete a topic, its queues, its chunks, and the consumer offsets for those queues."""
+    """Delete a topic, its queues, its chunks, and the consumer offsets for those queues.
+
+    The consumer groups stay subscribed, in case the topic is re-created.
+    """
 
     stamped_ms: int
     name: str
@@ -123,6 +128,7 @@ class DeleteTopic:
             tables.deletions.put(name, Deletion(position, tables.queues.ends(name)))
             tables.moves.topic_deleted()
         tables.queues.drop(name)
+        _keep_subscribers(tables, name)
         tables.offsets.drop_topic(name)
         tables.locks.drop_topic(name)
         tables.moves.drop_topic(name)
@@ -176,7 +182,7 @@ class PutGroup:
 
 @frozen(kw_only=True)
 class DeleteGroup:
-    """Delete a consumer group. If `clean_offsets` is true, also delete its offsets."""
+    """Delete a consumer group. If `clean_offsets` is true, delete its positions too."""
 
     stamped_ms: int
     name: str
@@ -192,7 +198,9 @@ class DeleteGroup:
         if dropped:
             effects.append(GroupsChanged((self.name,)))
         had_offsets = self.clean_offsets and (
-            tables.offsets.drop_group(self.name) | tables.lite_topics.drop_group(self.name)
+            tables.offsets.drop_group(self.name)
+            | tables.lite_topics.drop_group(self.name)
+            | tables.subscribers.drop_group(self.name)
         )
         return Applied(Done(changed=dropped or had_offsets), effects)
 
@@ -215,6 +223,15 @@ def _create(
         effects.append(GroupsChanged(created_groups))
     created = created_topics + created_groups
     return Applied(Done(changed=bool(created), created=created), effects)
+
+
+def _keep_subscribers(tables: Tables, topic: str) -> None:
+    """Subscribe a deleted topic's groups to the next topic with this name, which has no history."""
+    groups = sorted(tables.subscribed_groups(topic))
+    tables.subscribers.drop_topic(topic)
+    for group in groups:
+        if group in tables.groups and can_subscribe(tables, group, topic):
+            tables.subscribers.put(SubscriberRow(group, topic, since_ms=0))
 
 
 def _start_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:

@@ -37,10 +37,16 @@ from chaos.sim.nodes.host import client_environment
 from chaos.sim.nodes.members import CLIENT_PORT, address_of
 from chaos.sim.nodes.pop_clients import ACCEPTED_CODES
 from chaos.sim.nodes.scheduling import TASKS
-from dledger_py.broker.state.feature_level import ARCHIVE
-from dledger_py.client import ClientError
+from dledger_py.broker.state.feature_level import ARCHIVE, SUBSCRIPTIONS
+from dledger_py.client import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection, open_connection
-from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
+from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.offsets import (
+    GetMaxOffset,
+    QueryConsumerOffset,
+    UpdateConsumerOffset,
+)
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
@@ -106,6 +112,7 @@ class ArchiveClients:
             for work in (self._produce, self._produce_pending, self._commit_halves, self._pop):
                 nursery.start_soon(self._keep_trying, work)
             nursery.start_soon(self._keep_trying, self._consume)
+            nursery.start_soon(self._keep_trying, self._subscribe_late)
             for name in self.members:
                 nursery.start_soon(self._keep_trying, partial(self._read_at_random, name), name)
 
@@ -246,6 +253,22 @@ class ArchiveClients:
                 if offset > self.history.consumed[group]:
                     await self._commit_offset(connection, group, offset)
 
+    async def _subscribe_late(self, connection: Connection) -> None:
+        """Check W18 for new groups: none starts after a message that followed its subscription."""
+        while await self._continues(2 * PENDING_INTERVAL_S):
+            if (await connection.call(GetFeatureLevel())).header.level < SUBSCRIPTIONS:
+                continue
+            group = self._next_value("sim-late")
+            await connection.call(CreateGroup(), encode_body(GroupConfig(group_name=group)))
+            await _start_offset(connection, group)
+            end_query = GetMaxOffset(topic=FOREVER, queue_id=0)
+            end = (await connection.call(end_query)).header.offset
+            await trio.sleep(PENDING_INTERVAL_S)
+            later_end = (await connection.call(end_query)).header.offset
+            await _pull(connection, group, (FOREVER, 0), later_end)
+            if (start := await _start_offset(connection, group)) is not None and start > end:
+                self.fail(Violation(f"W18: {group} subscribed before {end} but starts at {start}"))
+
     async def _commit_offset(self, connection: Connection, group: str, offset: int) -> None:
         self.history.consumed[group] = offset
         await connection.call(
@@ -311,6 +334,16 @@ class ArchiveClients:
                 raise Violation(f"W20: {value} was released {count} times")
         missing = (value for value in self._released if value not in released)
         return [value for value in missing if value.encode() not in self.ruined]
+
+
+async def _start_offset(connection: Connection, group: str) -> int | None:
+    request = QueryConsumerOffset(consumer_group=group, topic=FOREVER, queue_id=0)
+    try:
+        return (await connection.call(request)).header.offset
+    except ResponseError as error:
+        if error.code != ResponseCode.QUERY_NOT_FOUND:
+            raise
+        return None
 
 
 async def _pull(

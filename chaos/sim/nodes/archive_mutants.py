@@ -21,7 +21,7 @@ from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.retention.archiver import Archiver
 from dledger_py.broker.retention.copier import Copier
 from dledger_py.broker.retention.rules import Rules
-from dledger_py.broker.state import needs
+from dledger_py.broker.state import needs, positions
 from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.broker.state.commands.archive import RecordChunk
 from dledger_py.broker.state.names import HALF_TOPIC
@@ -181,6 +181,15 @@ MUTANTS = (
         "only the fastest consumer group counts",
         "W18",
         (Rules, "_subscribers", lambda *args: sorted(original_subscribers(*args))[:1]),
+    ),
+    _mutant(
+        "a subscription does not limit where a group starts",
+        "W18",
+        (
+            positions,
+            "history_end",
+            lambda tables, _group, *queue: tables.queues.next_offset(*queue),
+        ),
     ),
     _mutant("orphans are not deleted", "W22", (ArchiveFolder, "remove", lambda *_args: None)),
     _mutant(

@@ -14,7 +14,6 @@ from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
-from dledger_py.broker.archive.health import chunk_label
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
@@ -46,7 +45,7 @@ async def _give_up(world: World, chunk: Chunk, after_s: float) -> None:
 
     async def request(connection: Connection) -> None:
         with suppress(ClientError):
-            give_up = GiveUpChunk(chunk=chunk_label(chunk.id), lost_messages_max=chunk.messages)
+            give_up = GiveUpChunk(chunk=str(chunk.id), lost_messages_max=chunk.messages)
             await connection.call(give_up)
             world.event_log.add("!", f"gave up chunk {give_up.chunk} of {chunk.topic}")
 

@@ -139,6 +139,11 @@ class GroupList:
     """The response body of `QueryTopicGroups`."""
 
     group_list: tuple[str, ...] = ()
+    subscribed_ms: Mapping[str, int] | None = None
+    """When each group subscribed, or 0 if that is unknown. This is an extension to RocketMQ's
+    protocol, like `now_ms`, which is the current time on the same clock.
+    """
+    now_ms: int | None = None
 
 
 @frozen(kw_only=True)

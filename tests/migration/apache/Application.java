@@ -40,6 +40,7 @@ public class Application implements TransactionListener {
 
     final List<MessageExt> described = new ArrayList<>();
     final List<Object> received = new CopyOnWriteArrayList<>();
+    final Map<String, DefaultMQPushConsumer> consumers = new ConcurrentHashMap<>();
     final List<String> checked = new CopyOnWriteArrayList<>();
     final Map<String, LocalTransactionState> verdicts = new ConcurrentHashMap<>();
     String namesrv;
@@ -177,6 +178,12 @@ public class Application implements TransactionListener {
             });
         }
         consumer.start();
+        consumers.put(group, consumer);
+    }
+
+    /** Shuts down the push consumer of a group, which commits its offsets. */
+    public void unsubscribe(JSONObject request) {
+        consumers.remove(request.getString("group")).shutdown();
     }
 
     public Object received(JSONObject request) {

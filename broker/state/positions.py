@@ -1,0 +1,97 @@
+"""Decides where a consumer group starts in a queue in which it has no offset.
+
+A queue's *history* is what it contained when the group subscribed to the topic. A consumer may
+choose to skip the history, but it receives every later message. A queue that had not been trimmed
+from the log, or did not exist, has no history, so the group starts at its first readable message.
+
+See also: docs/decisions/subscriptions.md explains the reasons.
+"""
+
+from typing import Final
+
+from dledger_py.broker.state import names
+from dledger_py.broker.state.feature_level import SUBSCRIPTIONS
+from dledger_py.broker.state.tables import Tables
+
+SPECULATIVE_ROWS_MAX: Final = 200_000
+"""A subscription whose topic or group does not exist is recorded only while the table has fewer
+rows than this, because clients can name any topic. The limit affects the results of commands.
+"""
+
+
+def history_end(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:
+    """Return the highest offset at which a group without an offset in the queue may start.
+
+    Return None if it must start at the first readable message.
+    """
+    if (subscriber := tables.subscribers.by_pair.get((group, topic))) is not None:
+        end = subscriber.history_ends.get(queue_id, 0)
+        return end if end > tables.first_readable_offset(topic, queue_id) else None
+    if names.is_retry_topic(topic):
+        return None
+    if tables.offsets.of_topic(group, topic) and can_subscribe(tables, group, topic):
+        return None
+    return history_end_for_new_group(tables, topic, queue_id)
+
+
+def history_end_for_new_group(tables: Tables, topic: str, queue_id: int) -> int | None:
+    """Return the end of a queue if it has been trimmed from the log, and otherwise None.
+
+    A group may only seem to be new because the log has lost its subscription. The history therefore
+    ends at the latest gap, for as long as the log has every message after that gap.
+    """
+    queues = tables.queues
+    gaps, first_in_log = queues.gaps(topic, queue_id), queues.min_offset(topic, queue_id)
+    if not gaps.count(tables.deletions.first_offset(topic, queue_id), first_in_log):
+        return None
+    if gaps.ranges and first_in_log <= queues.lowest_new_offset:
+        return queues.lowest_new_offset
+    return queues.next_offset(topic, queue_id)
+
+
+def undecided_history_end(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:
+    """Return `history_end` if a subscribed group has yet to choose where it starts, or None."""
+    subscriber = tables.subscribers.by_pair.get((group, topic))
+    if subscriber is None or queue_id not in subscriber.history_ends:
+        return None
+    has_offset = tables.offsets.get(group, topic, queue_id) is not None
+    return None if has_offset else history_end(tables, group, topic, queue_id)
+
+
+def needs_subscription(tables: Tables, group: str, topic: str) -> bool:
+    """Check whether a subscription should be recorded for a group that reads a topic."""
+    return (
+        (group, topic) not in tables.subscribers.by_pair
+        and not tables.offsets.of_topic(group, topic)
+        and can_subscribe(tables, group, topic)
+    )
+
+
+def subscription_times(tables: Tables, topic: str) -> dict[str, int] | None:
+    """Return `Subscriber.since_ms` for the topic's groups, or None below feature level 7."""
+    if not tables.feature_level.has(SUBSCRIPTIONS):
+        return None
+    recorded = tables.subscribers.by_pair
+    return {
+        group: recorded[group, topic].since_ms if (group, topic) in recorded else 0
+        for group in sorted(tables.subscribed_groups(topic))
+        if group in tables.groups
+    }
+
+
+def can_subscribe(tables: Tables, group: str, topic: str) -> bool:
+    """Check whether a subscription can be recorded.
+
+    System groups are shared by tools. Retry topics and lite topics are always read from their first
+    message, so they need no subscription.
+    """
+    if not tables.feature_level.has(SUBSCRIPTIONS):
+        return False
+    if names.is_system_group(group) or names.is_retry_topic(topic):
+        return False
+    if tables.groups.options(group).lite_parent == topic:
+        return False
+    if topic in tables.topics and group in tables.groups:
+        return True
+    is_valid = not (names.topic_name_error(topic) or names.group_name_error(group))
+    return is_valid and len(tables.subscribers.by_pair) < SPECULATIVE_ROWS_MAX
