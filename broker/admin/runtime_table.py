@@ -14,6 +14,7 @@ from attrs import define, field
 from dledger_py import __version__
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.state.archive import WARNING_SHARE
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.wire.codes import OUR_VERSION
@@ -164,13 +165,15 @@ class RuntimeTable:
 
     def _archive(self) -> dict[str, str]:
         """Return the problems of the archive. RocketMQ does not have these keys."""
-        health = self.broker.archive.health
+        health, share = self.broker.archive.health, self.broker.state.archive.used_share
         return {
             "archiveMissingChunks": str(len(health.missing)),
             "archiveDamagedChunks": str(health.damaged_chunks),
             "archiveUnreadableChunks": ", ".join(map(str, health.unreadable(CHUNKS_MAX))),
             "archiveFailure": health.failure() or "",
             "archiveTrimmingDelay": health.trimming_delay or "",
+            "archiveTableUsedPercent": str(round(100 * share)),
+            "archiveTableIsFilling": str(share >= WARNING_SHARE).lower(),
         }
 
     def _clock(self) -> dict[str, str]:

@@ -169,10 +169,15 @@ class MemberArchive:
 
         **Durability**: on return, the chunk may be recorded. **Raises** StoreFailed otherwise.
         """
-        return (await self.store_all([(chunk, local)]))[0]
+        (writer,) = await self.store_all([(chunk, local)])
+        assert not isinstance(writer, StoreFailed)
+        return writer
 
-    async def store_all(self, chunks: Sequence[tuple[BuiltChunk, bool]]) -> list[int]:
-        """Like `store`, for pairs of a chunk and whether it is local. This is faster for many."""
+    async def store_all(self, chunks: Sequence[tuple[BuiltChunk, bool]]) -> list[int | StoreFailed]:
+        """Like `store`, for pairs of a chunk and whether it is local. This is faster for many.
+
+        Return each chunk's writer or failure. **Raises** StoreFailed if no chunk has been stored.
+        """
         if not chunks:
             return []
         files = {
@@ -185,19 +190,28 @@ class MemberArchive:
         size_bytes = sum(sum(map(len, parts)) for parts in files.values())
         try:
             await self.load()
-            await self._upload([chunk for chunk, local in chunks if not local])
+            # The disk comes first, because its failure would waste all uploads.
             await self.run_on_disk(self._write, files, size_bytes)
-            self.held.update(files)
-            failure = await distribute(self._broker, list(files), size_bytes)
-            if failure is not None and local_ids:  # Members can get an index from the bucket.
-                raise StoreFailed(failure)
-        except (OSError, StoreFailed) as error:
-            if not isinstance(error, ObjectStoreError):
-                self.health.failed("store", str(error))
+        except OSError as error:
+            self.health.failed("store", str(error))
             raise StoreFailed(f"cannot store a chunk: {error}") from error
-        self.health.succeeded("store")
-        self.unrecorded.update((chunk_id, chunk_name(chunk_id)) for chunk_id in local_ids)
-        return [0 if local else self.writer for _chunk, local in chunks]
+        self.held.update(files)
+        failures = await self._upload([chunk for chunk, local in chunks if not local])
+        names = [name for name in files if parse_name(name) not in failures]
+        failure = await distribute(self._broker, names, size_bytes) if names else None
+        if failure is not None and local_ids:  # Members can get an index from the bucket.
+            self.health.failed("store", failure)
+            failures |= dict.fromkeys(local_ids, failure)
+        else:
+            self.health.succeeded("store")
+            self.unrecorded.update((chunk_id, chunk_name(chunk_id)) for chunk_id in local_ids)
+        errors = {key: StoreFailed(f"cannot store a chunk: {why}") for key, why in failures.items()}
+        if len(errors) == len(chunks):
+            raise next(iter(errors.values()))
+        return [
+            errors.get(chunk.summary.chunk_id, 0 if local else self.writer)
+            for chunk, local in chunks
+        ]
 
     async def load(self) -> None:
         """List the folder, unless that has been done. **Raises** OSError if it cannot be read."""
@@ -238,23 +252,26 @@ class MemberArchive:
         self.changed.set()
         self.changed = trio.Event()
 
-    async def _upload(self, chunks: Sequence[BuiltChunk]) -> None:
-        waiting, errors = list(chunks), list[ObjectStoreError]()
+    async def _upload(self, chunks: Sequence[BuiltChunk]) -> dict[ChunkId, str]:
+        """Return the reason for each chunk that has not been uploaded."""
+        waiting, failures = list(chunks), dict[ChunkId, str]()
 
         async def upload_waiting() -> None:
-            while waiting and not errors:
+            while waiting:
                 chunk = waiting.pop()
                 name = object_name(self.writer, chunk.summary.chunk_id)
                 try:
                     await self.run_read(self.bucket.put, name, chunk.parts)
                 except ObjectStoreError as error:
-                    errors.append(error)
+                    failures[chunk.summary.chunk_id] = str(error)
+                    return  # Each task gives up, so that an outage costs only one timeout.
 
         async with trio.open_nursery() as nursery:
             for _ in chunks[:UPLOADS_MAX]:
                 nursery.start_soon(upload_waiting)
-        if errors:
-            raise errors[0]
+        for chunk in waiting:
+            failures[chunk.summary.chunk_id] = next(iter(failures.values()))
+        return failures
 
     def _write(self, files: dict[str, list[bytes]], size_bytes: int) -> None:
         # With less free space than this reserve, the member would give up its leadership.

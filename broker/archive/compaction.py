@@ -5,7 +5,8 @@ first finds the newest offset of each key among the messages that it has not see
 removes the earlier messages with these keys. This module does no I/O.
 
 Invariants: A message is removed only if a later archived message in the same queue has the same
-key. Messages without a key, and messages in flight, are kept. Memory is bounded by `KEYS_MAX`.
+key. Messages without a key, and messages in flight, are kept. The messages of an unreadable chunk
+supersede nothing. Memory is bounded by `KEYS_MAX`.
 
 See also: `rewriter` reads and replaces the chunks.
 """
@@ -18,7 +19,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
-from dledger_py.broker.state.archive import Archive, Chunk, PlacedSpan
+from dledger_py.broker.state.archive import Archive, Chunk, ChunkId, PlacedSpan
 from dledger_py.remoting.wire import properties
 from dledger_py.remoting.wire.message import properties_of
 from dledger_py.storage.chunk_format import Run
@@ -45,16 +46,24 @@ class Progress:
     """The newest offsets of the keys whose older messages were in flight."""
 
 
-def new_spans(archive: Archive, topic: str, seen_until: Mapping[int, int]) -> list[PlacedSpan]:
+def new_spans(
+    archive: Archive, topic: str, seen_until: Mapping[int, int], unreadable: Container[ChunkId]
+) -> list[PlacedSpan]:
     """Return the spans with new messages, or no spans if a compaction is not worth its cost yet.
 
     The queues take turns in the result, and the spans of each queue are in offset order.
     """
-    spans = [span for chunk in archive.of_topic(topic) for span in chunk.spans]
+    spans = [
+        span
+        for chunk in archive.of_topic(topic)
+        if chunk.id not in unreadable
+        for span in chunk.spans
+    ]
     ranked = [
         (rank, queue_id, placed)
         for queue_id in {span.queue_id for span in spans}
         for rank, placed in enumerate(archive.spans(topic, queue_id, seen_until.get(queue_id, 0)))
+        if placed[1].id not in unreadable
     ]
     total_bytes = sum(span.size_bytes for span in spans)
     new_bytes = sum(span.size_bytes for _rank, _queue_id, (span, _chunk) in ranked)

@@ -1,10 +1,16 @@
 """Reports the state of a member's archive as metrics and events."""
 
+from typing import Final
+
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.state.archive import WARNING_SHARE
 from dledger_py.monitoring.samples import Samples
+
+RECOVERY_SHARE: Final = WARNING_SHARE - 0.1
+"""The share of the table's rows below which a warning ends. Trims and merges make it fluctuate."""
 
 
 @define(eq=False)
@@ -16,6 +22,7 @@ class ArchiveMonitor:
     _is_failing: bool = field(default=False, init=False)
     _is_delayed: bool = field(default=False, init=False)
     _is_damaged: bool = field(default=False, init=False)
+    _is_filling: bool = field(default=False, init=False)
 
     def check(self) -> None:
         health, node, report = (
@@ -41,6 +48,19 @@ class ArchiveMonitor:
         if self._is_damaged and not health.damaged_chunks:
             self._is_damaged = False
             report("archive.repaired", node, f"{node} has no damaged chunks left")
+        self._check_table()
+
+    def _check_table(self) -> None:
+        node, share = self.broker.config.node, self.broker.state.archive.used_share
+        text = f"the archive table is {share:.0%} full"
+        if not self.broker.leadership.leads:
+            self._is_filling = False
+        elif share >= WARNING_SHARE and not self._is_filling:
+            self._is_filling = True
+            self.events.report("archive.table_filling", node, f"{text}; trimming stops at 100%")
+        elif share < RECOVERY_SHARE and self._is_filling:
+            self._is_filling = False
+            self.events.report("archive.table_recovered", node, text)
 
     def collect(self, out: Samples) -> None:
         health, gauge, counter = self.broker.archive.health, out.gauge, out.counter
@@ -49,6 +69,11 @@ class ArchiveMonitor:
             sizes = [chunk.size_bytes for chunk in chunks if chunk.in_bucket == in_bucket]
             gauge("dledger_archive_chunks", "The number of chunks.", len(sizes), location=location)
             gauge("dledger_archive_bytes", "The size of the chunks.", sum(sizes), location=location)
+        gauge(
+            "dledger_archive_table_used_ratio",
+            "The share of the archive table's rows that are in use. Trimming stops at 1.",
+            self.broker.state.archive.used_share,
+        )
         gauge(
             "dledger_archive_missing_chunks",
             "Chunks or indexes of which this member has no intact copy.",

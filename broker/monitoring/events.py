@@ -31,6 +31,8 @@ LEVELS: Final = {
     "archive.store_recovered": logging.INFO,
     "archive.trimming_delayed": logging.WARNING,
     "archive.trimming_resumed": logging.INFO,
+    "archive.table_filling": logging.WARNING,
+    "archive.table_recovered": logging.INFO,
     "archive.damage_found": logging.ERROR,
     "archive.repaired": logging.INFO,
     "archive.chunk_given_up": logging.WARNING,

@@ -20,6 +20,8 @@ Invariants:
 - Ages are measured in group time. A forward clock step counts towards a message's age only if a
   majority confirms the step (`GroupClock.age_limit_ms`), so one member's wall clock cannot make
   messages expire.
+- Chunks are merged and compacted by a separate task, so a slow read does not delay a trim, and a
+  delayed trim does not keep the rewriter from freeing rows of the archive's table.
 - Segments expire in log order. A segment with old timestamps is kept until all earlier segments
   have expired.
 
@@ -42,7 +44,7 @@ from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.retention.archiver import Archiver, TrimDelayed
+from dledger_py.broker.retention.archiver import Archiver, TableFull, TrimDelayed
 from dledger_py.broker.retention.rules import Rules
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.state.commands.log import TrimLog
@@ -146,6 +148,12 @@ class Retention(SupervisedTask):
     rewriter: Rewriter = field(
         default=Factory(lambda self: Rewriter(self.broker), takes_self=True), init=False
     )
+    _archiver: Archiver = field(
+        default=Factory(
+            lambda self: Archiver(self.broker, self.rules, self.losses), takes_self=True
+        ),
+        init=False,
+    )
     due_position: float = field(default=inf, init=False)
     """The log position at which the size limit needs a check. Call `check_soon` when it is applied.
     """
@@ -155,8 +163,14 @@ class Retention(SupervisedTask):
     _checking: trio.Lock = field(factory=trio.Lock, init=False)
     _timestamps: dict[int, int] = field(factory=dict, init=False)
     _check_requested: trio.Event = field(factory=trio.Event, init=False)
+    _checked: trio.Event = field(factory=trio.Event, init=False)
 
     async def work(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._rewrite_after_checks)
+            await self._check_repeatedly()
+
+    async def _check_repeatedly(self) -> None:
         while True:
             self.watch_size()
             with trio.move_on_after(CHECK_INTERVAL_S):
@@ -169,10 +183,18 @@ class Retention(SupervisedTask):
             await self.check()
             if previous_position < self._trimmed_position and self._is_over_size_limit():
                 self.check_soon()  # The log has grown by another segment meanwhile.
-            if self.broker.state.archive.chunks and not self._is_delayed:
-                async with self._checking:
-                    if await self.rewriter.run():
-                        self.check_soon()
+            self._checked.set()
+
+    async def _rewrite_after_checks(self) -> None:
+        table, rewriter = self.broker.state.archive, self.rewriter
+        while True:
+            await self._checked.wait()
+            self._checked, has_work = trio.Event(), bool(table.chunks)
+            while has_work and self.broker.leadership.leads:
+                has_work = await rewriter.run()
+                if rewriter.needed_rows and table.has_room(rewriter.needed_rows):
+                    rewriter.needed_rows = 0
+                    self.check_soon()
 
     def watch_size(self) -> None:
         """Set `due_position`. Call this when the settings change."""
@@ -224,7 +246,7 @@ class Retention(SupervisedTask):
                     await self._trim(trim_point)
             except (StoreFailed, TrimDelayed) as error:
                 log.warning("retention.put_off", reason=str(error))
-                self._set_delay(str(error))
+                self._set_delay(error)
                 return None
             except LedgerError as error:
                 log.info("retention.put_off", reason=str(error))  # The next check tries again.
@@ -252,16 +274,13 @@ class Retention(SupervisedTask):
     def _has_archive(self) -> bool:
         return self.broker.state.feature_level.has(ARCHIVE)
 
-    @property
-    def _archiver(self) -> Archiver:
-        return Archiver(self.broker, self.rules, self.losses)
-
-    def _set_delay(self, reason: str | None) -> None:
-        if reason is not None:
-            self.broker.archive.health.trimming_delayed(reason)
+    def _set_delay(self, cause: Exception | None) -> None:
+        if cause is not None:
+            self.broker.archive.health.trimming_delayed(str(cause))
         elif self._is_delayed:
             self.broker.archive.health.trimming_resumed()
-        self._is_delayed = reason is not None
+        self._is_delayed = cause is not None
+        self.rewriter.needed_rows = cause.needed_rows if isinstance(cause, TableFull) else 0
 
     async def _read_timestamps(self, entry_log: Boundaries, boundaries: tuple[End, ...]) -> None:
         if not self.limits.age_ms:

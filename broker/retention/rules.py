@@ -23,6 +23,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands.log import QueueStart
 from dledger_py.broker.state.needs import consumed_offset
+from dledger_py.broker.state.retention_rules import rule_sources
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.monitoring.samples import Pacer
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -106,12 +107,9 @@ class Rules:
         Return None if none of these topics has a rule. The limits never shorten the time for which
         the log keeps the retries.
         """
-        sources: Sequence[str]
-        if parts := names.split_pop_retry_topic(topic):
-            group, sources = parts[0], parts[1:]
-        else:
-            group = topic.removeprefix(names.RETRY_PREFIX)
-            sources = self.broker.state.subscribed_topics(group)
+        parts = names.split_pop_retry_topic(topic)
+        group = parts[0] if parts else topic.removeprefix(names.RETRY_PREFIX)
+        sources = rule_sources(self.broker.state, topic)
         if not (inherited := [rules[source] for source in sources if source in rules]):
             return None
         limits = RetentionRule(

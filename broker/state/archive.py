@@ -20,14 +20,18 @@ from typing import Final, NamedTuple
 from attrs import define, field, frozen
 
 from dledger_py.broker.state.cbor import Primitives, converter
+from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.storage.chunk_format import ChunkId as ChunkId
 from dledger_py.storage.chunk_format import ChunkSummary
 
 ROWS_MAX: Final = 1_000_000
-"""The maximum number of rows, counting one per chunk and one per span. With 64 MiB chunks and 8
-queues, that is almost 7 TiB. The limit affects the results of commands, so raising it requires a
-new feature level.
+"""The maximum number of rows, counting one per chunk and one per span. docs/operations/sizing.md
+translates it into bytes. The limit affects the results of commands, so raising it requires a new
+feature level.
 """
+
+WARNING_SHARE: Final = 0.7
+"""The share of the rows from which operators are warned. Merging tries to stay below half."""
 
 
 class Span(NamedTuple):
@@ -158,8 +162,9 @@ class Archive:
     """The highest id that has ever been recorded or abandoned."""
     rules_version: int = 0
     """Counts the changes that can make a topic keep more messages. A command that deletes messages
-    carries the version that its proposer saw, and is declined if the version has changed.
+    carries the version that its proposer saw, and is declined if a later change concerns it.
     """
+    rule_changes: RuleChanges = field(factory=RuleChanges)
     chunks: dict[ChunkId, Chunk] = field(factory=dict)
     """All chunks, in the order of their ids."""
     rows: int = 0
@@ -176,6 +181,15 @@ class Archive:
     def is_garbage(self, chunk_id: tuple[int, int]) -> bool:
         """Check whether a chunk is not recorded and can never be recorded."""
         return chunk_id <= self.highest_id and chunk_id not in self.chunks
+
+    @property
+    def used_share(self) -> float:
+        """The share of the table's rows that are in use."""
+        return self.rows / ROWS_MAX
+
+    def has_room(self, added_rows: int) -> bool:
+        """Check whether the table can grow by this number of rows. It can always shrink."""
+        return added_rows <= max(0, ROWS_MAX - self.rows)
 
     def topics(self) -> KeysView[str]:
         """Return the topics that have chunks. Do not keep the result across an await."""
@@ -307,6 +321,7 @@ class Archive:
             *([counters] if any(counters) else []),
             *self.expired_rows(),
             *map(_CHUNK.to_primitives, self.chunks.values()),
+            *map(list, self.rule_changes.rows()),
         ]
 
     def _spans(self, topic: str, queue_id: int) -> list[PlacedSpan]:

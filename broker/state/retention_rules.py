@@ -1,14 +1,16 @@
-"""Decides which topics may have a retention rule.
+"""Decides which topics may have a retention rule, and which topics a change of a rule concerns.
 
 See also: `remoting.commands.retention_rules` defines the rules, and `Tables.retention_rule` returns
 the rule of a topic.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from attrs import evolve
 
 from dledger_py.broker.state import names
+from dledger_py.broker.state.feature_level import TOPIC_GUARDS
+from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE, RESERVE_TIME
 from dledger_py.remoting.commands.retention_rules import parse_rule
@@ -28,6 +30,22 @@ def rule_error(config: TopicConfig) -> str | None:
     if error := rule.error():
         return f"invalid retention rule for topic {name!r}: {error}"
     return None
+
+
+def rule_sources(tables: Tables, topic: str) -> Sequence[str]:
+    """Return the topics whose rules apply to a topic. A retry topic inherits those of others."""
+    if not names.is_retry_topic(topic):
+        return (topic,)
+    if parts := names.split_pop_retry_topic(topic):
+        return parts[1:]
+    return tables.subscribed_topics(topic.removeprefix(names.RETRY_PREFIX))
+
+
+def record_rule_change(tables: Tables, topic: str) -> None:
+    """Invalidate the deletions that have been planned under a topic's rule."""
+    tables.archive.rules_version += 1
+    if tables.feature_level.has(TOPIC_GUARDS):
+        tables.archive.rule_changes.put(tables.archive.rules_version, topic)
 
 
 def without_ignored_rules(topics: Iterable[TopicConfig]) -> list[TopicConfig]:

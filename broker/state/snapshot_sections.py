@@ -95,6 +95,7 @@ class SectionKind(IntEnum):
     CHUNKS = 27
     USER_QUOTAS = 28
     SUBSCRIBERS = 29
+    RULE_CHANGES = 31
     MOVED_AHEAD = 32
     LOG_LOSSES = 33
     GAPS = 34
@@ -629,6 +630,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.subscribers.rows(),
         lambda tables, row: tables.subscribers.put(row),
         key=itemgetter(0, 1),
+    ),
+    SectionKind.RULE_CHANGES: _table_section(
+        tuple[int, str],  # rules version, topic
+        lambda tables: tables.archive.rule_changes.rows(),
+        lambda tables, row: tables.archive.rule_changes.put(*row),
+        key=itemgetter(0),
     ),
     SectionKind.MOVED_AHEAD: _table_section(
         tuple[str, int, int, int],  # topic, queue id, first offset, next offset

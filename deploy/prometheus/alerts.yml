@@ -97,6 +97,14 @@ groups:
           summary: "The log of {{ $labels.node_id }} is growing because its messages cannot be archived"
           description: Run 'dledger health' for the reason, and fix it before the disks fill up.
 
+      - alert: DledgerArchiveTableFilling
+        expr: max by (cluster, node_id) (dledger_archive_table_used_ratio) >= 0.7
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The archive table of {{ $labels.node_id }} is {{ $value | humanizePercentage }} full"
+          description: Trimming stops when it is full. Shorten retention rules, or move topics to another broker group.
+
       - alert: DledgerChunksMissing
         expr: dledger_archive_missing_chunks > 0
         for: 15m

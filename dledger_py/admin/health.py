@@ -214,6 +214,7 @@ def _evaluate_from_outside(
 
 def _member_report(member: MemberState, leader: MemberState | None) -> MemberReport:
     wrong_clock = member.runtime.get("clockIsWrong") == "true"
+    is_filling = member.runtime.get("archiveTableIsFilling") == "true"
     return MemberReport(
         broker_name=member.broker_name,
         node=member.node,
@@ -232,6 +233,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         unreadable_chunks=member.runtime.get("archiveUnreadableChunks", ""),
         archive_failure=member.runtime.get("archiveFailure")
         or member.runtime.get("archiveTrimmingDelay", ""),
+        archive_table_percent=int(member.runtime["archiveTableUsedPercent"]) if is_filling else 0,
     )
 
 

@@ -78,6 +78,8 @@ class MemberReport:
     """The ids of the first few damaged or missing chunks."""
     archive_failure: str = ""
     """The reason why the member's archive is failing or delays trimming, or empty."""
+    archive_table_percent: int = 0
+    """How full the archive's table is, or 0 if it has enough room."""
 
 
 Routes = Mapping[str, Mapping[int, str]]
@@ -205,6 +207,11 @@ def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
         text = f"has {member.damaged_chunks} damaged chunks"
     elif member.missing_chunks:
         text = f"lacks {member.missing_chunks} chunks, which the member is trying to fetch"
+    elif member.archive_table_percent and member.leads:
+        text = (
+            f"uses {member.archive_table_percent}% of its table, and trimming stops at 100%;"
+            " shorten retention rules, or move topics to another broker group"
+        )
     else:
         return None
     if member.unreadable_chunks:

@@ -159,6 +159,19 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
             "the archive of n2 of broker-a has 2 damaged chunks (see 'dledger events')",
         ],
     ),
+    "a filling archive table": (
+        judged(
+            *(
+                member(n, archiveTableIsFilling="true", archiveTableUsedPercent="71")
+                for n in range(3)
+            )
+        ),
+        Severity.DEGRADED,
+        [
+            "the archive of n0 of broker-a uses 71% of its table, and trimming stops at 100%;"
+            " shorten retention rules, or move topics to another broker group",
+        ],
+    ),
     "a wrong clock": (
         judged(member(0), member(1, clockIsWrong="true", clockSkewMs="-7200000"), member(2)),
         Severity.DEGRADED,

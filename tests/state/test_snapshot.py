@@ -45,6 +45,7 @@ from dledger_py.broker.state.quotas import UserQuotas
 from dledger_py.broker.state.recalls import Minute, Recalls
 from dledger_py.broker.state.request_modes import RequestMode, RequestModes
 from dledger_py.broker.state.resets import Resets
+from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.broker.state.snapshot import (
     HEADER,
     SECTION,
@@ -313,6 +314,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         )
     }
     fields[Archive] = {f.name for f in attrs.fields(Archive)}
+    fields[RuleChanges] = {f.name for f in attrs.fields(RuleChanges)}
     fields[UserQuotas] = {f.name for f in attrs.fields(UserQuotas)}
     fields[Subscribers] = {f.name for f in attrs.fields(Subscribers)}
     fields[LogLosses] = {f.name for f in attrs.fields(LogLosses)}
@@ -392,7 +394,16 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Recalls: {"count", "_minutes", "_cached_minute"},
         Minute: {"latest", "keys"},
         # `rows` and `_topics` are derived from the chunks.
-        Archive: {"highest_id", "rules_version", "chunks", "_expired", "rows", "_topics"},
+        Archive: {
+            "highest_id",
+            "rules_version",
+            "rule_changes",
+            "chunks",
+            "_expired",
+            "rows",
+            "_topics",
+        },
+        RuleChanges: {"_versions", "_version_of_all"},
         UserQuotas: {"by_user"},
         Subscribers: {"by_pair"},
         Users: {"_users", "_size_bytes"},

@@ -55,10 +55,7 @@ class RecordChunk:
         if conflict := self._conflict(tables):
             return Declined(reason=Reason.OUTDATED, detail=conflict)
         freed_rows = count_rows(table.chunks[chunk_id] for chunk_id in self.replaces)
-        if table.rows - freed_rows + count_rows((chunk,)) > archive.ROWS_MAX:
-            detail = f"the archive table is full ({archive.ROWS_MAX} rows)"
-            return Declined(reason=Reason.TABLE_FULL, detail=detail)
-        return None
+        return lack_of_rows(tables, count_rows((chunk,)) - freed_rows)
 
     def _conflict(self, tables: Tables) -> str | None:
         """Return the reason why the chunk does not fit the current state, or None."""
@@ -90,10 +87,11 @@ class DropChunks:
     chunks: tuple[ChunkId, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        if declined := outdated_rules(tables, self.rules_version):
-            return Applied(declined)
         found = map(tables.archive.get, dict.fromkeys(self.chunks))
         dropped = [chunk for chunk in found if chunk is not None]
+        topics = (chunk.topic for chunk in dropped)
+        if declined := outdated_rules(tables, self.rules_version, topics):
+            return Applied(declined)
         if not dropped:
             return Applied(Done(changed=False))
         for chunk in dropped:
@@ -117,7 +115,8 @@ class ExpireMessages:
     def apply(self, tables: Tables, position: int) -> Applied:
         if not tables.feature_level.has(ARCHIVE):
             return Applied(_below_level())
-        if declined := outdated_rules(tables, self.rules_version):
+        topics = (topic for topic, _queue_id, _first in self.queues)
+        if declined := outdated_rules(tables, self.rules_version, topics):
             return Applied(declined)
         starts: list[QueueStart] = []
         dropped: list[ChunkId] = []
@@ -162,6 +161,14 @@ def first_pending_offset(tables: Tables, topic: str, queue_id: int, now_ms: int)
         if popped_queue_id == queue_id and (first := queue.first_needed_offset(now_ms)) is not None:
             offsets.append(first)
     return min(offsets)
+
+
+def lack_of_rows(tables: Tables, added_rows: int) -> Declined | None:
+    """Decline a command if the archive's table cannot grow by this number of rows."""
+    if tables.archive.has_room(added_rows):
+        return None
+    detail = f"the archive table is full ({archive.ROWS_MAX} rows)"
+    return Declined(reason=Reason.TABLE_FULL, detail=detail)
 
 
 def _trim_pops(tables: Tables, removed: Sequence[Chunk]) -> list[Effect]:

@@ -1,5 +1,8 @@
 """Commands that affect the whole log: trimming it, and raising its feature level."""
 
+from collections.abc import Iterable
+from typing import Final
+
 from attrs import frozen
 
 from dledger_py.broker.state.commands.pops import trim_pops
@@ -11,14 +14,19 @@ from dledger_py.broker.state.effects import (
     TrimQueues,
 )
 from dledger_py.broker.state.errors import UnknownLevel
-from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST
+from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST, TOPIC_GUARDS
 from dledger_py.broker.state.replies import Declined, Done, Reason
-from dledger_py.broker.state.retention_rules import without_ignored_rules
+from dledger_py.broker.state.retention_rules import rule_sources, without_ignored_rules
+from dledger_py.broker.state.rule_changes import ALL_TOPICS
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
 QueueStart = tuple[str, int, int]
 """(topic, queue id, first offset that is retained)."""
+
+_RULE_CHANGED: Final = Declined(
+    reason=Reason.OUTDATED, detail="a retention rule has changed since the deletion was planned"
+)
 
 
 @frozen(kw_only=True)
@@ -37,7 +45,7 @@ class TrimLog:
     queues: tuple[QueueStart, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        return Applied(declined) if (declined := outdated_rules(tables, 0)) else self.trim(tables)
+        return Applied(_RULE_CHANGED) if tables.archive.rules_version else self.trim(tables)
 
     def trim(self, tables: Tables) -> Applied:
         """Trim without checking the rules."""
@@ -51,12 +59,18 @@ class TrimLog:
         return Applied(Done(changed=bool(effects)), effects)
 
 
-def outdated_rules(tables: Tables, rules_version: int) -> Declined | None:
-    """Decline a deletion that was planned under other rules (see `Archive.rules_version`)."""
+def outdated_rules(tables: Tables, rules_version: int, topics: Iterable[str]) -> Declined | None:
+    """Decline a deletion in these topics if it was planned under other rules.
+
+    Below feature level 7, a change in any topic counts. See `Archive.rules_version`.
+    """
     if rules_version == tables.archive.rules_version:
         return None
-    detail = "a retention rule has changed since the deletion was planned"
-    return Declined(reason=Reason.OUTDATED, detail=detail)
+    if not tables.feature_level.has(TOPIC_GUARDS):
+        return _RULE_CHANGED
+    sources = (source for topic in set(topics) for source in rule_sources(tables, topic))
+    version_of = tables.archive.rule_changes.version_of
+    return _RULE_CHANGED if any(version_of(source) > rules_version for source in sources) else None
 
 
 @frozen(kw_only=True)
@@ -77,6 +91,8 @@ class RaiseFeatureLevel:
             effects += [TopicsChanged(tuple(sorted(cleared)))] if cleared else []
         if not tables.feature_level.has(GAPS) and self.level >= GAPS:
             effects.append(GapsEnabled())
+        if not tables.feature_level.has(TOPIC_GUARDS) and self.level >= TOPIC_GUARDS:
+            tables.archive.rule_changes.put(tables.archive.rules_version, ALL_TOPICS)
         tables.feature_level.number = self.level
         tables.moves.compact_recalls()
         return Applied(Done(changed=True), effects)

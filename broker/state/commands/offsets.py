@@ -8,6 +8,7 @@ from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.positions import can_subscribe, undecided_history_end
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.resets import RESETS_MAX
+from dledger_py.broker.state.retention_rules import record_rule_change
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -128,7 +129,7 @@ class ResetOffsets:
             tables.pops.drop((group, topic, queue_id))
         rule = tables.retention_rule(topic)
         if rule is not None and rule.until_consumed:
-            tables.archive.rules_version += 1  # The group may need consumed messages again.
+            record_rule_change(tables, topic)  # The group may need consumed messages again.
         return Applied(Done(changed=True), [OffsetsReset(group, topic)])
 
 

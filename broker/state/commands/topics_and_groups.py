@@ -23,11 +23,16 @@ from dledger_py.broker.state.effects import (
     GroupsChanged,
     TopicsChanged,
 )
-from dledger_py.broker.state.feature_level import ARCHIVE, LIFECYCLES, SEPARATE_RETRIES
+from dledger_py.broker.state.feature_level import (
+    ARCHIVE,
+    LIFECYCLES,
+    SEPARATE_RETRIES,
+    TOPIC_GUARDS,
+)
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.positions import can_subscribe
 from dledger_py.broker.state.replies import Declined, Done, Reason
-from dledger_py.broker.state.retention_rules import rule_error
+from dledger_py.broker.state.retention_rules import record_rule_change, rule_error
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
@@ -101,7 +106,8 @@ class PutTopic:
             return Applied(declined)
         previous_rule = tables.retention_rule(self.name)
         changed = tables.topics.put((config,), self.stamped_ms)
-        tables.archive.rules_version += tables.retention_rule(self.name) != previous_rule
+        if tables.retention_rule(self.name) != previous_rule:
+            record_rule_change(tables, self.name)
         created = changed if existing is None else ()
         effects = _start_queues(tables, created)
         if changed:
@@ -121,6 +127,8 @@ class DeleteTopic:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         name = self.name
+        if tables.feature_level.has(TOPIC_GUARDS) and tables.retention_rule(name) is not None:
+            record_rule_change(tables, name)  # The rule must not apply to a re-created topic.
         if not tables.topics.drop(name, self.stamped_ms):
             return Applied(Done(changed=False))
         # Delay topics are excluded, because the broker always starts reading them at offset 0.

@@ -7,14 +7,20 @@ leader assumed, and deletes nothing that an earlier entry has made necessary in 
 See also: `state.needs` defines what is needed, and `retention.archiver` proposes the command.
 """
 
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import NamedTuple
 
 from attrs import frozen
 
-from dledger_py.broker.state import archive, needs
+from dledger_py.broker.state import needs
 from dledger_py.broker.state.archive import Chunk, ChunkId, count_rows
-from dledger_py.broker.state.commands.archive import DropChunks, ExpireMessages, RecordChunk
+from dledger_py.broker.state.commands.archive import (
+    DropChunks,
+    ExpireMessages,
+    RecordChunk,
+    lack_of_rows,
+)
 from dledger_py.broker.state.commands.log import QueueStart, TrimLog, outdated_rules
 from dledger_py.broker.state.effects import Effect
 from dledger_py.broker.state.feature_level import ARCHIVE
@@ -35,6 +41,11 @@ class QueueTrim(NamedTuple):
     """The queue's first offset in the log after the trim."""
     archived: tuple[Range, ...] = ()
     """The offsets that the topic's new chunk contains. The other messages are deleted."""
+
+    def archives_all(self, tables: Tables) -> bool:
+        """Check that the trim deletes no message, so that it depends on no rule and no consumer."""
+        gaps = tables.queues.gaps(self.topic, self.queue_id)
+        return self.archived == gaps.remove_from([(self.first_offset, self.next_offset)])
 
     def loses_pending(self, tables: Tables, now_ms: int) -> bool:
         """Check whether the trim would delete a pending message."""
@@ -102,17 +113,20 @@ class TrimMessages:
         if not self._chunks_match_queues():
             detail = "the chunks do not contain the archived ranges"
             return Declined(reason=Reason.INVALID_SETTING, detail=detail)
-        if declined := outdated_rules(tables, self.rules_version):
+        if declined := outdated_rules(tables, self.rules_version, self._deletes_from(tables)):
             return declined
         if conflict := self._conflict(tables):
             return Declined(reason=Reason.OUTDATED, detail=conflict)
         for chunk in self.chunks:
             if declined := RecordChunk(stamped_ms=self.stamped_ms, chunk=chunk).check(tables):
                 return declined
-        if tables.archive.rows + count_rows(self.chunks) > archive.ROWS_MAX:
-            detail = f"the archive table is full ({archive.ROWS_MAX} rows)"
-            return Declined(reason=Reason.TABLE_FULL, detail=detail)
-        return None
+        return lack_of_rows(tables, count_rows(self.chunks))
+
+    def _deletes_from(self, tables: Tables) -> Iterator[str]:
+        """Yield the topics in which the command deletes messages."""
+        yield from (queue.topic for queue in self.queues if not queue.archives_all(tables))
+        yield from (topic for topic, _queue_id, _first in self.expired)
+        yield from (chunk.topic for chunk in map(tables.archive.get, self.dropped) if chunk)
 
     def _chunks_match_queues(self) -> bool:
         stored = {

@@ -18,6 +18,7 @@ from itertools import takewhile
 
 from attrs import define, field
 
+from chaos.sim.nodes.archive_churn import Churn
 from chaos.sim.nodes.archive_history import COMPACTED
 from chaos.sim.nodes.bucket import Bucket
 from chaos.sim.nodes.event_log import Violation
@@ -55,6 +56,7 @@ class ArchiveChecks:
     members: dict[str, Member]
     bucket: Bucket
     fail: Callable[[Violation], None]
+    churn: Churn
     recorded: dict[ChunkId, Chunk] = field(factory=dict)
     """All chunks that have ever been recorded."""
     damaged: set[str] = field(factory=set)
@@ -90,6 +92,7 @@ class ArchiveChecks:
         if context.ledger.applied_index <= self._applied_index:
             return
         self._applied_index = context.ledger.applied_index
+        self.churn.check(context.state)
         table = context.state.archive
         self._current = set(table.chunks)
         for chunk_id in takewhile(lambda other: other > self._highest_id, reversed(table.chunks)):

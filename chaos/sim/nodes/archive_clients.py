@@ -16,6 +16,7 @@ from random import Random
 import trio
 from attrs import define, evolve, field
 
+from chaos.sim.nodes.archive_churn import Churn
 from chaos.sim.nodes.archive_history import (
     BUSY,
     COMPACTED,
@@ -93,6 +94,7 @@ class ArchiveClients:
     members: tuple[str, ...]
     random: Random
     fail: Callable[[Violation], None]
+    churn: Churn
     history: ArchiveHistory = field(factory=ArchiveHistory)
     popped: dict[str, None] = field(factory=dict)
     """The messages that have been popped from `POPPED`. They are never acknowledged."""
@@ -111,8 +113,9 @@ class ArchiveClients:
         async with trio.open_nursery() as nursery:
             for work in (self._produce, self._produce_pending, self._commit_halves, self._pop):
                 nursery.start_soon(self._keep_trying, work)
-            nursery.start_soon(self._keep_trying, self._consume)
             nursery.start_soon(self._keep_trying, self._subscribe_late)
+            for work in (self._consume, self.churn.replace_topics, self.churn.give_rules):
+                nursery.start_soon(self._keep_trying, work)
             for name in self.members:
                 nursery.start_soon(self._keep_trying, partial(self._read_at_random, name), name)
 

@@ -25,6 +25,7 @@ from dledger_py.broker.state import needs, positions
 from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.broker.state.commands.archive import RecordChunk
 from dledger_py.broker.state.names import HALF_TOPIC
+from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.storage.archive_folder import ArchiveFolder
@@ -44,9 +45,7 @@ original_run_step, original_pending = Archiver._run_step, needs.pending_ranges
 original_put, original_subscribers = Bucket.put, Rules._subscribers
 
 
-async def trim_before_recording(
-    self: Archiver, cuts: Any, topics: Sequence[Any], *end: Any
-) -> str | None:
+async def trim_before_recording(self: Archiver, cuts: Any, topics: Sequence[Any], *end: Any) -> Any:
     """Copy the kept messages into memory, trim the log, and then store and record the chunks."""
     broker = self.broker
     kept = [topic for topic in topics if not topic.pending_only]
@@ -130,7 +129,7 @@ def _mutant(
 MUTANTS = (
     _mutant(
         "the log is trimmed before the chunks are recorded",
-        "W18|W19",
+        "W18|W19|W25",
         (Archiver, "_run_step", trim_before_recording),
         faults=(_fault("bucket errors", "n0", at_s=2, for_s=9, size=0.7),),
         workload=Workload.BUCKET,
@@ -190,6 +189,11 @@ MUTANTS = (
             "history_end",
             lambda tables, _group, *queue: tables.queues.next_offset(*queue),
         ),
+    ),
+    _mutant(
+        "a new rule does not invalidate a trim of its topic",
+        "W25",
+        (RuleChanges, "version_of", lambda *_args: 0),
     ),
     _mutant("orphans are not deleted", "W22", (ArchiveFolder, "remove", lambda *_args: None)),
     _mutant(

@@ -14,6 +14,7 @@ from attrs import define, field
 
 from chaos.sim.mutants.mutant import Patch, apply_patches
 from chaos.sim.nodes.archive_checks import ArchiveChecks
+from chaos.sim.nodes.archive_churn import Churn
 from chaos.sim.nodes.archive_clients import ArchiveClients
 from chaos.sim.nodes.archive_history import COMPACTED, FOREVER
 from chaos.sim.nodes.bucket import Bucket
@@ -24,6 +25,7 @@ from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.scheduling import random_source
 from dledger_py.broker.archive import garbage, repair, rewriter
 from dledger_py.broker.retention import retention
+from dledger_py.broker.state import archive
 
 SHORT_INTERVALS: tuple[Patch, ...] = (
     (retention, "CHECK_INTERVAL_S", 2.0),
@@ -35,6 +37,9 @@ SHORT_INTERVALS: tuple[Patch, ...] = (
     (rewriter, "RETRY_INTERVAL_S", 3.0),
 )
 """The background tasks normally run minutes or hours apart, which is longer than a run."""
+
+SMALL_TABLE: Patch = (archive, "ROWS_MAX", 80)
+"""A run fills more than half of this table, so it merges small chunks and pending messages."""
 
 SETTLE_TIMEOUT_S = 60.0
 """The limit on each step after healing. It allows for a request that times out and is repeated."""
@@ -60,14 +65,15 @@ class ArchiveRun:
 
     def __attrs_post_init__(self) -> None:
         self.bucket = Bucket(self.members, random_source(self.seed, "bucket"), self.fail)
-        self.checks = ArchiveChecks(self.members, self.bucket, self.fail)
+        churn = Churn(self.machine, random_source(self.seed, "churn"))
+        self.checks = ArchiveChecks(self.members, self.bucket, self.fail, churn)
         rng = random_source(self.seed, "archive clients")
-        self.clients = ArchiveClients(self.machine, tuple(self.members), rng, self.fail)
+        self.clients = ArchiveClients(self.machine, tuple(self.members), rng, self.fail, churn)
         self.crash_points = CrashPoints(self.members)
 
     def watched(self) -> AbstractContextManager[None]:
-        """Shorten the intervals of the background tasks for the duration of the block."""
-        return apply_patches(SHORT_INTERVALS)
+        """Shorten the intervals, shrink the table and observe trims during the block."""
+        return apply_patches((*SHORT_INTERVALS, SMALL_TABLE, self.clients.churn.observer()))
 
     async def wait_exercised(self) -> None:
         """Wait until the run has archived, trimmed and compacted. **Raises** Violation."""

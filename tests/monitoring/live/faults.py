@@ -59,6 +59,7 @@ class Faults:
             self.messages_expired_unread,
             self.archive_failing,
             self.chunks_damaged,
+            self.archive_table_filling,
         ):
             await self.prometheus.wait_quiet()
             print(fault.__name__.replace("_", " "), flush=True)
@@ -195,6 +196,18 @@ class Faults:
         admin = self.cluster.admin()
         await admin.delete_topic("History")
         await groups.delete(admin, "historian", clean=True, cluster="DefaultCluster")
+
+    async def archive_table_filling(self) -> None:
+        admin, forever = self.cluster.admin(), "+reserve.mode=forever"
+        await admin.update_topic("Wide", read_queues=128, write_queues=128, attributes=forever)
+        for queue in range(128):
+            await self.mq.send("Wide", b"x", queue=queue)
+        for _ in range(5):
+            await self.mq.send("Wide", random.randbytes(SEGMENT_BYTES // 2))
+        await settings.update(admin, {"retentionBytes": "1"}, cluster="DefaultCluster")
+        await self.prometheus.fires("ArchiveTableFilling", node_id="broker-a")
+        await settings.update(admin, {"retentionBytes": "0"}, cluster="DefaultCluster")
+        await admin.delete_topic("Wide")
 
     def _archive(self, node: str) -> Path:
         return self.cluster.layout.data_path(node) / "archive"

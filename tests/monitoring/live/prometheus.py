@@ -23,7 +23,11 @@ LOOK_S = 0.25
 
 
 def shortened(rules: str) -> str:
-    """Return the rules with the same expressions and thresholds, but seconds instead of minutes."""
+    """Return the rules with the same expressions and thresholds, but seconds instead of minutes.
+
+    Only the archive's table counts as filling earlier, at 100 rows.
+    """
+    rules = rules.replace("table_used_ratio) >= 0.7", "table_used_ratio) >= 0.0001")
     return re.sub(r"(\[|offset )\d+m", r"\g<1>15s", re.sub(r"for: \w+", "for: 2s", rules))
 
 
