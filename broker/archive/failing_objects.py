@@ -14,7 +14,7 @@ from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.runtime.host import Host
 from dledger_py.storage.chunk_format import CorruptChunk
-from dledger_py.storage.chunks import Source
+from dledger_py.storage.chunks import Extent, Source
 from dledger_py.storage.object_store import ObjectNotFound, ObjectStoreError
 
 HANG_S: Final = 1.0
@@ -40,13 +40,15 @@ class FailingObject:
     def size(self) -> int:
         return self._source.size()
 
-    def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: Extent | None = None
+    ) -> bytes | bytearray:
         if self._chunk_id in self._health.hanging_objects:
             raise ObjectStoreError(f"{self.name} is not responding")
         if self._host.monotonic_s() < self._paused_ranges().get((start, size), float("-inf")):
             raise CorruptChunk(self.name, f"the {size} bytes at {start} were just unreadable")
         try:
-            return self._source.read(start, size, nowait=nowait)
+            return self._source.read(start, size, nowait=nowait, extent=extent)
         except ObjectNotFound:
             self._pause(start, size)
             raise

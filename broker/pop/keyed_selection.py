@@ -164,7 +164,7 @@ class KeyedSelection:
         if not units:
             self._next_offset = units.next_offset
         reader = self.query.reader or self.broker.reader
-        messages = reader.read_properties(units, nowait=True)
+        messages = reader.read_properties(units, expected=self.limit, nowait=True)
         return zip(units.offsets, messages, strict=False)
 
     def _selected(self, bytes_max: int) -> SelectedMessages:

@@ -207,7 +207,7 @@ class PopOperation:
         load: Callable[[], object]
         try:
             if search.unread is None:
-                load = self.queues.selection.loader_for(query, reader)
+                load = self.queues.selection.loader_for(query, reader, search.messages_max)
             else:
                 load = partial(search.unread.read, reader, nowait=False)
         except ArchiveUnavailable as error:

@@ -170,7 +170,9 @@ class PopSelection:
             for sequence in order.by_key.values()
         )
 
-    def loader_for(self, query: QueueQuery, reader: MessageReader) -> Callable[[], object]:
+    def loader_for(
+        self, query: QueueQuery, reader: MessageReader, limit: int
+    ) -> Callable[[], object]:
         """Return a function that loads the uncached records that `select` needs.
 
         Run the function in a worker thread before calling `select` again with this reader.
@@ -179,14 +181,16 @@ class PopSelection:
         offset = self._next_offset(query)
         if query.keyed:
             following = self.broker.queues.range(topic, queue_id, offset, LOOK_AHEAD_STEP)
-            return lambda: list(reader.read_properties(following))
+            properties = reader.read_properties(following, expected=limit)
+            # The first `limit` messages are enough, unless their keys are blocked or repeated.
+            return lambda: list(islice(properties, None if query.reader else limit))
         cursor = self._cursors.get(query.key)
         if cursor is not None and cursor.message_filter == query.message_filter:
             offset = max(offset, cursor.scanned_to)
         units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
         message_filter = query.message_filter
         assert isinstance(message_filter, SqlFilter)
-        return lambda: reader.select(units, message_filter.matches)
+        return lambda: reader.select(units, message_filter.matches, messages_max=limit)
 
     def count_left(self, query: QueueQuery) -> int:
         """Count the messages in a queue that have not been delivered to the consumer group yet."""

@@ -1,6 +1,8 @@
-"""Reports how much of a topic is stored, and what a retention rule would delete."""
+"""Reports how much of a topic is stored, and what a change of retention rules would delete."""
 
 from collections import Counter
+from collections.abc import Mapping
+from typing import Any
 
 import trio
 from attrs import define, evolve
@@ -9,19 +11,25 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.retention.retention import Retention
-from dledger_py.broker.retention.rules import TopicCut
-from dledger_py.broker.retention.sizes import archived_size
+from dledger_py.broker.retention.rules import ExpiredPositions, TopicCut
+from dledger_py.broker.retention.sizes import archived_size, stored_messages
+from dledger_py.broker.retention.unread_losses import Readers
+from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
     SUPPORTED_ATTRIBUTES,
     InvalidAttributes,
     apply_changes,
     parse_changes,
 )
-from dledger_py.broker.state.names import is_retry_topic
 from dledger_py.broker.state.retention_rules import rule_error
-from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
-from dledger_py.remoting.commands.topic_storage import GetTopicStorage, TopicStorage
+from dledger_py.remoting.commands.topic_storage import (
+    Deletion,
+    GetTopicStorage,
+    OtherChanges,
+    TopicStorage,
+)
 from dledger_py.remoting.router import RequestContext, Response, handles
 
 
@@ -34,50 +42,103 @@ class StorageHandler:
 
     @handles(GetTopicStorage)
     async def storage(self, request: GetTopicStorage, context: RequestContext) -> Response[None]:
-        """Measure the topic, and count what the rule would delete now. Nothing is changed."""
+        """Measure the topic, and count what the change would delete now. Nothing is changed."""
         state, topic = self.broker.state, request.topic
-        rules, losses = self.retention.rules, self.retention.losses
-        rule = self._rule(request)
-        if rule is not None:
-            cut = await rules.cut(topic, rule, {})
-        else:
-            cut = TopicCut(unneeded=state.queues.ends(topic))
-            if is_retry_topic(topic):
-                cut = await rules.cut_retries(topic, state.retention_rules(), {}) or cut
-        readers = await losses.find_readers()
-        totals: Counter[str] = Counter()
-        unread: Counter[str] = Counter()
-        for queue_id, end in state.queues.ends(topic).items():
-            await trio.lowlevel.checkpoint()
-            first = state.queues.min_offset(topic, queue_id)
-            # Pending messages count as deleted, because they only delay the deletion.
-            kept = min(cut.first_readable(queue_id, first), end)
-            for item in losses.find_unread(readers, {(topic, queue_id): kept}):
-                unread[item.group] += item.messages
-            archived = archived_size(state, topic, queue_id, (0, end))
-            deleted = archived_size(state, topic, queue_id, (0, kept))
-            totals.update(
-                log_messages=state.queues.gaps(topic, queue_id).count(first, end),
-                log_bytes=await rules.sizes.size_bytes(topic, queue_id, (first, end)),
-                archive_messages=archived.messages,
-                archive_bytes=archived.size_bytes,
-                deleted_messages=deleted.messages
-                + state.queues.gaps(topic, queue_id).count(first, kept),
-                deleted_bytes=deleted.size_bytes
-                + await rules.sizes.size_bytes(topic, queue_id, (first, kept)),
-            )
-        return Response(body=encode_body(TopicStorage(**totals, deleted_unread=dict(+unread))))
+        known_topic(state, topic)
+        is_change = bool(request.attributes or request.without_rule)
+        retry_topics = self._inheriting_retry_topics(topic) if is_change else []
+        rules = self._rules_after(request, context.frame.body)
+        readers, positions = await self.retention.losses.find_readers(), ExpiredPositions()
+        retries = {
+            name: await self._deletion(name, await self._cut(name, rules, positions), readers)
+            for name in retry_topics
+        }
+        own = await self._deletion(topic, await self._cut(topic, rules, positions), readers)
+        deletions = own, *retries.values()
+        storage = TopicStorage(
+            **await self._stored(topic),
+            deleted_messages=sum(item.messages for item in deletions),
+            deleted_bytes=sum(item.size_bytes for item in deletions),
+            deleted_unread=dict(sum((Counter(item.unread) for item in deletions), Counter[str]())),
+            deleted_retries=retries if is_change else None,
+        )
+        return Response(body=encode_body(storage))
 
-    def _rule(self, request: GetTopicStorage) -> RetentionRule | None:
-        """Return the topic's rule after the changes. **Raises** `Refused` if they are invalid."""
-        config = known_topic(self.broker.state, request.topic)
-        if not request.attributes:
-            return self.broker.state.retention_rule(request.topic)
+    def _inheriting_retry_topics(self, topic: str) -> list[str]:
+        """Return the retry topics whose archived messages the topic's rule may be keeping.
+
+        A rule never deletes retries from the log.
+        """
+        state = self.broker.state
+        if state.retention_rule(topic) is None:
+            return []
+        pulled = set(map(names.retry_topic_name, state.subscribed_groups(topic)))
+        return sorted(
+            name
+            for name in state.archive.topics()
+            if name in pulled or (names.split_pop_retry_topic(name) or ("", ""))[1] == topic
+        )
+
+    def _rules_after(self, request: GetTopicStorage, body: bytes) -> dict[str, RetentionRule]:
+        """Return all rules after the changes. **Raises** `Refused` if a change is invalid."""
+        changes = decode_body(OtherChanges, body).attributes if body else {}
+        if request.attributes:
+            changes = changes | {request.topic: request.attributes}
+        changed = {topic: self._rule_after(topic, text) for topic, text in changes.items()}
+        if request.without_rule:
+            changed[request.topic] = None
+        rules = self.broker.state.retention_rules() | changed
+        return {topic: rule for topic, rule in rules.items() if rule is not None}
+
+    def _rule_after(self, topic: str, changes: str) -> RetentionRule | None:
+        config = known_topic(self.broker.state, topic)
         try:
-            changes = parse_changes(request.attributes)
-            attributes = apply_changes(config.attributes, changes, SUPPORTED_ATTRIBUTES)
+            attributes = apply_changes(
+                config.attributes, parse_changes(changes), SUPPORTED_ATTRIBUTES
+            )
         except InvalidAttributes as error:
             raise InvalidParameter(str(error)) from None
         if problem := rule_error(evolve(config, attributes=attributes)):
             raise InvalidParameter(problem)
         return parse_rule(attributes)
+
+    async def _cut(
+        self, topic: str, rules: Mapping[str, RetentionRule], positions: ExpiredPositions
+    ) -> TopicCut:
+        cut = None
+        if topic in rules:
+            cut = await self.retention.rules.cut(topic, rules[topic], positions)
+        elif names.is_retry_topic(topic):
+            cut = await self.retention.rules.cut_retries(topic, rules, positions)
+        return cut or TopicCut(unneeded=self.broker.state.queues.ends(topic))
+
+    async def _deletion(self, topic: str, cut: TopicCut, readers: Readers) -> Deletion:
+        """Count what a cut deletes. Pending messages count, because they only delay it."""
+        broker, sizes = self.broker, self.retention.rules.sizes
+        messages = size_bytes = 0
+        unread: Counter[str] = Counter()
+        for queue_id, end in broker.state.queues.ends(topic).items():
+            await trio.lowlevel.checkpoint()
+            first = broker.state.queues.min_offset(topic, queue_id)
+            kept = min(cut.first_readable(queue_id, first), end)
+            for item in self.retention.losses.find_unread(readers, {(topic, queue_id): kept}):
+                unread[item.group] += item.messages
+            messages += stored_messages(broker, topic, queue_id, (0, kept))
+            size_bytes += archived_size(broker, topic, queue_id, (0, kept)).size_bytes
+            size_bytes += await sizes.size_bytes(topic, queue_id, (first, kept))
+        return Deletion(messages=messages, size_bytes=size_bytes, unread=dict(+unread))
+
+    async def _stored(self, topic: str) -> dict[str, Any]:
+        """Return the fields of `TopicStorage` that describe the log and the archive."""
+        broker, totals = self.broker, Counter[str]()
+        for queue_id, end in broker.state.queues.ends(topic).items():
+            await trio.lowlevel.checkpoint()
+            in_log = broker.state.queues.min_offset(topic, queue_id), end
+            archived = archived_size(broker, topic, queue_id, (0, end))
+            totals.update(
+                log_messages=stored_messages(broker, topic, queue_id, in_log),
+                log_bytes=await self.retention.rules.sizes.size_bytes(topic, queue_id, in_log),
+                archive_messages=archived.messages,
+                archive_bytes=archived.size_bytes,
+            )
+        return totals

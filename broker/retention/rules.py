@@ -107,9 +107,7 @@ class Rules:
         Return None if none of these topics has a rule. The limits never shorten the time for which
         the log keeps the retries.
         """
-        parts = names.split_pop_retry_topic(topic)
-        group = parts[0] if parts else topic.removeprefix(names.RETRY_PREFIX)
-        sources = rule_sources(self.broker.state, topic)
+        group, sources = names.group_of_retry_topic(topic), rule_sources(self.broker.state, topic)
         if not (inherited := [rules[source] for source in sources if source in rules]):
             return None
         limits = RetentionRule(

@@ -1,17 +1,19 @@
 """Counts the messages and bytes that a queue has in the log and in the archive.
 
-Sizes are those of the records. They are exact in the log and for whole spans of a chunk. For a part
-of a span, they are proportional to its share of the offsets.
+Numbers of messages are exact, except that they are upper bounds while a chunk's index is missing.
+Sizes are those of the records. For a part of a chunk's span, they may be estimated.
 """
 
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.state.archive import Chunk, Span
 from dledger_py.broker.state.needs import Range
-from dledger_py.broker.state.tables import Tables
 
 BLOCK_UNITS: Final = 4096
 """The number of messages whose total size is cached as one value. Adding them up takes 0.1 ms."""
@@ -27,26 +29,38 @@ class Size(NamedTuple):
     size_bytes: int = 0
 
 
-def archived_size(tables: Tables, topic: str, queue_id: int, within: Range) -> Size:
+def archived_size(broker: BrokerContext, topic: str, queue_id: int, within: Range) -> Size:
     """Return the size of a queue's readable messages in the archive, within a range of offsets."""
+    tables = broker.state
     start = max(within[0], tables.archive.expired_offset(topic, queue_id))
     end = min(within[1], tables.queues.min_offset(topic, queue_id))
-    gaps, messages, size_bytes = tables.queues.gaps(topic, queue_id), 0, 0
-    for span, _chunk in tables.archive.spans(topic, queue_id, start):
-        if span.first_offset >= end:
+    messages = size_bytes = 0
+    for span, chunk in tables.archive.spans(topic, queue_id, start):
+        overlap = max(start, span.first_offset), min(end, span.next_offset)
+        if overlap[0] >= overlap[1]:
             break
-        overlap = gaps.count(max(start, span.first_offset), min(end, span.next_offset))
-        length = gaps.count(span.first_offset, span.next_offset)
-        messages += span.messages * overlap // length
-        size_bytes += span.size_bytes * overlap // length
+        part = _size_in_span(broker, chunk, span, overlap)
+        messages += part.messages
+        size_bytes += part.size_bytes
     return Size(messages, size_bytes)
 
 
-def stored_messages(tables: Tables, topic: str, queue_id: int, within: Range) -> int:
+def _size_in_span(broker: BrokerContext, chunk: Chunk, span: Span, within: Range) -> Size:
+    """Only the chunk's index knows how many messages a part of a span with gaps has."""
+    offsets, length = within[1] - within[0], span.next_offset - span.first_offset
+    if offsets < length and span.messages < length:
+        with suppress(ArchiveUnavailable), broker.archive.open(chunk) as reader:
+            return Size(*reader.index.size_within(span.queue_id, *within))
+    messages = min(offsets, span.messages)
+    return Size(messages, span.size_bytes * messages // span.messages)
+
+
+def stored_messages(broker: BrokerContext, topic: str, queue_id: int, within: Range) -> int:
     """Return the number of readable messages within a range of offsets."""
-    start = max(within[0], tables.queues.min_offset(topic, queue_id))
-    in_log = tables.queues.gaps(topic, queue_id).count(start, within[1])
-    return in_log + archived_size(tables, topic, queue_id, within).messages
+    queues = broker.state.queues
+    start = max(within[0], queues.min_offset(topic, queue_id))
+    in_log = queues.gaps(topic, queue_id).count(start, within[1])
+    return in_log + archived_size(broker, topic, queue_id, within).messages
 
 
 @define(eq=False)

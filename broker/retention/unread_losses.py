@@ -19,7 +19,7 @@ from dledger_py.broker.monitoring.lag import consumed_topics, consumer_groups
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.lite_topics import LiteTopic
-from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.names import LITE_INDEX, group_of_retry_topic, is_retry_topic
 from dledger_py.broker.state.needs import Range, count_within, union
 from dledger_py.monitoring.samples import Pacer
 
@@ -58,6 +58,11 @@ class UnreadLosses:
                 if topic != self.broker.state.groups.options(group).lite_parent:
                     readers[topic].append(group)
             await pacer.step(1 + len(topics))
+        # A group owns its archived retries even if it has no offsets left, or reads other topics.
+        for topic in filter(is_retry_topic, self.broker.state.archive.topics()):
+            group = group_of_retry_topic(topic)
+            if group in self.broker.state.groups and group not in readers[topic]:
+                readers[topic].append(group)
         return readers
 
     def count_trimmed(self, readers: Readers, queues: Iterable[QueueTrim]) -> Losses:
@@ -79,7 +84,7 @@ class UnreadLosses:
                 topic,
                 queue_id,
                 offsets,
-                stored_messages(state, topic, queue_id, offsets),
+                stored_messages(self.broker, topic, queue_id, offsets),
                 state.deletions.position(topic),
             )
             for (topic, queue_id), end in ends.items()
@@ -92,7 +97,9 @@ class UnreadLosses:
         state, losses = self.broker.state, Losses()
         for group, topic, queue_id, offsets, messages, deletion_position in unread:
             if state.deletions.position(topic) == deletion_position:
-                losses[topic, group] += messages - stored_messages(state, topic, queue_id, offsets)
+                losses[topic, group] += messages - stored_messages(
+                    self.broker, topic, queue_id, offsets
+                )
         return +losses
 
     def _unread_ranges(self, group: str, topic: str, queue_id: int, within: Range) -> list[Range]:

@@ -169,6 +169,11 @@ def split_pop_retry_topic(name: str) -> tuple[str, str] | None:
     return (group, topic) if separator and is_retry_topic(name) else None
 
 
+def group_of_retry_topic(name: str) -> str:
+    """Return the consumer group of a retry topic. A legacy pop retry topic is not recognised."""
+    return name.removeprefix(RETRY_PREFIX).partition(POP_RETRY_SEPARATOR)[0]
+
+
 def popped_topic(group: str, stored_topic: str) -> str:
     """Return the original topic if `stored_topic` is one of the group's pop retry topics.
 

@@ -137,6 +137,16 @@ class ArchivedKeySearch:
         unit = broker.queues.range(topic, queue_id, offset, 1)
         if offset not in unit.offsets or unit.location()[0] != position:
             return None
-        read = partial(broker.reader.read, unit, (0,))
-        record: bytes = (await wait_for_read(read, broker.run_in_thread)).body
+        record: bytes
+        if unit.chunks and (chunk := unit.chunks.parts[0].chunk).in_bucket:
+            download = partial(self._download, chunk, candidate)
+            record = await broker.archive.cold_reads.wait_for(download)
+        else:
+            read = partial(broker.reader.read, unit, (0,))
+            record = (await wait_for_read(read, broker.run_in_thread)).body
         return record if self.query.matches_record(decode_record(record)) else None
+
+    def _download(self, chunk: Chunk, candidate: _Candidate) -> bytes:
+        """Read one record without the read-ahead that consumers get. This method blocks."""
+        with self.broker.archive.open(chunk) as reader:
+            return reader.read(candidate.queue_id, candidate.offset, 1)

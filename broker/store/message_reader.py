@@ -167,7 +167,8 @@ class MessageReader:
         parts: list[memoryview] = []
         total = 0
         next_offset = units.next_offset
-        for number, (view, start, position, size) in enumerate(self._records(units, nowait)):
+        records = self._records(units, messages_max, bytes_max, nowait)
+        for number, (view, start, position, size) in enumerate(records):
             offset = offsets[number]
             if matches(properties.decode(properties_of(view, start, size))):
                 total += size
@@ -181,23 +182,32 @@ class MessageReader:
                 break
         return _join_records(parts, next_offset)
 
-    def read_properties(self, units: Units, *, nowait: bool = False) -> Iterator[Mapping[str, str]]:
+    def read_properties(
+        self, units: Units, *, expected: int = MESSAGES_MAX, nowait: bool = False
+    ) -> Iterator[Mapping[str, str]]:
         """Yield the properties of the leading units, until `SELECT_BYTES_MAX` have been read.
 
-        Blocking behaviour and exceptions are the same as for `read`.
+        `expected` is how many the caller needs at least. See `read` for blocking and exceptions.
         """
-        for view, start, _position, size in self._records(units, nowait):
+        for view, start, _position, size in self._records(units, expected, BYTES_MAX, nowait):
             yield properties.decode(properties_of(view, start, size))
 
-    def _records(self, units: Units, nowait: bool) -> Iterator[tuple[memoryview, int, int, int]]:
-        """Yield (buffer, start in the buffer, log position, size) for the leading records."""
+    def _records(
+        self, units: Units, messages_max: int, bytes_max: int, nowait: bool
+    ) -> Iterator[tuple[memoryview, int, int, int]]:
+        """Yield (buffer, start in the buffer, log position, size) for the leading records.
+
+        The limits are those of the caller's response. Archived records beyond them are read in
+        small batches, because any that the caller leaves unused may have to be downloaded again.
+        """
         if units.chunks is not None:
             records = ArchivedRecords(units, units.chunks)
             count = _count_within(units, range(len(units.offsets)), SELECT_BYTES_MAX)
-            for first in range(0, count, SELECT_UNITS):
-                batch = range(first, min(first + SELECT_UNITS, count))
+            batch = range(_count_within(units, range(min(count, messages_max)), bytes_max))
+            while batch:
                 for record in self._read_archived(records, batch, nowait):
                     yield memoryview(record), 0, 0, len(record)
+                batch = range(batch.stop, min(count, batch.stop + 1 + batch.stop // 4))
             return
         for start, length, numbers in _plan_all_reads(units.data):
             buffer = self.log.read_bytes(start, length, nowait=nowait)

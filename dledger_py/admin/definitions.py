@@ -1,8 +1,9 @@
 """Exports and imports the topics and consumer groups of a cluster.
 
 The file format is the JSON that `mqadmin exportMetadata` writes, so definitions can be moved
-between RocketMQ and this broker. System topics, system consumer groups, retry topics and
-dead-letter topics are omitted, because each broker creates them.
+between RocketMQ and this broker. System topics, system consumer groups and retry topics are
+omitted, because each broker creates them. So are dead-letter topics, unless they have attributes
+such as a retention rule.
 
 An import has three steps. First, `plan` compares the file with each broker group. Then `check` asks
 every broker group to validate its changes. Finally, `apply` makes the changes.
@@ -65,7 +66,8 @@ SYSTEM_TOPICS: Final = frozenset(
 )
 """System topics that are created on demand, so a broker may not list them yet."""
 
-INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%", "rmq_sys_")
+_DEAD_LETTER_PREFIX: Final = "%DLQ%"
+INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", _DEAD_LETTER_PREFIX, "rmq_sys_")
 
 BATCH_SIZE: Final = 100
 """The number of topics or consumer groups per request. A broker processes a batch as a unit."""
@@ -86,6 +88,19 @@ class Change:
             old, new = _flatten(self.old), _flatten(self.new)
             yield from ((key, old.get(key), new[key]) for key in new if old.get(key) != new[key])
             yield from ((key, old[key], None) for key in old if key not in new)
+
+    def rules(self) -> tuple[RetentionRule | None, RetentionRule | None]:
+        """Return the old and the new retention rule. A consumer group has neither."""
+        if self.kind is not TOPIC:
+            return None, None
+        return parse_rule((self.old or {}).get("attributes", {})), parse_rule(
+            self.new["attributes"]
+        )
+
+    @property
+    def may_delete(self) -> bool:
+        """Whether the topic exists, and may keep fewer messages after the change."""
+        return self.old is not None and may_keep_less(*self.rules())
 
 
 @frozen(kw_only=True)
@@ -109,9 +124,11 @@ class _Tables:
     def table_for(self, kind: DefinitionKind) -> Mapping[str, Settings]:
         return self.topics if kind is TOPIC else self.groups
 
-    def is_internal(self, kind: DefinitionKind, name: str) -> bool:
+    def is_internal(self, kind: DefinitionKind, name: str, settings: Settings) -> bool:
         if kind is GROUP:
             return name in BUILT_IN_GROUPS
+        if name.startswith(_DEAD_LETTER_PREFIX) and settings.get("attributes"):
+            return False
         return name in self.system_topics or name.startswith(INTERNAL_TOPIC_PREFIXES)
 
 
@@ -121,6 +138,7 @@ async def read_cluster(
     """Return the topics and consumer groups that users have created in a cluster.
 
     If a topic has different queue counts in different broker groups, the largest count is used.
+    If it has different retention rules, a rule that keeps more is preferred to the others.
     """
     topics: dict[str, Settings] = {}
     groups: dict[str, Settings] = {}
@@ -128,15 +146,17 @@ async def read_cluster(
         groups |= {
             group_name: group
             for group_name, group in tables.groups.items()
-            if not tables.is_internal(GROUP, group_name)
+            if not tables.is_internal(GROUP, group_name, group)
         }
         for name, topic in tables.topics.items():
-            if not tables.is_internal(TOPIC, name):
+            if not tables.is_internal(TOPIC, name, topic):
                 previous = topics.get(name, topic)
                 queues = {
                     key: max(topic[key], previous[key]) for key in topic if "QueueNums" in key
                 }
-                topics[name] = {**topic, **queues}
+                old, new = parse_rule(previous["attributes"]), parse_rule(topic["attributes"])
+                keeps_less = old is not None and may_keep_less(old, new)
+                topics[name] = {**(previous if keeps_less else topic), **queues}
     return Definitions(topics=topics, groups=groups)
 
 
@@ -159,7 +179,10 @@ async def plan(
     left_out = []
     for kind, table in ((TOPIC, definitions.topics), (GROUP, definitions.groups)):
         for name, file_settings in sorted(table.items()):
-            if any(tables.is_internal(kind, name) for tables in tables_by_address.values()):
+            if any(
+                tables.is_internal(kind, name, file_settings)
+                for tables in tables_by_address.values()
+            ):
                 left_out.append(name)
                 continue
             existing = {
@@ -198,7 +221,9 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
     progress.begin("importing", sum(map(len, import_plan.changes.values())), "definitions")
     try:
         for address, changes in import_plan.changes.items():
-            for batch in _batches(changes, TOPIC):
+            # Rules are shortened last, so that retries never depend on a rule that is yet to come.
+            ordered = sorted(changes, key=lambda item: item.may_delete and bool(item.rules()[0]))
+            for batch in _batches(ordered, TOPIC):
                 await _put_topics(admin, address, _topics(batch))
                 progress.advance(len(batch))
             for batch in _batches(changes, GROUP):
@@ -350,6 +375,18 @@ def _request_body(change: Change) -> bytes:
     old = change.old["attributes"] if change.old else {}
     attributes = signed_attributes(old, change.new["attributes"])
     return json.dumps({**change.new, "attributes": attributes}).encode()
+
+
+def may_keep_less(old: RetentionRule | None, new: RetentionRule | None) -> bool:
+    """Check whether the new rule can delete a message that the old one keeps."""
+    if old == new or (new is not None and (new.forever or new.compacted)):
+        return False
+    if old is None or new is None:
+        return True
+    limits = ((old.age_hours, new.age_hours), (old.size_bytes, new.size_bytes))
+    return (new.until_consumed and not old.until_consumed) or any(
+        after is not None and (before is None or after < before) for before, after in limits
+    )
 
 
 def format_attributes(signed: Mapping[str, str]) -> str:

@@ -6,7 +6,7 @@ See also: docs/features/retention.md explains the rules.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -19,8 +19,9 @@ from dledger_py.admin.groups import attribute_changes
 from dledger_py.admin.requester import decode_response, map_concurrently
 from dledger_py.admin.units import format_retention, parse_retention, rounded_size
 from dledger_py.client.errors import NoRoute, Refused, ResponseError
+from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
-from dledger_py.remoting.commands.topic_storage import GetTopicStorage, TopicStorage
+from dledger_py.remoting.commands.topic_storage import GetTopicStorage, OtherChanges, TopicStorage
 from dledger_py.remoting.wire.codes import ResponseCode
 
 __all__ = [
@@ -58,12 +59,21 @@ class Shortening:
     old: RetentionRule | None
     new: RetentionRule | None
     messages: int
-    """The number of messages that the new rule would delete immediately."""
+    """The number of messages that the new rule would delete immediately, including retries."""
     size_bytes: int
     unread: Mapping[str, int]
     """The number of those messages that each consumer group has not consumed."""
+    retries: int = 0
+    """The number of those messages that are in retry topics, which inherit from the rule."""
+    is_complete: bool = True
+    """False if a broker of release 0.8.0 responded, because it does not count retries."""
 
     def __str__(self) -> str:
+        if self.is_complete:
+            return self._describe()
+        return f"{self._describe()} Archived retries may be deleted too; release 0.8.0 omits them."
+
+    def _describe(self) -> str:
         change = (
             f"Changing the retention of {self.topic} from '{format_retention(self.old)}' to "
             f"'{format_retention(self.new)}'"
@@ -71,7 +81,10 @@ class Shortening:
         if not self.messages:
             return f"{change} deletes no messages at the moment."
         noun = "message" if self.messages == 1 else "messages"
-        text = f"{change} deletes {self.messages:,} {noun} ({rounded_size(self.size_bytes)})."
+        text = f"{change} deletes {self.messages:,} {noun} ({rounded_size(self.size_bytes)})"
+        if self.retries:
+            text += f", including {self.retries:,} {'retry' if self.retries == 1 else 'retries'}"
+        text += "."
         groups = sorted(self.unread.items(), key=lambda item: (-item[1], item[0]))
         counts = [f"{count:,} by {group}" for group, count in groups[:GROUPS_SHOWN_MAX]]
         if hidden := len(groups[GROUPS_SHOWN_MAX:]):
@@ -109,7 +122,7 @@ async def status(admin: Admin, topic: str) -> tuple[TopicRetention, ...]:
         return TopicRetention(
             broker_name=broker,
             rule=parse_rule(stored.by_broker[broker]["attributes"]),
-            storage=await _storage(admin, stored.addresses[broker], topic),
+            storage=await _storage(admin, stored.addresses[broker], GetTopicStorage(topic=topic)),
         )
 
     return await map_concurrently(stored.by_broker, query)
@@ -162,47 +175,55 @@ async def preview_update(
 
 
 async def preview_plan(admin: Admin, plan: definitions.Plan) -> tuple[Shortening, ...]:
-    """Return what each shortened or removed rule in a plan would delete."""
+    """Return what each shortened or removed rule in a plan would delete, including retries.
 
-    async def query(item: tuple[str, definitions.Change]) -> Shortening | None:
+    Retries that several of the rules keep are counted once, for the first of these rules.
+    """
+    changed_rules = {
+        address: {
+            change.name: changes_between(change.old["attributes"], change.new["attributes"])
+            for change in changes
+            if change.old is not None and change.rules()[0] != change.rules()[1]
+        }
+        for address, changes in plan.changes.items()
+    }
+
+    async def query(item: tuple[str, definitions.Change]) -> TopicStorage | None:
         address, change = item
-        assert change.old is not None
-        old, new = change.old["attributes"], change.new["attributes"]
-        storage = await _storage(admin, address, change.name, changes_between(old, new))
-        if storage is None:  # A broker without this request does not enforce rules either.
-            return None
-        return Shortening(
-            topic=change.name,
-            old=parse_rule(old),
-            new=parse_rule(new),
-            messages=storage.deleted_messages,
-            size_bytes=storage.deleted_bytes,
-            unread={group: count for group, count in storage.deleted_unread.items() if count},
-        )
+        texts = changed_rules[address]
+        request = GetTopicStorage(topic=change.name, attributes=texts[change.name])
+        storage = await _storage(admin, address, request)
+        if storage is not None and storage.deleted_retries and len(texts) > 1:
+            # Sending all changes with every request would take quadratic time.
+            return await _storage(admin, address, request, OtherChanges(attributes=texts))
+        return storage
 
     shortened = [
         (address, change)
         for address, changes in plan.changes.items()
         for change in changes
-        if change.kind is TOPIC
-        and change.old is not None
-        and may_keep_less(
-            parse_rule(change.old["attributes"]), parse_rule(change.new["attributes"])
-        )
+        if change.may_delete
     ]
-    return _summed(filter(None, await map_concurrently(shortened, query)))
+    storages = await map_concurrently(shortened, query)
+    counted: dict[str, set[str]] = {address: set() for address in plan.changes}
+    shortenings = []
+    for (address, change), storage in zip(shortened, storages, strict=True):
+        if storage is not None:  # A broker without this request does not enforce rules either.
+            shortenings.append(_shortening(change, storage, counted[address]))
+            counted[address].update(storage.deleted_retries or ())
+    return _summed(shortenings)
 
 
-def may_keep_less(old: RetentionRule | None, new: RetentionRule | None) -> bool:
-    """Check whether the new rule can delete a message that the old one keeps."""
-    if old == new or (new is not None and (new.forever or new.compacted)):
-        return False
-    if old is None or new is None:
-        return True
-    limits = ((old.age_hours, new.age_hours), (old.size_bytes, new.size_bytes))
-    return (new.until_consumed and not old.until_consumed) or any(
-        after is not None and (before is None or after < before) for before, after in limits
-    )
+async def preview_deletion(
+    admin: Admin, addresses: Iterable[str], topic: str
+) -> tuple[TopicStorage, ...]:
+    """Return what these brokers store of a topic, and which retries only its rule keeps.
+
+    The result is empty if any of the brokers cannot report this.
+    """
+    request = GetTopicStorage(topic=topic, without_rule=True)
+    storages = await map_concurrently(addresses, lambda address: _storage(admin, address, request))
+    return () if None in storages else tuple(filter(None, storages))
 
 
 def with_rule(attributes: Mapping[str, str], rule: RetentionRule | None) -> dict[str, str]:
@@ -242,15 +263,36 @@ async def _plan_rule(
 
 
 async def _storage(
-    admin: Admin, address: str, topic: str, changes: str | None = None
+    admin: Admin, address: str, request: GetTopicStorage, others: OtherChanges | None = None
 ) -> TopicStorage | None:
     try:
-        reply = await admin.ask(address, GetTopicStorage(topic=topic, attributes=changes))
+        reply = await admin.ask(address, request, encode_body(others) if others else b"")
     except ResponseError as error:
         if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
             raise
         return None
     return decode_response(TopicStorage, reply.body, address)
+
+
+def _shortening(
+    change: definitions.Change, storage: TopicStorage, counted: Container[str]
+) -> Shortening:
+    """Convert a broker's response, without the retry topics that have already been `counted`."""
+    (old, new), retries = change.rules(), storage.deleted_retries or {}
+    repeated = [item for name, item in retries.items() if name in counted]
+    unread = Counter(storage.deleted_unread)
+    for item in repeated:
+        unread.subtract(item.unread)
+    return Shortening(
+        topic=change.name,
+        old=old,
+        new=new,
+        messages=storage.deleted_messages - sum(item.messages for item in repeated),
+        size_bytes=storage.deleted_bytes - sum(item.size_bytes for item in repeated),
+        unread=dict(+unread),
+        retries=sum(item.messages for name, item in retries.items() if name not in counted),
+        is_complete=old is None or storage.deleted_retries is not None,
+    )
 
 
 def _summed(shortenings: Iterable[Shortening]) -> tuple[Shortening, ...]:
@@ -264,6 +306,8 @@ def _summed(shortenings: Iterable[Shortening]) -> tuple[Shortening, ...]:
                 messages=earlier.messages + item.messages,
                 size_bytes=earlier.size_bytes + item.size_bytes,
                 unread=dict(Counter(earlier.unread) + Counter(item.unread)),
+                retries=earlier.retries + item.retries,
+                is_complete=earlier.is_complete and item.is_complete,
             )
         else:
             totals[key] = item

@@ -17,13 +17,14 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import accumulate
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from attrs import field, frozen
 from crc32c import crc32c
 
 from dledger_py.storage.chunk_format import (
     BLOCK_BYTES,
+    HEADER,
     PAGE_BYTES,
     TRAILER_BYTES,
     UNIT,
@@ -41,11 +42,9 @@ from dledger_py.storage.files import File
 from dledger_py.storage.object_store import ObjectStore
 
 INDEX_CACHE_BYTES: Final = 4 * 1024 * 1024  # This is enough for about 300 sequential readers.
-WINDOW_BYTES: Final = 1024 * 1024
-"""The unit in which objects are read. A request takes tens of milliseconds whatever its size."""
-WINDOW_CACHE_BYTES: Final = 32 * WINDOW_BYTES  # Each queue that is being read needs one window.
 SCAN_BYTES: Final = 1024 * 1024  # The size of one read when a whole chunk is scanned.
 SCAN_MESSAGES: Final = 4096
+_ALL_QUEUES: Final = -1
 
 
 class ChunkCache:
@@ -71,9 +70,18 @@ class ChunkCache:
             while self.size_bytes > self.bytes_max:
                 self.size_bytes -= len(self._items.popitem(last=False)[1])
 
-    def discard(self, key: Hashable) -> None:
-        with self._lock:
-            self.size_bytes -= len(self._items.pop(key, b""))
+
+class Extent(NamedTuple):
+    """The part of a chunk that a reader is passing through, usually one queue's records."""
+
+    topic: str
+    queue_id: int
+    first_offset: int
+    next_offset: int
+    start: int
+    end: int
+    is_finished: bool
+    """Whether the current read reaches the end."""
 
 
 class Source(Protocol):
@@ -84,8 +92,10 @@ class Source(Protocol):
 
     def size(self) -> int: ...
 
-    def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
-        """Read `size` bytes, or fewer at the end."""
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: Extent | None = None
+    ) -> bytes | bytearray:
+        """Read `size` bytes, or fewer at the end. The rest of `extent` may be read next."""
         ...
 
     def forget(self, start: int, size: int) -> None:
@@ -106,7 +116,9 @@ class FileSource:
     def size(self) -> int:
         return self.file.size()
 
-    def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: Extent | None = None
+    ) -> bytes | bytearray:
         if not nowait:
             return self.file.pread(size, start)
         buffer = bytearray(size)
@@ -127,7 +139,9 @@ class BytesSource:
     def size(self) -> int:
         return len(self.content)
 
-    def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: Extent | None = None
+    ) -> bytes | bytearray:
         return self.content[start : start + size]
 
     def forget(self, start: int, size: int) -> None:
@@ -136,41 +150,24 @@ class BytesSource:
 
 @frozen(eq=False)
 class ObjectSource:
-    """An object of a known size. With a cache, it is read in windows of `WINDOW_BYTES`."""
+    """An object of a known size. Every read is one request."""
 
     store: ObjectStore
     name: str
     size_bytes: int
-    cache: ChunkCache | None = None
 
     def size(self) -> int:
         return self.size_bytes
 
-    def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
-        if self.cache is None:
-            return self._fetch(start, size, nowait)
-        parts = []
-        for window_start in _window_starts(start, min(size, self.size_bytes - start)):
-            window = self.cache.get((self.name, window_start))
-            if window is None:
-                window = self._fetch(window_start, WINDOW_BYTES, nowait)
-                self.cache.put((self.name, window_start), window)
-            parts.append(window[max(0, start - window_start) : start + size - window_start])
-        return b"".join(parts)
-
-    def forget(self, start: int, size: int) -> None:
-        if self.cache is not None:
-            for window_start in _window_starts(start, size):
-                self.cache.discard((self.name, window_start))
-
-    def _fetch(self, start: int, size: int, nowait: bool) -> bytes:
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: Extent | None = None
+    ) -> bytes:
         if nowait:
             raise BlockingIOError(errno.EAGAIN, "the data must be fetched from the object store")
         return self.store.read(self.name, start, min(size, self.size_bytes - start))
 
-
-def _window_starts(start: int, size: int) -> range:
-    return range(start - start % WINDOW_BYTES, start + size, WINDOW_BYTES)
+    def forget(self, start: int, size: int) -> None:
+        """Do nothing, because nothing is cached."""
 
 
 @frozen
@@ -213,6 +210,9 @@ class ChunkIndex:
             self._queues[queue.queue_id] = _Queue(queue, first, end, offsets_at - 8 * first)
             first = end
             offsets_at += 8 * queue.messages if queue.has_gaps else 0
+        self._summaries = list(summary.queues.values())
+        sizes = (queue.record_bytes for queue in self._summaries)
+        self._queue_starts = list(accumulate(sizes, initial=len(HEADER)))
 
     @classmethod
     def open(
@@ -291,6 +291,21 @@ class ChunkIndex:
             )
         start = self._place(found[1], nowait)
         return start, self._place(found[1] + count, nowait) - start
+
+    def extent_of(self, start: int, size: int) -> Extent:
+        """Return the extent of the queue that a range from `byte_range` belongs to."""
+        number = bisect_right(self._queue_starts, start, 1, len(self._summaries)) - 1
+        queue, (first, end) = self._summaries[number], self._queue_starts[number : number + 2]
+        offsets = queue.first_offset, queue.next_offset
+        return Extent(self.summary.topic, queue.queue_id, *offsets, first, end, start + size >= end)
+
+    def size_within(self, queue_id: int, first_offset: int, next_offset: int) -> tuple[int, int]:
+        """Return the number and the total size of the queue's records in a range of offsets."""
+        if (queue := self._queues.get(queue_id)) is None:
+            return 0, 0
+        first = self._number_from(queue, first_offset, nowait=False)
+        end = self._number_from(queue, next_offset, nowait=False)
+        return end - first, self._place(end, nowait=False) - self._place(first, nowait=False)
 
     def bytes_from(self, queue_id: int, offset: int, *, nowait: bool = False) -> int:
         """Return the total size of the queue's records from `offset` on."""
@@ -463,21 +478,16 @@ class ChunkReader:
         return cls(ChunkIndex.open(source, cache, nowait=nowait), source)
 
     def read(self, queue_id: int, offset: int, count: int, *, nowait: bool = False) -> bytes:
-        """Return `count` concatenated records from `offset` on. See `ChunkIndex.byte_range`."""
+        """Look up `count` concatenated records from `offset` on. Nothing is read ahead."""
         start, size = self.index.byte_range(queue_id, offset, count, nowait=nowait)
-        return self.read_range(start, size, nowait=nowait)
+        return self._read_data(start, size, nowait, None)
 
     def read_range(self, start: int, size: int, *, nowait: bool = False) -> bytes:
-        """Return the bytes in a range that `ChunkIndex.byte_range` returned, or in part of one."""
-        data_bytes = self.index.summary.data_bytes
-        if not 0 <= start <= start + size <= data_bytes:
-            raise LookupError(f"{size} bytes at {start} are outside the data of {self.source.name}")
-        first, skipped = divmod(start, BLOCK_BYTES)
-        count = -(-(skipped + size) // BLOCK_BYTES)
-        crcs = self.index.block_crcs(first, count, nowait=nowait)
-        read_bytes = min(count * BLOCK_BYTES, data_bytes - first * BLOCK_BYTES)
-        blocks = _read_verified(self.source, start - skipped, read_bytes, BLOCK_BYTES, crcs, nowait)
-        return bytes(memoryview(blocks)[skipped : skipped + size])
+        """Return the bytes in a range that `ChunkIndex.byte_range` returned, or in part of one.
+
+        This is the read for consumers, so the source may read ahead in the same queue.
+        """
+        return self._read_data(start, size, nowait, self.index.extent_of(start, size))
 
     def runs(self, queue_id: int, offset: int = 0) -> Iterator[Run]:
         """Yield the queue's messages from `offset` on, without their keys. This method blocks.
@@ -490,7 +500,7 @@ class ChunkReader:
                 return
             places = list(accumulate(decode_numbers("I", units)[2::5], initial=0))
             count = min(bisect_left(places, SCAN_BYTES), len(offsets))
-            records = self.read(queue_id, offsets[0], count)
+            records = self._scan(*self.index.byte_range(queue_id, offsets[0], count))
             times = self.index.store_times(queue_id, offset, count)
             starts = [0]
             if offsets[count - 1] - offsets[0] >= count:
@@ -518,13 +528,38 @@ class ChunkReader:
             raise CorruptChunk(self.source.name, f"it does not match {self.index.source.name}")
         own_index.verify()
         for start in range(0, summary.data_bytes, SCAN_BYTES):
-            self.read_range(start, min(SCAN_BYTES, summary.data_bytes - start))
+            self._scan(start, min(SCAN_BYTES, summary.data_bytes - start))
+
+    def _scan(self, start: int, size: int) -> bytes:
+        """Read for a job that passes through all queues of the chunk in their order."""
+        topic, end = self.index.summary.topic, self.index.summary.data_bytes
+        extent = Extent(topic, _ALL_QUEUES, 0, 0, 0, end, start + size >= end)
+        return self._read_data(start, size, False, extent)
+
+    def _read_data(self, start: int, size: int, nowait: bool, extent: Extent | None) -> bytes:
+        data_bytes = self.index.summary.data_bytes
+        if not 0 <= start <= start + size <= data_bytes:
+            raise LookupError(f"{size} bytes at {start} are outside the data of {self.source.name}")
+        first, skipped = divmod(start, BLOCK_BYTES)
+        count = -(-(skipped + size) // BLOCK_BYTES)
+        crcs = self.index.block_crcs(first, count, nowait=nowait)
+        read_bytes = min(count * BLOCK_BYTES, data_bytes - first * BLOCK_BYTES)
+        blocks = _read_verified(
+            self.source, start - skipped, read_bytes, BLOCK_BYTES, crcs, nowait, extent
+        )
+        return bytes(memoryview(blocks)[skipped : skipped + size])
 
 
 def _read_verified(
-    source: Source, start: int, size: int, block_bytes: int, crcs: Sequence[int], nowait: bool
+    source: Source,
+    start: int,
+    size: int,
+    block_bytes: int,
+    crcs: Sequence[int],
+    nowait: bool,
+    extent: Extent | None = None,
 ) -> bytes | bytearray:
-    content = source.read(start, size, nowait=nowait)
+    content = source.read(start, size, nowait=nowait, extent=extent)
     view = memoryview(content)
     for number, crc in enumerate(crcs):
         at = number * block_bytes

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.admin.retention import may_keep_less
+from dledger_py.admin.definitions import may_keep_less
 from dledger_py.admin.units import format_retention, parse_retention
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 

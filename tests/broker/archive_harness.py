@@ -70,7 +70,9 @@ class _RemoteSource:
     source: BytesSource
     chunk_id: ChunkId
 
-    def read(self, start: int, size: int, *, nowait: bool = False) -> bytes | bytearray:
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: object = None
+    ) -> bytes | bytearray:
         if nowait:
             raise BlockingIOError
         if not self.chunks.is_reachable:

@@ -25,11 +25,11 @@ from dledger_py.ledger.peer_frames import PeerFrameError
 from dledger_py.storage import RealFiles
 from dledger_py.storage.backup import back_up
 from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run, chunk_name, index_name
-from dledger_py.storage.chunks import WINDOW_BYTES
 from dledger_py.storage.memory_store import Fault, MemoryStore
 from tests.broker.running_brokers import brokers, dial, send
 
 TOPIC = "orders"
+WINDOW_BYTES = 1 << 20
 
 
 @pytest.fixture(autouse=True)
@@ -250,9 +250,11 @@ async def test_a_consumer_s_next_windows_are_fetched_once_and_in_advance(tmp_pat
             reader.read_range(0, 10)
         assert 1 == bucket.requests["read"]
         assert read_cached(0)
+        assert not read_cached(WINDOW_BYTES // 2)
+        await group.wait_until(lambda: read_cached(WINDOW_BYTES))
         await group.wait_until(lambda: read_cached(2 * WINDOW_BYTES))
         assert content(3 * WINDOW_BYTES) == read(leader, chunk)
-        assert 4 == bucket.requests["read"]
+        assert 5 == bucket.requests["read"]  # The first block, and then each of four windows.
 
 
 async def test_a_hanging_bucket_takes_no_common_thread_and_does_not_delay_a_shutdown(tmp_path):

@@ -27,7 +27,7 @@ def harness(tmp_path):
 
 def count_stored(harness):
     end = harness.machine.queues.next_offset("orders", 0)
-    return stored_messages(harness.machine, "orders", 0, (0, end))
+    return stored_messages(harness.context, "orders", 0, (0, end))
 
 
 @pytest.mark.parametrize("ordered", [False, True])

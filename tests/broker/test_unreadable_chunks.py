@@ -11,7 +11,6 @@ from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.state.replies import Declined, Done
-from dledger_py.broker.store import archived_keys
 from dledger_py.broker.store.archived_keys import ArchivedKeySearch
 from dledger_py.broker.store.passed_over import RETRY_MS
 from dledger_py.broker.store.stored_records import KeyQuery
@@ -295,7 +294,7 @@ async def test_a_search_by_key_does_not_wait_for_a_hanging_bucket(
     async def hang(*_):
         await trio.sleep(60)
 
-    monkeypatch.setattr(archived_keys, "wait_for_read", hang)
+    monkeypatch.setattr(ArchivedKeySearch, "_read", hang)
 
     with pytest.raises(SearchAborted):
         await search_by_key(harness).next_record()

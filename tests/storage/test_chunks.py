@@ -33,7 +33,7 @@ from dledger_py.storage.chunks import (
 )
 from dledger_py.storage.fault_injection import FaultyFiles, PowerCut
 from dledger_py.storage.files import RealFiles
-from dledger_py.storage.memory_store import Fault, MemoryStore
+from dledger_py.storage.memory_store import MemoryStore
 from dledger_py.storage.object_store import FolderStore
 
 GOLDEN = Path(__file__).parent.parent / "golden/storage/chunk-v1.hex"
@@ -220,12 +220,12 @@ def test_the_builder_rejects_bad_runs_and_stays_usable(monkeypatch: pytest.Monke
     assert reader_of(b"".join(builder.finish((1, 1)).parts)).read(0, 5, 2) == b"kept" + bytes(100)
 
 
-def test_an_object_is_read_ahead_and_a_garbled_response_is_not_cached() -> None:
+def test_an_object_is_verified_with_a_separate_index() -> None:
     built = small_chunk()
     store, name = MemoryStore(), chunk_name((7, 3))
     store.put(name, built.parts)
     index = ChunkIndex.open(BytesSource("index", built.index))
-    reader = ChunkReader(index, ObjectSource(store, name, built.summary.size_bytes, ChunkCache()))
+    reader = ChunkReader(index, ObjectSource(store, name, built.summary.size_bytes))
     intact = store.objects[name]
 
     with pytest.raises(BlockingIOError):
@@ -235,18 +235,6 @@ def test_an_object_is_read_ahead_and_a_garbled_response_is_not_cached() -> None:
         reader.read(0, 3, 1)
     store.objects[name] = intact
     assert reader.read(0, 3, 1) == b"third"
-    store.outage = Fault.UNREACHABLE
-    assert reader.read(2, 15, 1, nowait=True) == b"fourth"
-
-
-def test_a_read_spans_the_windows_of_an_object(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(chunks, "WINDOW_BYTES", 10)
-    content, cache = bytes(range(45)), ChunkCache(25)
-    source = ObjectSource(MemoryStore({"a": content}), "a", len(content), cache)
-
-    for start in range(45):
-        assert source.read(start, 22) == content[start : start + 22]
-    assert 0 < cache.size_bytes <= 25
 
 
 def test_a_chunk_is_read_from_a_real_file(tmp_path: Path) -> None:

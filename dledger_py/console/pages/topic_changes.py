@@ -104,9 +104,13 @@ async def preview_deletion(ctx: PageRequest) -> Response:
     summary = await summaries.topic_summary(reader, name)
     groups = await summaries.groups_of_topic(reader, name)
     noun = "dead letter" if name.startswith(DEAD_LETTER_PREFIX) else "message"
+    addresses = [stored.addresses[broker] for broker in stored.by_broker]
+    storages = await retention.preview_deletion(reader, addresses, name)
+    messages = sum(item.log_messages + item.archive_messages for item in storages)
     effects = [
         f"The topic is removed from {', '.join(stored.by_broker)}, together with "
-        f"{counted(summary.messages, noun)} in {counted(len(summary.queues), 'queue')}."
+        f"{counted(messages if storages else summary.messages, noun)} "
+        f"in {counted(len(summary.queues), 'queue')}."
     ]
     for row in await summaries.group_rows(reader, groups[:LISTED_GROUPS_MAX], name):
         backlog = "any messages"
@@ -115,6 +119,12 @@ async def preview_deletion(ctx: PageRequest) -> Response:
         effects.append(f"{row.name} loses its offsets, and {backlog} that it has not consumed.")
     if others := len(groups[LISTED_GROUPS_MAX:]):
         effects.append(f"The same applies to {counted(others, 'other consumer group')}.")
+    retries = [retry for item in storages for retry in (item.deleted_retries or {}).values()]
+    if count := sum(retry.messages for retry in retries):
+        effects.append(
+            f"Retry topics lose {counted(count, 'archived message')} that this topic's retention "
+            "rule was keeping."
+        )
     if not name.startswith((DEAD_LETTER_PREFIX, RETRY_PREFIX)):
         effects += [
             "Its delayed messages and pending retries are discarded, and its open transactions "
