@@ -61,7 +61,6 @@ from dledger_py.broker.archive.garbage import GarbageCollector
 from dledger_py.broker.archive.membership import ArchiveGuard
 from dledger_py.broker.archive.peer_server import PeerServer
 from dledger_py.broker.archive.repair import Repair
-from dledger_py.broker.archive.writers import Writers
 from dledger_py.broker.client_listener import ClientListener
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.sharing import ClientSharing
@@ -169,9 +168,8 @@ class Broker:
         context.leadership.on_handover = self._leading_changed
         context.ledger.after_turn(context.flush)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
-        writers = Writers(context)
-        self.archive_garbage = GarbageCollector(context, writers)
-        context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context, writers).serve)
+        self.archive_garbage = GarbageCollector(context)
+        context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context).serve)
         context.ledger.guard_membership(ArchiveGuard(context))
         self.supervisor = self._tree(standalone=peer_acceptor is None)
 

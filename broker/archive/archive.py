@@ -25,7 +25,8 @@ from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 import trio
 
-from dledger_py.broker.archive.bucket import Bucket, object_name, writer_of
+from dledger_py.broker.archive.bucket import Bucket, object_name
+from dledger_py.broker.archive.claims import Claims
 from dledger_py.broker.archive.copying import distribute
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.failing_objects import HANG_S, FailingObject
@@ -70,6 +71,7 @@ class MemberArchive:
         self.health = ArchiveHealth(host)
         self.folder = ArchiveFolder.of(broker.environment.files, str(broker.config.data_dir))
         self.bucket = Bucket(self._open_bucket, self.health)
+        self.claims = Claims(broker)
         self.read_ahead = ReadAhead(self.bucket, host, self._threads)
         self.open_chunks = OpenChunks(self.folder, self.read_ahead)
         self.cold_reads = ColdReads(broker.flush, host, self._threads)
@@ -102,11 +104,6 @@ class MemberArchive:
         return self._broker.environment.bucket is not None or bool(
             self._broker.config.archive.bucket
         )
-
-    @property
-    def writer(self) -> int:
-        """The number that identifies this member's uploads."""
-        return writer_of(self._broker.ledger.members.own)
 
     @contextmanager
     def open(self, chunk: Chunk, *, nowait: bool = False) -> Iterator[ChunkReader]:
@@ -196,7 +193,7 @@ class MemberArchive:
             self.health.failed("store", str(error))
             raise StoreFailed(f"cannot store a chunk: {error}") from error
         self.held.update(files)
-        failures = await self._upload([chunk for chunk, local in chunks if not local])
+        writer, failures = await self._upload([chunk for chunk, local in chunks if not local])
         names = [name for name in files if parse_name(name) not in failures]
         failure = await distribute(self._broker, names, size_bytes) if names else None
         if failure is not None and local_ids:  # Members can get an index from the bucket.
@@ -209,8 +206,7 @@ class MemberArchive:
         if len(errors) == len(chunks):
             raise next(iter(errors.values()))
         return [
-            errors.get(chunk.summary.chunk_id, 0 if local else self.writer)
-            for chunk, local in chunks
+            errors.get(chunk.summary.chunk_id, 0 if local else writer) for chunk, local in chunks
         ]
 
     async def load(self) -> None:
@@ -252,14 +248,18 @@ class MemberArchive:
         self.changed.set()
         self.changed = trio.Event()
 
-    async def _upload(self, chunks: Sequence[BuiltChunk]) -> dict[ChunkId, str]:
-        """Return the reason for each chunk that has not been uploaded."""
+    async def _upload(self, chunks: Sequence[BuiltChunk]) -> tuple[int, dict[ChunkId, str]]:
+        """Return the writer, and the reason for each chunk that has not been uploaded."""
         waiting, failures = list(chunks), dict[ChunkId, str]()
+        try:
+            writer = await self.claims.writer() if chunks else 0
+        except (OSError, StoreFailed) as error:
+            return 0, {chunk.summary.chunk_id: str(error) for chunk in chunks}
 
         async def upload_waiting() -> None:
             while waiting:
                 chunk = waiting.pop()
-                name = object_name(self.writer, chunk.summary.chunk_id)
+                name = object_name(writer, chunk.summary.chunk_id)
                 try:
                     await self.run_read(self.bucket.put, name, chunk.parts)
                 except ObjectStoreError as error:
@@ -271,7 +271,7 @@ class MemberArchive:
                 nursery.start_soon(upload_waiting)
         for chunk in waiting:
             failures[chunk.summary.chunk_id] = next(iter(failures.values()))
-        return failures
+        return writer, failures
 
     def _write(self, files: dict[str, list[bytes]], size_bytes: int) -> None:
         # With less free space than this reserve, the member would give up its leadership.

@@ -1,10 +1,9 @@
 """Gives a member access to the bucket.
 
-An object's name starts with its *writer*, a hash of the data directory id and the client address of
-the leader that uploaded it. A broker group that was restored, rescued, copied or created again has
-different writers, so it never overwrites or deletes the objects of a group with the same name.
+An object's name starts with its *writer*, a random number that the leader chooses for its term. No
+other leader uses the same names, even in a copy of the broker group.
 
-See also: `garbage` keeps track of the group's writers.
+See also: `claims` chooses the writers.
 """
 
 import re
@@ -16,7 +15,6 @@ from attrs import define, field
 
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.state.archive import ChunkId
-from dledger_py.ledger.member_info import Details
 from dledger_py.storage.chunk_format import chunk_name, parse_name
 from dledger_py.storage.object_store import (
     ObjectNotFound,
@@ -33,9 +31,9 @@ READ_PAUSE_S: Final = 1.0
 _OBJECT_NAME: Final = re.compile(r"([0-9a-f]{16})-(.*)")
 
 
-def writer_of(member: Details) -> int:
-    """Return the writer of a member's objects. It is never 0."""
-    digest = blake2b(f"{member.directory_id:x} {member.contact}".encode(), digest_size=8).digest()
+def writer_of(directory_id: int, contact: str) -> int:
+    """Return the writer that a member uses below feature level 7. It is never 0."""
+    digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
     return 1 + (int.from_bytes(digest, "big") >> 2)
 
 

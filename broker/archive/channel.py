@@ -9,7 +9,7 @@ names, separated by line feeds. A response's header is `[0]`, or `[1, reason]` a
 | 1 | read the files, starting at `offset` in the first | pieces of the first few files |
 | 2 | copy the files from the sender, durably | empty |
 | 3 | report which of the files are stored | one byte per file: 1 if it is stored |
-| 4 | list the group's writers (see `bucket`) | 8 bytes for each |
+| 4 | list the writers whose objects a member of release 0.8 may delete | empty |
 | 5 | verify the files soon, because copying them failed (feature level 7) | empty |
 
 A piece is the file's size (8 bytes, 0 if it is missing), a length (4 bytes) and that many bytes.

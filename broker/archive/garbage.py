@@ -3,8 +3,8 @@
 Invariants:
 - Only a chunk that `state.archive.is_garbage` is deleted. That condition is permanent, so a member
   with outdated state, or a former leader, cannot delete anything that is needed.
-- A dropped chunk is kept for a grace period, so that reads and backups in progress can finish.
-- Only objects from this group's `writers` are deleted.
+- The file of a dropped chunk is kept for a few seconds, so that reads and backups can finish.
+- An object is deleted only if `claims` finds that no incarnation of the group needs it.
 
 A chunk that was stored but not recorded becomes garbage when a higher id is recorded. The leader
 does not wait for that, because each failed attempt would use more disk space. It commits
@@ -18,9 +18,8 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
-from dledger_py.broker.archive.bucket import object_name, parse_object_name
+from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.errors import StoreFailed
-from dledger_py.broker.archive.writers import Writers
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.archive import AbandonChunks
@@ -34,13 +33,13 @@ CHECK_INTERVAL_S: Final = 2.0
 FILE_GRACE_S: Final = 5.0
 """How long the file of a dropped chunk is kept. It is short because the disk may be nearly full."""
 
-OBJECT_GRACE_S: Final = 60.0
-"""The time between finding an unused object and deleting it. Other members may lag this much."""
-
 LIST_INTERVAL_S: Final = 3600.0
-"""The interval at which the bucket is listed if no chunk is dropped. A former leader's upload can
-arrive at any time.
-"""
+"""The interval at which the bucket is listed, unless `archive.keep_unused_s` is short."""
+
+LISTS_PER_KEEP_TIME: Final = 4
+"""A group must renew a claim that was deleted well before the objects in it can be deleted."""
+
+RETRY_INTERVAL_S: Final = 60.0
 
 SLICE_NAMES: Final = 1024  # The number of names that are checked without yielding.
 
@@ -50,10 +49,7 @@ class GarbageCollector(SupervisedTask):
     """Deletes this member's unused files and, on the leader, the unused objects."""
 
     broker: BrokerContext
-    writers: Writers
-    _has_unused_objects: bool = field(default=True, init=False)
     _has_unrecorded_files: bool = field(default=False, init=False)
-    _unused_objects: list[str] = field(factory=list, init=False)
 
     async def work(self) -> None:
         archive = self.broker.archive
@@ -82,7 +78,6 @@ class GarbageCollector(SupervisedTask):
         for expired_id in expired_ids:
             archive.open_chunks.evict(expired_id)
             del archive.dropped_s[expired_id]
-            self._has_unused_objects = True
         garbage, has_unrecorded = [], False
         names = await archive.run_on_disk(archive.folder.names)
         for start in range(0, len(names), SLICE_NAMES):
@@ -124,50 +119,32 @@ class GarbageCollector(SupervisedTask):
             await broker.proposer.commit(command)
         except (LedgerError, StoreFailed) as error:
             log.debug("archive.not_abandoned", reason=str(error))
-        self._has_unused_objects = True
 
     async def _collect_objects_repeatedly(self) -> None:
-        broker, listed_at, checked = self.broker, float("-inf"), None
+        broker, claims = self.broker, self.broker.archive.claims
+        interval_s = min(LIST_INTERVAL_S, broker.config.archive.keep_unused_s / LISTS_PER_KEEP_TIME)
+        due_at, checked = 0.0, None
         while True:
-            is_due = self._has_unused_objects or trio.current_time() >= listed_at + LIST_INTERVAL_S
-            progress = (broker.state.archive.highest_id.term, broker.ledger.members.names)
+            epoch = (broker.ledger.view.term, broker.state.feature_level.number)
             try:
-                if broker.leadership.leads and (is_due or self._unused_objects):
-                    self._has_unused_objects = False
+                await claims.load_note()
+                if broker.leadership.leads and (epoch != checked or trio.current_time() >= due_at):
                     await self._collect_objects()
-                    listed_at = trio.current_time()
-                elif progress != checked:
-                    await self.writers.refresh()
-                    checked = progress
-            except OSError as error:
+                    due_at, checked = trio.current_time() + interval_s, epoch
+            except (OSError, StoreFailed) as error:
                 log.debug("archive.objects_not_deleted", reason=str(error))
-                self._has_unused_objects = True
-            await trio.sleep(OBJECT_GRACE_S)
+                await trio.sleep(min(RETRY_INTERVAL_S, interval_s))
+            await trio.sleep(min(CHECK_INTERVAL_S, interval_s))
 
     async def _collect_objects(self) -> None:
-        """Delete the unused objects that the last call found, and look for more."""
         archive, table = self.broker.archive, self.broker.state.archive
-        if count := len(self._unused_objects):
-            while self._unused_objects:
-                await archive.run_read(archive.bucket.delete, self._unused_objects[-1])
-                self._unused_objects.pop()
-            log.info("archive.objects_deleted", objects=count)
-        writers = await self.writers.refresh()
-        expected = {chunk.id: chunk for chunk in table.chunks.values() if chunk.in_bucket}
-        objects = await archive.run_read(archive.bucket.list)
-        for start in range(0, len(objects), SLICE_NAMES):
-            for stored in objects[start : start + SLICE_NAMES]:
-                if (parsed := parse_object_name(stored.name)) is None:
-                    continue
-                writer, chunk_id = parsed
-                chunk = expected.get(chunk_id)
-                if chunk and (chunk.writer, chunk.size_bytes) == (writer, stored.size_bytes):
-                    del expected[chunk_id]
-                elif writer in writers and table.is_garbage(chunk_id):
-                    self._unused_objects.append(stored.name)
-            await trio.lowlevel.checkpoint()
-        for chunk in expected.values():
+        survey = await archive.claims.renew()
+        for chunk in survey.missing:
             if chunk.id in table:
                 name = object_name(chunk.writer, chunk.id)
                 reason = f"the object {name} is missing or has the wrong size"
                 archive.health.found_damaged_object(chunk.id, reason)
+        for name in (*survey.old_claims, *survey.garbage):
+            await archive.run_read(archive.bucket.delete, name)
+        if survey.garbage:
+            log.info("archive.objects_deleted", objects=len(survey.garbage))

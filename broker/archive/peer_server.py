@@ -16,7 +16,6 @@ from dledger_py.broker.archive.channel import (
     encode_response,
 )
 from dledger_py.broker.archive.copying import copy_from
-from dledger_py.broker.archive.writers import Writers, encode_writers
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.frame_stream import FrameStream
@@ -35,7 +34,6 @@ class PeerServer:
     """Serves this member's archive to the other members."""
 
     broker: BrokerContext
-    writers: Writers
 
     async def serve(self, hello: Hello, stream: FrameStream) -> None:
         """Serve one connection. **Raises** PeerFrameError or OSError to close it."""
@@ -73,7 +71,7 @@ class PeerServer:
                 archive.suspects.update(dict.fromkeys(filter(None, map(parse_name, held))))
                 return b""
             case Kind.WRITERS:
-                return encode_writers(await self.writers.load())
+                return b""
 
     async def _copy(self, leader: str, names: Sequence[str]) -> None:
         archive, term = self.broker.archive, self.broker.ledger.view.term

@@ -84,6 +84,7 @@ from dledger_py.broker.state.commands.users import (
     PutPolicies,
     UpdateUser,
 )
+from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 from dledger_py.broker.state.put_messages import PutMessages, decode_put_messages
 from dledger_py.ledger.machine import is_loss_command
@@ -127,7 +128,8 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     45: TrimMessages,
     46: Subscribe,
     47: StartQueue,
-    53: GiveUpChunk,
+    48: RecordWriters,
+    49: GiveUpChunk,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -69,6 +69,9 @@ LOST_CHUNKS: Final = 7
 TOPIC_GUARDS: Final = 7
 """A deletion is declined only by changes that concern its own topic."""
 
+CLAIMS: Final = 7
+"""The group records its writers, and claims the objects that it needs in the bucket."""
+
 HIGHEST: Final = 7
 """The highest level that this build supports."""
 

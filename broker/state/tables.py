@@ -35,6 +35,7 @@ from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import Transactions
+from dledger_py.broker.state.writers import Writers
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
@@ -68,6 +69,7 @@ class Tables:
     user_quotas: UserQuotas = field(factory=UserQuotas)
     subscribers: Subscribers = field(factory=Subscribers)
     log_losses: LogLosses = field(factory=LogLosses)
+    writers: Writers = field(factory=Writers)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
 
     def put_messages(self, command: PutMessages, position: int) -> Applied:
@@ -182,6 +184,7 @@ class Tables:
             *map(list, self.user_quotas.rows()),
             *map(list, self.subscribers.rows()),
             *self.log_losses.state(),
+            *map(list, self.writers.rows()),
         ]
 
     def state_digest(self) -> bytes:

@@ -8,9 +8,10 @@ operations.
 
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from pathlib import Path
 from secrets import randbits
 from typing import TYPE_CHECKING, Any, NoReturn
 
@@ -22,7 +23,9 @@ from dledger_py.cli.output import columns, print_json, print_table, program, say
 from dledger_py.cli.progress import progress_reporter
 
 if TYPE_CHECKING:
+    from dledger_py.cli.backup_archive import BackupArchive
     from dledger_py.ledger.group_recovery import LogExtent
+    from dledger_py.storage import Identity
     from dledger_py.storage.manifest import BackupFile, Manifest
 
 COMMIT_WAIT_TIMEOUT_S = 5.0
@@ -35,6 +38,13 @@ POLL_INTERVAL_S = 0.1
 
 _json = click.option(
     "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
+)
+
+config_option = click.option(
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A broker's TOML file, whose archive settings give access to the backup's objects. "
+    "Defaults to the settings of the member that was backed up.",
 )
 
 
@@ -62,7 +72,10 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
 
     The member may be running or stopped. The backup covers the entries that were on the member's
     disk when the command started. TO must be a new or empty directory.
+
+    Objects in a bucket are not copied. The command shows the time until which they are kept.
     """
+    from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.group_recovery import members_of
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import back_up
@@ -79,13 +92,19 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
             progress=progress,
             whole=whole_log,
         )
+        archive = check_archive(_without_trailing_slash(to), None, progress)
+    damage = _incompleteness(result.missing_chunks) + (archive.problems if archive.missing else ())
     if as_json:
-        document = _as_document(to, result.manifest, _incompleteness(result.missing_chunks))
-        print_json(document | {"leftOut": result.left_out})
-    if result.missing_chunks:
-        fail(f"{to} is incomplete: {_incompleteness(result.missing_chunks)[0]}", FAILED)
+        document = _as_document(to, result.manifest, damage)
+        print_json(document | archive.as_document() | {"leftOut": result.left_out})
+    if damage:
+        fail("\n  ".join((f"{to} is incomplete: {damage[0]}", *damage[1:])), FAILED)
+    # The objects are kept whether or not this command has access to the bucket.
+    _print_warning(archive.failure or archive.warning)
     if as_json:
         return
+    if archive.summary:
+        say(archive.summary)
     if result.left_out:
         print(
             f"dledger: {result.left_out} later entries were left out because they are not known "
@@ -95,26 +114,41 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
     say(f"complete: {_summary(result.manifest)}", style="green")
 
 
-def verify_backup(directory: str, *, as_json: bool) -> NoReturn:
+def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> NoReturn:
     """Run `dledger log verify` on a backup."""
+    from dledger_py.cli.backup_archive import check_archive
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import check_backup
 
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-        result = check_backup(RealFiles(), _without_trailing_slash(directory), progress=progress)
+        path = _without_trailing_slash(directory)
+        result = check_backup(RealFiles(), path, progress=progress)
+        archive = None if result.damage else check_archive(path, config, progress)
     damage = result.damage + _incompleteness(result.missing_chunks)
+    if archive is not None:
+        damage += archive.problems
+        _print_warning(archive.warning)
     if as_json:
-        print_json(_as_document(directory, result.manifest, damage))
+        document = _as_document(directory, result.manifest, damage)
+        print_json(document | (archive.as_document() if archive else {}))
     else:
         manifest = result.manifest
         say(f"backup of {manifest.identity}, taken at {manifest.taken}")
         members = ", ".join(manifest.members) or "not recorded in the log"
         say(f"members: {members}; term {manifest.term}; committed up to {manifest.committed}")
         for line in damage:
-            say(f"DAMAGED: {line}", style="bold red")
+            label = "NOT CHECKED" if archive and line == archive.failure else "DAMAGED"
+            say(f"{label}: {line}", style="bold red")
         if not damage:
+            if archive and archive.summary:
+                say(archive.summary)
             say(f"sound: {_summary(manifest)}", style="green")
     raise click.exceptions.Exit(FAILED if damage else DONE)
+
+
+def _print_warning(warning: str | None) -> None:
+    if warning:
+        print(f"dledger: {warning}", file=sys.stderr)
 
 
 def _incompleteness(missing_chunks: tuple[str, ...]) -> tuple[str, ...]:
@@ -139,6 +173,13 @@ def _incompleteness(missing_chunks: tuple[str, ...]) -> tuple[str, ...]:
 @click.option(
     "--group", help="The broker_name of the new broker group. Defaults to the value in the backup."
 )
+@config_option
+@click.option(
+    "--accept-data-loss",
+    "accept_data_loss",
+    is_flag=True,
+    help="Restore even if archived messages are missing, or the bucket cannot be checked.",
+)
 @_json
 def restore(
     source: str,
@@ -147,18 +188,31 @@ def restore(
     members: str,
     cluster: str | None,
     group: str | None,
+    config: Path | None,
+    accept_data_loss: bool,
     as_json: bool,
 ) -> None:
     """Restore one member of a new broker group from a backup.
 
     This creates the member's data directory DIR. Run the command once for each member, with the
     same backup and the same --members value, and then start the members.
+
+    The command first looks for every archived chunk that the backup needs. It keeps the objects in
+    a bucket from being deleted, and copies them if the new group has another name.
     """
+    from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.group_recovery import restore_member
     from dledger_py.storage import RealFiles
+    from dledger_py.storage.backup import check_empty
 
     names = [name.strip() for name in members.split(",")]
     with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
+        check_empty(RealFiles(), _without_trailing_slash(directory))
+        archive = check_archive(_without_trailing_slash(source), config, progress)
+        _print_warning(archive.warning)
+        _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
+        original = archive.identity
+        archive.copy_to(cluster or original.cluster, group or original.group, progress)
         result = restore_member(
             RealFiles(),
             _without_trailing_slash(source),
@@ -171,6 +225,8 @@ def restore(
             on_file=_file_reporter("checked", as_json=as_json),
             progress=progress,
         )
+    problems = _claim_objects(archive, result.identity, directory)
+    _check_complete(problems, accept_data_loss, f"Remove {directory} before you try again")
     end = result.end
     if as_json:
         print_json(
@@ -193,6 +249,25 @@ def restore(
     for other in result.voters:
         if other != member:
             say(f"  restore {other} from the same backup, with the same --members")
+
+
+def _claim_objects(archive: "BackupArchive", identity: "Identity", directory: str) -> list[str]:
+    """Keep the objects for a restored member, and describe whatever went wrong."""
+    try:
+        return archive.claim_for(identity, _without_trailing_slash(directory))
+    except OSError as error:
+        return [f"cannot keep the backup's objects from being deleted: {error}"]
+
+
+def _check_complete(problems: Sequence[str], accept_data_loss: bool, outcome: str) -> None:
+    for problem in problems:
+        _print_warning(problem)
+    if problems and not accept_data_loss:
+        fail(
+            f"the restored group might not be able to read all its messages. {outcome}. To restore "
+            "it anyway, add --accept-data-loss",
+            FAILED,
+        )
 
 
 @click.command()
@@ -309,6 +384,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
     from dledger_py.storage.backup import BackupError, NotEmpty
     from dledger_py.storage.inspection import NoLog
     from dledger_py.storage.manifest import BadBackup
+    from dledger_py.storage.object_store import ObjectStoreError
 
     try:
         yield
@@ -318,7 +394,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
         fail(str(error), USAGE)
     except DirectoryInUse:
         fail(f"{directory} is in use by a running member; stop the member first", FAILED)
-    except (NotEmpty, BackupError, BadBackup) as error:
+    except (NotEmpty, BackupError, BadBackup, ObjectStoreError) as error:
         fail(str(error), FAILED)
     except Corrupt as error:
         fail(

@@ -8,11 +8,12 @@ import os
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.backup_commands import verify_backup
+from dledger_py.cli.backup_commands import config_option, verify_backup
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.output import columns, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
@@ -43,13 +44,15 @@ def log() -> None:
 
 @log.command()
 @_directory
+@config_option
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
-def verify(directory: str, as_json: bool) -> None:
+def verify(directory: str, config: Path | None, as_json: bool) -> None:
     """Verify all checksums of a stopped member or a backup.
 
     The command changes nothing. A data directory is "sound" if the member can start from it and its
     archive is intact. A torn tail, which is an incomplete write left by a crash, does not count as
-    damage. A backup is sound if it is complete and unmodified.
+    damage. A backup is sound if it is complete and unmodified, and the bucket has the objects that
+    it needs.
 
     The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """
@@ -58,7 +61,7 @@ def verify(directory: str, as_json: bool) -> None:
     from dledger_py.storage.inspection import inspect, inspect_archive
 
     if is_backup(RealFiles(), directory):
-        verify_backup(directory, as_json=as_json)
+        verify_backup(directory, config, as_json=as_json)
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         inspection = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
         archive_damage = inspect_archive(RealFiles(), inspection.directory, progress)

@@ -83,6 +83,9 @@ class MemoryFiles:
     def free_bytes(self, directory: str) -> int:
         return max(0, CAPACITY_BYTES - sum(map(len, tuple(self._files.values()))))
 
+    def inode(self, path: str) -> int:
+        return 0  # A copy cannot be recognised, as in an image of a disk.
+
     def lock(self, path: str) -> MemoryFile:
         return MemoryFile(path, bytearray())
 

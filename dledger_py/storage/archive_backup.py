@@ -1,7 +1,8 @@
 """Copies the archive folder into a backup, and from a backup into a data directory.
 
 Chunks never change, but a running member adds and deletes them, so a backup copies the folder in
-several passes. Objects in a bucket are not copied. All functions in this module block.
+several passes. Objects in a bucket are not copied, but the note that names the bucket is. All
+functions in this module block.
 
 See also: `backup` decides when to copy.
 """
@@ -12,8 +13,9 @@ from hashlib import sha256
 
 from attrs import define, field
 
-from dledger_py.runtime.progress import ProgressReporter
+from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.archive_folder import ARCHIVE_NAME, MISSING_NAME, ArchiveFolder
+from dledger_py.storage.bucket_note import NOTE_NAME
 from dledger_py.storage.chunk_format import CorruptChunk, parse_name
 from dledger_py.storage.formats import Corrupt
 from dledger_py.storage.manifest import BackupFile, Manifest
@@ -50,6 +52,8 @@ class ArchiveBackup:
             self._target.write_lines(MISSING_NAME, missing)
             content = "".join(f"{name}\n" for name in missing).encode()
             files.append(_describe(MISSING_NAME, len(content), sha256(content).hexdigest()))
+        with suppress(FileNotFoundError):
+            files.append(_copy_file(self._source, self._target, NOTE_NAME, SILENT))
         if self._copied:
             self._target.sync()
         return files
@@ -72,12 +76,18 @@ class ArchiveBackup:
 def restore_archive(
     backup: ArchiveFolder, manifest: Manifest, target: ArchiveFolder, progress: ProgressReporter
 ) -> None:
-    """Durably copy the chunks and indexes of a verified backup."""
-    names = (file.name.removeprefix(f"{ARCHIVE_NAME}/") for file in manifest.files)
-    if chunk_names := list(filter(parse_name, names)):
-        progress.begin("restoring the archive", backup.size_bytes(chunk_names))
-        for name in chunk_names:
+    """Durably copy the chunks, the indexes and the bucket's note from a verified backup."""
+    names = [name for name in archive_files(manifest) if name != MISSING_NAME]
+    if names:
+        progress.begin("restoring the archive", backup.size_bytes(names))
+        for name in names:
             _copy_file(backup, target, name, progress)
+
+
+def archive_files(manifest: Manifest) -> list[str]:
+    """Return the names of the files in a backup's archive folder."""
+    paths = (file.name.partition("/") for file in manifest.files)
+    return [name for folder, _, name in paths if folder == ARCHIVE_NAME]
 
 
 def _copy_file(

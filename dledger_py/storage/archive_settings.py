@@ -56,6 +56,11 @@ class ArchiveSettings:
     )
     timeout_s: int = setting(10, doc="the time limit for a request other than an upload, in s")
     upload_timeout_s: int = setting(120, doc="the time limit for uploading one chunk, in s")
+    keep_unused_s: int = setting(
+        7 * 86_400,
+        doc="how long an object stays in the bucket after it has expired or was replaced, in s; a "
+        "backup can be restored for this long",
+    )
 
     def __attrs_post_init__(self) -> None:
         if self.bucket and not _BUCKET.fullmatch(self.bucket):

@@ -211,6 +211,9 @@ class FaultyFiles:
             return FREE_BYTES
         return max(0, self.capacity_bytes - self.used_bytes)
 
+    def inode(self, path: str) -> int:
+        return 0  # A copy cannot be recognised, as in an image of a disk.
+
     def lock(self, path: str) -> FaultyLock:
         if path in self._locks:
             raise DirectoryInUse(f"{path} is locked: another process is using this directory")

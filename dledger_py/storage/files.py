@@ -97,6 +97,10 @@ class FileSystem(Protocol):
         """Return the free space on the directory's file system. **Raises** OSError on failure."""
         ...
 
+    def inode(self, path: str) -> int:
+        """Return a number that a file keeps when it is renamed, but that a copy does not get."""
+        ...
+
     def lock(self, path: str) -> Lock:
         """Lock the file at `path` without waiting, creating the file if necessary.
 
@@ -158,6 +162,9 @@ class RealFiles:
 
     def free_bytes(self, directory: str) -> int:
         return shutil.disk_usage(directory).free
+
+    def inode(self, path: str) -> int:
+        return os.stat(path).st_ino
 
     def lock(self, path: str) -> RealLock:
         fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)

@@ -13,6 +13,7 @@ from typing import Literal
 from attrs import define, field
 
 from dledger_py.storage.object_store import (
+    ObjectExists,
     ObjectNotFound,
     ObjectStoreDenied,
     ObjectStoreError,
@@ -70,7 +71,10 @@ class MemoryStore:
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
         with self._request("put", check_name(name)) as fault:
-            self._change(name, b"".join(parts), fault)
+            content = b"".join(parts)
+            if self.objects.get(name, content) != content:
+                raise ObjectExists(f"{self.location}/{name} exists with other content")
+            self._change(name, content, fault)
 
     def read(self, name: str, start: int, size: int) -> bytes:
         with self._request("read", check_name(name)) as fault:
@@ -105,7 +109,7 @@ class MemoryStore:
         elif content is None:
             self.objects.pop(name, None)
         else:
-            self.objects[name] = content
+            self.objects.setdefault(name, content)
 
     @contextmanager
     def _request(self, operation: Operation, name: str) -> Iterator[Fault | None]:

@@ -4,6 +4,7 @@ Every implementation follows these rules:
 - All methods are thread-safe and **block**, so the event loop must call them in a worker thread.
 - An object appears completely or not at all. When `put` returns, the object is durable, and `read`
   and `list` see it.
+- An object is never replaced.
 - Every failure is an `ObjectStoreError`, whose text contains no credentials.
 - Names consist of letters, digits, `.`, `_` and `-`. The store is flat.
 
@@ -20,18 +21,24 @@ from attrs import frozen
 from dledger_py.storage.file_writer import TEMPORARY_SUFFIX, write_file
 from dledger_py.storage.files import FileSystem
 
+READ_BYTES: Final = 8 << 20  # One request can read this much within its time limit.
+
 _NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 
 
 class ObjectStoreError(OSError):
     """An indefinite error: a `put` or a `delete` may have taken effect, or may still do so.
 
-    Repeating the call is safe, provided that a name is only ever used for the same content.
+    Repeating the call is safe.
     """
 
 
 class ObjectNotFound(ObjectStoreError):
     """A refusal: the store responded that the object does not exist."""
+
+
+class ObjectExists(ObjectStoreError):
+    """A refusal: an object with this name and other content exists."""
 
 
 class ObjectStoreDenied(ObjectStoreError):
@@ -55,7 +62,10 @@ class ObjectStore(Protocol):
         ...
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
-        """Store the concatenated parts, replacing any object of this name."""
+        """Store the concatenated parts, unless the object exists with the same content.
+
+        **Raises** `ObjectExists` if it has other content.
+        """
         ...
 
     def read(self, name: str, start: int, size: int) -> bytes:
@@ -75,6 +85,23 @@ class ObjectStore(Protocol):
         ...
 
 
+def read_parts(store: ObjectStore, name: str, size_bytes: int) -> Iterator[bytes]:
+    """Yield the content of a whole object."""
+    for start in range(0, size_bytes, READ_BYTES):
+        yield store.read(name, start, min(READ_BYTES, size_bytes - start))
+
+
+def is_stored(store: ObjectStore, name: str, content: bytes) -> bool:
+    """Check whether an object exists. **Raises** `ObjectExists` if it has other content."""
+    try:
+        size_bytes = store.size(name)
+    except ObjectNotFound:
+        return False
+    if size_bytes != len(content) or b"".join(read_parts(store, name, size_bytes)) != content:
+        raise ObjectExists(f"cannot write {store.location}/{name}: it exists with other content")
+    return True
+
+
 def is_name(name: str) -> bool:
     """Check whether an object can have this name."""
     return _NAME.fullmatch(name) is not None and not name.endswith(TEMPORARY_SUFFIX)
@@ -92,7 +119,10 @@ def check_name(name: str) -> str:
 
 @frozen(eq=False)
 class FolderStore:
-    """An `ObjectStore` that keeps each object in a file. The first `put` creates the folder."""
+    """An `ObjectStore` that keeps each object in a file. The first `put` creates the folder.
+
+    Only one `put` may be in progress for each name.
+    """
 
     files: FileSystem
     directory: str
@@ -102,7 +132,8 @@ class FolderStore:
         return self.directory
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
-        check_name(name)
+        if is_stored(self, name, b"".join(parts)):
+            return
         try:
             self.files.make_directory(self.directory)
             write_file(self.files, self.directory, name, parts)

@@ -8,7 +8,9 @@ Invariants:
    receives explicit credentials, because it would fall back to the instance metadata service.
 3. *An object is uploaded with one request.* A failed multipart upload would leave parts that are
    billed but not listed.
-4. Every request has a time limit and a few retries. The caller retries for longer.
+4. *An upload is conditional.* Some servers ignore or reject the condition, so the store also looks
+   for the object first.
+5. Every request has a time limit and a few retries. The caller retries for longer.
 
 See also: docs/operations/object-storage.md lists the assumptions about S3 and their sources.
 """
@@ -22,7 +24,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from dledger_py.storage.archive_settings import ArchiveSettings, Credentials, read_credentials
 from dledger_py.storage.object_store import (
@@ -33,6 +35,7 @@ from dledger_py.storage.object_store import (
     StoredObject,
     check_name,
     is_name,
+    is_stored,
 )
 
 if TYPE_CHECKING:
@@ -58,6 +61,14 @@ _CAUSES: Final = {
     "connection reset|broken pipe|incomplete": "the connection was lost",
     "unreachable": "the host is unreachable",
 }
+
+
+class _ConditionFailed(ObjectStoreError):
+    """A refusal: the object exists, or another request is writing it."""
+
+
+class _NotImplemented(ObjectStoreError):
+    """A refusal: the server does not support a header of the request."""
 
 
 def open_bucket(
@@ -96,15 +107,29 @@ class S3Store:
         self._environ = environ
         self._ca = _read_ca(settings.ca_file)
         self._lock = threading.Lock()
+        self._supports_conditions = True
         self._credentials: Credentials | None = None
         self._clients: dict[int, Client] = {}  # The library sets the time limit per client.
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
         content = b"".join(parts)
+        if is_stored(self, name, content):
+            return
+        try:
+            self._upload(name, content, "create" if self._supports_conditions else "overwrite")
+        except _NotImplemented:
+            self._upload(name, content, "overwrite")
+            self._supports_conditions = False
+        except _ConditionFailed:
+            # The library may have repeated a request whose response was lost.
+            if not is_stored(self, name, content):
+                raise
+
+    def _upload(self, name: str, content: bytes, mode: Literal["create", "overwrite"]) -> None:
         self._request(
             "write",
-            check_name(name),
-            lambda client: client.put(name, content, use_multipart=False),
+            name,
+            lambda client: client.put(name, content, mode=mode, use_multipart=False),
             timeout_s=self._settings.upload_timeout_s,
         )
 
@@ -173,7 +198,11 @@ class S3Store:
 
         settings = self._settings
         # The library also reads AWS_* variables, and these values take precedence over them.
-        config: S3Config = {"skip_signature": False, "disable_bulk_delete": True}
+        config: S3Config = {
+            "skip_signature": False,
+            "disable_bulk_delete": True,
+            "conditional_put": "etag",
+        }
         options: ClientConfig = {
             "timeout": timedelta(seconds=timeout_s),
             "connect_timeout": timedelta(seconds=min(timeout_s, CONNECT_TIMEOUT_S)),
@@ -236,6 +265,10 @@ def _translate(error: Exception, failure: str, *, is_object: bool) -> ObjectStor
         return ObjectStoreDenied(
             f"{failure}: {response}; check the credentials, their permissions and the clock"
         )
+    if status in ("409", "412"):
+        return _ConditionFailed(f"{failure}: {response}")
+    if status == "501" or code == "NotImplemented":
+        return _NotImplemented(f"{failure}: {response}")
     if status or code:
         return ObjectStoreError(f"{failure}: {response}")
     for pattern, cause in _CAUSES.items():

@@ -10,7 +10,7 @@ import trio
 from attrs import define, evolve
 
 from dledger_py.broker.archive import channel, garbage, membership, repair
-from dledger_py.broker.archive.bucket import object_name
+from dledger_py.broker.archive.bucket import object_name, parse_object_name
 from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.environment import Environment
@@ -23,6 +23,7 @@ from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.group_recovery import members_of, restore_member
 from dledger_py.ledger.peer_frames import PeerFrameError
 from dledger_py.storage import RealFiles
+from dledger_py.storage.archive_settings import ArchiveSettings
 from dledger_py.storage.backup import back_up
 from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run, chunk_name, index_name
 from dledger_py.storage.memory_store import Fault, MemoryStore
@@ -37,7 +38,6 @@ def short_intervals(monkeypatch):
     for module, name in (
         (garbage, "CHECK_INTERVAL_S"),
         (garbage, "FILE_GRACE_S"),
-        (garbage, "OBJECT_GRACE_S"),
         (repair, "CHECK_INTERVAL_S"),
         (repair, "RETRY_INTERVAL_MAX_S"),
         (repair, "OBJECT_CHECK_INTERVAL_S"),
@@ -213,13 +213,15 @@ async def test_the_scrubber_reports_damage_that_nobody_reads(tmp_path, monkeypat
 
 async def test_failures_of_the_bucket_are_reported_and_its_orphans_are_deleted(tmp_path):
     bucket = MemoryStore()
-    async with running(tmp_path, 1, bucket) as (group, leader):
+    settings = ArchiveSettings(keep_unused_s=1)
+    async with running(tmp_path, 1, bucket, archive=settings) as (group, leader):
+        await leader.broker.context.archive.claims.writer()
         bucket.fail_next("put", Fault.RESPONSE_LOST)
         with pytest.raises(StoreFailed, match="injected"):
             await record(leader, 10, local=False)
-        assert bucket.objects
+        (orphan,) = filter(parse_object_name, bucket.objects)
         assert "injected" in health(leader).failure()
-        await group.wait_until(lambda: not bucket.objects)
+        await group.wait_until(lambda: orphan not in bucket.objects)
 
         (chunk,) = await record(leader, 1000, local=False)
         name = object_name(chunk.writer, chunk.id)
@@ -277,11 +279,11 @@ async def test_a_hanging_bucket_takes_no_common_thread_and_does_not_delay_a_shut
         released.set()
 
 
-async def test_a_restored_group_has_the_archive_and_deletes_only_its_own_objects(tmp_path):
+async def test_a_restored_group_has_the_archive(tmp_path):
     bucket = MemoryStore()
     original, restored, backup = tmp_path / "original", tmp_path / "restored", tmp_path / "backup"
     original.mkdir()
-    async with running(original, 1, bucket) as (group, leader):
+    async with running(original, 1, bucket) as (_group, leader):
         (local,) = await record(leader, 100)
         (remote,) = await record(leader, 200, local=False)
     back_up(RealFiles(), f"{original}/n0", str(backup), taken="", members_of=members_of, whole=True)
@@ -296,12 +298,8 @@ async def test_a_restored_group_has_the_archive_and_deletes_only_its_own_objects
         group=None,
         random_bits=Random(1).getrandbits,
     )
-    async with running(restored, 1, bucket) as (group, leader):
+    async with running(restored, 1, bucket) as (_group, leader):
         assert [content(100), content(200)] == [read(leader, local), read(leader, remote)]
-        await drop(leader, remote)
-        await drop(leader, *await record(leader, 300, local=False))
-        await group.wait_until(lambda: len(bucket.objects) < 2)
-        assert [object_name(remote.writer, remote.id)] == list(bucket.objects)
 
 
 @pytest.mark.parametrize(

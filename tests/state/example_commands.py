@@ -61,6 +61,7 @@ from dledger_py.broker.state.commands.transactions import (
     Verdict,
 )
 from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages
+from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
@@ -317,7 +318,10 @@ EXAMPLES: dict[str, Command] = {
         stamped_ms=1_700_000_000_000, rules_version=1, queues=(("bills", 0, 5),)
     ),
     "39-abandon-chunks": AbandonChunks(stamped_ms=1_700_000_000_000, up_to=ChunkId(7, 300)),
-    "53-give-up-chunk": GiveUpChunk(
+    "48-record-writers": RecordWriters(
+        stamped_ms=1_700_000_000_000, added=((1 << 61, 7),), removed=(5,)
+    ),
+    "49-give-up-chunk": GiveUpChunk(
         stamped_ms=1_700_000_000_000, chunk_id=ChunkId(2, 7), lost_halves=((3, 5),)
     ),
     "45-trim-messages": TrimMessages(
@@ -613,6 +617,12 @@ _archiving = st.one_of(
         dropped=_chunk_id_lists,
     ),
     st.builds(AbandonChunks, stamped_ms=_times, up_to=_chunk_ids),
+    st.builds(
+        RecordWriters,
+        stamped_ms=_times,
+        added=st.lists(st.tuples(_small, _small), max_size=2).map(tuple),
+        removed=st.lists(_small, max_size=2).map(tuple),
+    ),
     st.builds(GiveUpChunk, stamped_ms=_times, chunk_id=_chunk_ids, remainder=st.none() | _chunks),
     st.builds(RecordChunk, stamped_ms=_times, chunk=_chunks, replaces=_chunk_id_lists),
     st.builds(DropChunks, stamped_ms=_times, rules_version=st.just(0), chunks=_chunk_id_lists),

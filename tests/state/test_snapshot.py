@@ -155,6 +155,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=7)),
             encode_command(EXAMPLES["46-subscribe"]),
+            encode_command(EXAMPLES["48-record-writers"]),
             encode_put_messages(1_700_000_004_000, waiting),
             encode_move(evolve(MOVE, first_offset=4, next_offset=5, recalls_seen=100), []),
         ]
@@ -338,6 +339,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "user_quotas",
                 "subscribers",
                 "log_losses",
+                "writers",
             ),
         },
         Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.

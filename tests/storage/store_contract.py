@@ -4,15 +4,18 @@ from random import Random
 
 import pytest
 
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStore, StoredObject
+from dledger_py.storage.object_store import ObjectExists, ObjectNotFound, ObjectStore, StoredObject
 
 
 def check_contract(store: ObjectStore) -> None:
     """Check an empty store."""
     large = Random(1).randbytes(6 << 20)  # S3 clients use several requests above 5 MiB.
     assert store.list() == []
-    store.put("b.chunk", [b"replaced"])
     store.put("b.chunk", [b"0123", b"", b"456789"])
+    store.put("b.chunk", [b"0123456789"])
+    for other in (b"012345678", b"9876543210"):
+        with pytest.raises(ObjectExists, match="other content"):
+            store.put("b.chunk", [other])
     store.put("a", [large[:100], large[100:]])
 
     assert store.list() == [

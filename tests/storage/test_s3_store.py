@@ -50,6 +50,10 @@ class Handler(BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
 
+    def do_HEAD(self) -> None:
+        self.send_response(404)
+        self.end_headers()
+
     do_GET = do_POST = do_DELETE = do_PUT
 
     def log_message(self, *arguments: object) -> None:

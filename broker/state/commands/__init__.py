@@ -11,6 +11,7 @@
     users               create, update and delete users and their policies
     quotas              change the quotas of users
     archive             record and drop chunks, and expire messages
+    writers             record the numbers that name the group's objects in the bucket
     trims               archive and delete messages, after checking what is still needed
     lost_chunks         give up a chunk that cannot be read
     losses              leave gaps in the offsets and positions after the log has lost entries

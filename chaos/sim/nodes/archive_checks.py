@@ -1,9 +1,10 @@
 """Checks the archive's files and objects against the replicated table of chunks.
 
 - W21: When a chunk is recorded, it is durable on a majority of the voters or in the bucket. It is
-  not deleted while it is recorded, or while it can still be recorded.
+  not deleted while it is recorded, or while it can still be recorded. Its object stays for the
+  configured time after it was dropped, and for good if another incarnation has claimed it.
 - W22: After healing, every member has an intact copy of each recorded chunk or of its index, and no
-  file or object remains that can never be recorded.
+  file or unclaimed object remains that can never be recorded. Old claims are deleted.
 
 Copies are compared byte for byte with the first copy that was complete. `archive_history` checks
 W18 and W19, `archive_clients` checks W20, and `bucket` checks W23.
@@ -15,15 +16,17 @@ import re
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import takewhile
+from math import inf
 
 from attrs import define, field
 
 from chaos.sim.nodes.archive_churn import Churn
 from chaos.sim.nodes.archive_history import COMPACTED
-from chaos.sim.nodes.bucket import Bucket
+from chaos.sim.nodes.bucket import KEEP_UNUSED_S, Bucket
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.members import Member
 from dledger_py.broker.archive.bucket import object_name
+from dledger_py.broker.archive.claim_format import Claim, claim_name, encode_claim, parse_claim_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.storage.chunk_format import (
@@ -34,6 +37,8 @@ from dledger_py.storage.chunk_format import (
 )
 from dledger_py.storage.chunks import BytesSource, ChunkReader
 from dledger_py.storage.file_writer import TEMPORARY_SUFFIX
+
+CLOCK_ERROR_S = 1.0  # The members measure the time with the group time.
 
 _CHUNK_ID = re.compile(r"(\d{20})-(\d{20})\.")
 
@@ -67,8 +72,12 @@ class ArchiveChecks:
     _contents: dict[ChunkId, bytes] = field(factory=dict)
     _highest_id: ChunkId = ChunkId(0, 0)
     _applied_index: int = 0
+    _dropped_s: dict[ChunkId, float] = field(factory=dict)
+    _claimed: str | None = None
+    """The object that another incarnation of the group needs."""
 
     def __attrs_post_init__(self) -> None:
+        self.bucket.on_delete = self._check_deletion
         for member in self.members.values():
             member.machine.disk.observers.append(partial(self._check_change, member))
 
@@ -94,6 +103,8 @@ class ArchiveChecks:
         self._applied_index = context.ledger.applied_index
         self.churn.check(context.state)
         table = context.state.archive
+        dropped = self._current.difference(table.chunks)
+        self._dropped_s |= dict.fromkeys(dropped, member.machine.agenda.now)
         self._current = set(table.chunks)
         for chunk_id in takewhile(lambda other: other > self._highest_id, reversed(table.chunks)):
             self.recorded[chunk_id] = table.chunks[chunk_id]
@@ -104,6 +115,10 @@ class ArchiveChecks:
         if chunk.in_bucket:
             if not self._is_intact(chunk, self._object_of(chunk)):
                 raise Violation(f"W21: chunk {chunk.id} was recorded before it was in the bucket")
+            if self._claimed is None and chunk.topic == COMPACTED:
+                self._claimed = object_name(chunk.writer, chunk.id)
+                claim = Claim(author="a restored group", needed=frozenset([self._claimed]))
+                self.bucket.store.objects[claim_name(1)] = encode_claim(claim)
             return
         holders = [
             member.name
@@ -124,6 +139,17 @@ class ArchiveChecks:
             self.fail(Violation(f"W21: {member.name} deleted the recorded chunk {chunk_id}"))
         elif chunk_id is not None and chunk_id > self._highest_id:
             self.fail(Violation(f"W21: {member.name} deleted {chunk_id}, which may be recorded"))
+
+    def _check_deletion(self, name: str) -> None:
+        now_s = next(iter(self.members.values())).machine.agenda.now
+        if name in (self._claimed, claim_name(1)):
+            self.fail(Violation(f"W21: {name} was deleted, although another group needs it"))
+        elif (chunk_id := id_of(name)) is None:
+            return
+        elif chunk_id in self._current or chunk_id > self._highest_id:
+            self.fail(Violation(f"W21: the object of {chunk_id} was deleted, but may be needed"))
+        elif now_s - self._dropped_s.get(chunk_id, -inf) < KEEP_UNUSED_S - CLOCK_ERROR_S:
+            self.fail(Violation(f"W21: the object of {chunk_id} was deleted too early"))
 
     def _is_intact(self, chunk: Chunk, content: bytes | None) -> bool:
         if content is not None and chunk.id not in self._contents:
@@ -150,7 +176,10 @@ class ArchiveChecks:
                 elif not self._has_copy(member, chunk):
                     yield f"{member.name} has no intact copy of chunk {chunk.id}"
             yield from _orphans(member.name, table, member.machine.disk.names(folder_of(member)))
-            yield from _orphans("the bucket", table, sorted(self.bucket.store.objects))
+            objects = sorted(self.bucket.store.objects.keys() - {self._claimed, claim_name(1)})
+            yield from _orphans("the bucket", table, objects)
+            if len(claims := list(filter(parse_claim_name, objects))) > 2:
+                yield f"the bucket still has {len(claims)} claims of the group"
 
     def _has_copy(self, member: Member, chunk: Chunk) -> bool:
         if not chunk.in_bucket:

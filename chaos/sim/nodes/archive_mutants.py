@@ -13,8 +13,9 @@ from chaos.sim.nodes.archive_history import POPPED
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.world import Workload
-from dledger_py.broker.archive import archive, compaction
+from dledger_py.broker.archive import archive, claims, compaction
 from dledger_py.broker.archive.bucket import Bucket
+from dledger_py.broker.archive.claim_format import Claim
 from dledger_py.broker.archive.compaction import NewestOffsets
 from dledger_py.broker.archive.repair import Repair
 from dledger_py.broker.archive.rewriter import Rewriter
@@ -43,6 +44,7 @@ class ArchiveMutant(Mutant):
 
 original_run_step, original_pending = Archiver._run_step, needs.pending_ranges
 original_put, original_subscribers = Bucket.put, Rules._subscribers
+original_find_unused = claims._find_unused
 
 
 async def trim_before_recording(self: Archiver, cuts: Any, topics: Sequence[Any], *end: Any) -> Any:
@@ -81,6 +83,10 @@ def put_and_ignore_errors(self: Bucket, name: str, parts: Sequence[bytes]) -> No
     """Treat an upload with an unknown outcome as successful."""
     with suppress(ObjectStoreError):
         original_put(self, name, parts)
+
+
+def keep_for_no_time(listing: Any, own: Any, writers: Any, now_ms: int, _keep_ms: int) -> Any:
+    return original_find_unused(listing, own, writers, now_ms, 0)
 
 
 def add_oldest(self: NewestOffsets, runs: Iterable[Run]) -> None:
@@ -201,6 +207,18 @@ MUTANTS = (
         "W18|W22",
         (Repair, "_fetch_missing", do_nothing),
         faults=tuple(_fault("lost chunk", "n1", at_s=at_s) for at_s in (9, 10, 11)),
+    ),
+    _mutant(
+        "an unused object is deleted immediately",
+        "W21",
+        (claims, "_find_unused", keep_for_no_time),
+        workload=Workload.BUCKET,
+    ),
+    _mutant(
+        "the claim of another group is ignored",
+        "W21",
+        (Claim, "keeps", lambda *_args: False),
+        workload=Workload.BUCKET,
     ),
     _mutant("nothing is ever compacted", "W24", (Rewriter, "run", do_nothing)),
 )

@@ -31,8 +31,6 @@ SHORT_INTERVALS: tuple[Patch, ...] = (
     (retention, "CHECK_INTERVAL_S", 2.0),
     (garbage, "CHECK_INTERVAL_S", 1.0),
     (garbage, "FILE_GRACE_S", 1.0),
-    (garbage, "OBJECT_GRACE_S", 2.0),
-    (garbage, "LIST_INTERVAL_S", 10.0),
     (repair, "SCRUB_INTERVAL_S", 15.0),
     (rewriter, "RETRY_INTERVAL_S", 3.0),
 )

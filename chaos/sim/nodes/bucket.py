@@ -15,6 +15,9 @@ from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.storage.memory_store import Fault, MemoryStore, Operation
 
+KEEP_UNUSED_S = 6
+"""How long the members keep unused objects. They list the bucket four times as often."""
+
 LATENCY_S = (0.005, 0.05)
 LATE_ARRIVAL_S = (0.1, 8.0)
 """How long after its error a delayed request takes effect."""
@@ -31,6 +34,7 @@ class Bucket:
     failure_probability: float = 0.0
     hangs_until_s: float = 0.0
     failures: int = 0
+    on_delete: Callable[[str], None] = lambda _name: None
 
     def __attrs_post_init__(self) -> None:
         self.store.choose_fault = self._choose_fault
@@ -47,6 +51,8 @@ class Bucket:
         if process.blocked_s is None:
             self.fail(Violation(f"W23: {member.name} blocked its event loop to {operation} {name}"))
             return None
+        if operation == "delete":
+            self.on_delete(name)
         hang_s = max(0.0, self.hangs_until_s - agenda.now)
         process.blocked_s += hang_s + self.random.uniform(*LATENCY_S)
         if self.random.random() >= (0.5 if hang_s else self.failure_probability):

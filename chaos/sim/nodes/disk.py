@@ -71,6 +71,9 @@ class ProcessFiles:
         self._check_alive()
         return self._disk.free_bytes(directory)
 
+    def inode(self, path: str) -> int:
+        return self._disk.inode(path)
+
     def lock(self, path: str) -> FaultyLock:
         self._check_alive()
         return self._disk.lock(path)

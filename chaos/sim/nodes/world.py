@@ -26,6 +26,7 @@ from attrs import define, evolve, field
 from chaos.checkers import messages, sequences
 from chaos.recorder import Recorder
 from chaos.sim.nodes.archive_run import ArchiveRun
+from chaos.sim.nodes.bucket import KEEP_UNUSED_S
 from chaos.sim.nodes.checks import Checks
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import EventLog, Violation
@@ -50,6 +51,7 @@ from chaos.verdict import Checker
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
 from dledger_py.ledger.machine import RoleView
+from dledger_py.storage.archive_settings import ArchiveSettings
 
 RECOVERY_TIMEOUT_S = 10.0
 """A healed cluster must respond to a send within this time."""
@@ -193,6 +195,8 @@ class World:
             self.archive = ArchiveRun(self.members, self.clients[1], self.seed, self._fail)
             for member in self.members.values() if self.workload is Workload.BUCKET else ():
                 member.bucket = self.archive.bucket.store
+                archive_settings = ArchiveSettings(keep_unused_s=KEEP_UNUSED_S)
+                member.config = evolve(member.config, archive=archive_settings)
 
     @property
     def _is_trimmed(self) -> bool:
