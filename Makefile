@@ -179,7 +179,7 @@ bench-work-queues: $(READY)  ## Measure order per key, priorities and lite topic
 	$(if $(WITH),$(BIN)/python -m bench.versus $(WITH) --loads pops --flush $(FLUSH) --rounds 5)
 	$(BIN)/python -m bench.work_queues $(LOAD) --flush $(FLUSH) $(if $(SCALE),--scale $(SCALE))
 
-bench-archive: $(READY)  ## Measure the archive against its goals (needs cc). Options: LOAD=sends, reads or history; GB="1 10", FLUSH, WITH=../other
+bench-archive: $(READY)  ## Measure the archive against its goals (needs cc). Options: LOAD=sends, reads, history or downloads (needs WEED); GB="1 10", FLUSH, WITH=../other
 	$(if $(WITH),$(BIN)/python -m bench.versus $(WITH) --flush $(FLUSH) --rounds 5)
 	$(BIN)/python -m bench.archive $(LOAD) --flush $(FLUSH) $(if $(GB),--gb $(GB))
 

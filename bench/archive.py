@@ -1,13 +1,16 @@
 """`python -m bench.archive`: measure the cost of the archive against its goals.
 
-    python -m bench.archive                        # all three loads, in about three minutes
+    python -m bench.archive                        # all four loads, in about ten minutes
     python -m bench.archive history --gb 1 10      # the goal's sizes; needs 35 GB of free space
+    python -m bench.archive downloads --queues 16  # needs SeaweedFS, on PATH or in $WEED
     python -m bench.archive --set archive.bucket=… # more settings for the archiving cluster
 
 docs/performance.md describes the method.
 """
 
 import argparse
+import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -21,13 +24,18 @@ from typing import Final
 import trio
 from attrs import frozen
 
-from bench.peers.measure import rss_mb
+from bench.peers.measure import anonymous_mb, rss_mb
 from bench.peers.peer import PeerFailed, PeerMissing, wait_until
 from bench.peers.workloads import build_generator
+from bench.replay import MESSAGES, REPLAYS, CountingRelay, Replay
 from bench.scale import START_TIMEOUT_S, Bench, Row, for_all_nodes, log_size_bytes
+from dledger_py.admin import retention
+from dledger_py.client import connect
 from dledger_py.client.errors import ClientError
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.runtime import logs
+from tests.archive.seaweed import HOST, open_seaweed
 
 TOPIC: Final = "History"
 QUEUES: Final = 4
@@ -41,6 +49,7 @@ ROUND_MESSAGES: Final = 100_000  # A round must be longer than it takes to write
 WARM_UP_ROUNDS: Final = 2
 FILL_STEP_MESSAGES: Final = 500_000
 RESTARTS: Final = 3
+QUEUE_COUNTS: Final = (1, 4, 16, 64, 256)  # The topics whose downloads are counted.
 
 
 @frozen(kw_only=True)
@@ -134,11 +143,79 @@ async def history(run: Run) -> None:
         _judge(f"{name} changes by {growth:+.0%} (goal: at most +20%)", is_met=growth <= 0.2)
 
 
-async def _create_topic(cluster: LocalCluster, rule: str) -> None:
+async def downloads(run: Run) -> None:
+    """Count the bytes and the requests with which one member replays a topic from a bucket."""
+    if not shutil.which(os.environ.get("WEED", "weed")):
+        _report("downloads: skipped, because SeaweedFS was not found (set WEED)")
+        return
+    with tempfile.TemporaryDirectory(prefix="dledger-", dir=run.options.scratch) as folder:
+        async with open_seaweed(Path(folder, "seaweed")) as seaweed, trio.open_nursery() as nursery:
+            relay = CountingRelay(seaweed.ports["s3.port"])
+            listeners = await trio.open_tcp_listeners(0, host=HOST)
+            nursery.start_soon(trio.serve_listeners, relay.serve, listeners)
+            endpoint = f"http://{HOST}:{listeners[0].socket.getsockname()[1]}"
+            bucket = seaweed.settings | {"endpoint": endpoint}
+            ratios = []
+            for queues in run.options.queues:
+                settings = {f"archive.{key}": value for key, value in bucket.items()} | {
+                    "cluster_id": f"queues-{queues}",
+                    "retention_bytes": str(LOG_BYTES),
+                }
+                directory = Path(folder, str(queues))
+                cluster = LocalCluster(directory, nodes=1, flush="async", settings=settings)
+                async with cluster.running():
+                    bench = Bench(cluster=cluster, generator=run.generator)
+                    ratios += await _count_downloads(bench, relay, queues)
+            nursery.cancel_scope.cancel()
+    ratio = max(ratios)
+    _judge(f"at most {ratio:.2f} times the data (goal: at most 1.5)", is_met=ratio <= 1.5)
+
+
+async def _count_downloads(bench: Bench, relay: CountingRelay, queues: int) -> list[float]:
+    """Archive a topic, and return how many times its size each replay downloads."""
+    cluster, (node,) = bench.cluster, bench.cluster.members
+
+    @asynccontextmanager
+    async def open_replay() -> AsyncIterator[Replay]:
+        await cluster.wait_leader(timeout_s=START_TIMEOUT_S)
+        host, _, port = cluster.members[node].address.rpartition(":")
+        async with (
+            connect(cluster.namesrv_address) as client,
+            open_connection(host, int(port)) as connection,
+        ):
+            yield Replay(client=client, connection=connection, topic=TOPIC, queues=queues)
+
+    async def is_archived() -> bool:
+        await bench.load("send", "Filler", "--body-bytes", 16 << 10, "--count", 1024)
+        return await stored("archive_messages") == MESSAGES
+
+    async def stored(name: str) -> int:
+        return int(getattr((await retention.status(cluster.admin(), TOPIC))[0].storage, name))
+
+    await _create_topic(cluster, "+reserve.mode=forever", queues)
+    async with open_replay() as replay:
+        await replay.fill(bytes(BODY_BYTES))
+    await wait_until(is_archived, what="archiving", explain=str, timeout_s=START_TIMEOUT_S)
+    data_bytes, ratios = await stored("archive_bytes"), []
+    for name, consume in REPLAYS.items():
+        await _restart(bench)  # This empties the cache.
+        async with open_replay() as replay:
+            relay.requests = relay.received_bytes = 0
+            await consume(replay)
+        ratios.append(relay.received_bytes / data_bytes)
+        _report(
+            f"{queues} queues, {name}: {ratios[-1]:.2f} times {data_bytes / 2**20:.0f} MiB "
+            f"in {relay.requests:,} requests  RSS {bench.memory()}, "
+            f"of which {anonymous_mb(bench.pids[0]):.0f} MB are not mapped files"
+        )
+    return ratios
+
+
+async def _create_topic(cluster: LocalCluster, rule: str, queues: int = QUEUES) -> None:
     async def is_created() -> bool:
         try:  # A rule is rejected until the group has raised its feature level.
             await cluster.admin().update_topic(
-                TOPIC, read_queues=QUEUES, write_queues=QUEUES, attributes=rule
+                TOPIC, read_queues=queues, write_queues=queues, attributes=rule
             )
         except ClientError:
             return False
@@ -203,7 +280,7 @@ def _report(line: str) -> None:
     print(line, flush=True)
 
 
-LOADS: Final = {"sends": sends, "reads": reads, "history": history}
+LOADS: Final = {"sends": sends, "reads": reads, "history": history, "downloads": downloads}
 
 
 def main() -> int:
@@ -215,6 +292,7 @@ def main() -> int:
     parser.add_argument("--flush", choices=("sync", "async"), default="sync")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--gb", type=float, nargs=2, default=(0.1, 1.0), help="the history's sizes")
+    parser.add_argument("--queues", type=int, nargs="+", choices=QUEUE_COUNTS, default=QUEUE_COUNTS)
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
     parser.add_argument("--scratch", type=Path, help="the directory for the members' data")
     options = parser.parse_args()

@@ -6,6 +6,7 @@ import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from typing import Any
 from urllib.request import Request, urlopen
 
 import trio
@@ -44,9 +45,11 @@ class Seaweed:
             "credentials_file": str(self.folder / "credentials"),
         }
 
-    def open(self, group: str, **changes: object) -> ObjectStore:
-        settings = ArchiveSettings(**self.settings | changes)
-        return open_bucket(settings, cluster="dledger", group=group, environ={})
+    def open(self, group: str, **changes: Any) -> ObjectStore:
+        values: dict[str, Any] = self.settings | changes
+        store = open_bucket(ArchiveSettings(**values), cluster="dledger", group=group, environ={})
+        assert store is not None
+        return store
 
     async def start(self) -> None:
         """Start the server, and wait until it accepts an object."""
