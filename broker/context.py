@@ -112,9 +112,8 @@ class BrokerContext:
         # The replicated log and the state derived from it.
         self.state = state
         self.archive = MemberArchive(self)
-        self.queues = queues = ConsumeQueues(
-            queue_files, archive=ArchivedQueues(state, self.archive)
-        )
+        archived_queues = ArchivedQueues(state, self.archive)
+        self.queues = queues = ConsumeQueues(queue_files, archive=archived_queues)
         self.ledger = ledger = make_ledger(BrokerStateMachine(state, queues))
         self.lite_index = LiteIndex(state.lite_topics, queues)
         self.deduplication_cache = deduplication_cache  # None if deduplication is disabled.

@@ -83,9 +83,9 @@ async def unread_queues(
                 ConsumeStats, reply.body, address
             ).offset_table.items():
                 if queue.queue_id in offsets_by_queue:
-                    remaining = offsets_by_queue[queue.queue_id].count_from(
-                        progress.consumer_offset
-                    )
+                    first = offsets_by_queue[queue.queue_id].min_offset
+                    expired = max(0, progress.distance_to(first))
+                    remaining = progress.distance_to(progress.broker_offset) - expired
                     waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
         return _unread(broker.broker_name, config, waiting)
 

@@ -114,7 +114,7 @@ def assemble(
     **Raises** FailStop if the log and the hard state are inconsistent.
     """
     log = recovered.log
-    start = restored.start if restored is not None else None
+    start, snapshots = (restored.start, restored.snapshots) if restored else (None, None)
     hard_state = initial_hard_state(recovered, start)
     core = start_core(config, recovered, hard_state, host, losses.risk)
     tail = LogTail(int(config.tail_max_bytes * TAIL_SIZE_FACTOR), log)
@@ -132,7 +132,6 @@ def assemble(
     )
     applier = _applier(machine, perform, log, tail, driver, hard_state.commit, start, host)
     writer = _log_writer(config, recovered, driver, applier, host, inline=peer_acceptor is None)
-    snapshots = restored.snapshots if restored is not None else None
     fetch_server = FetchServer(log, snapshots, applier, driver, config, host)
     admission = Admission(
         members, driver, fetch_server, new_directory=recovered.created, channels=channels
@@ -140,11 +139,7 @@ def assemble(
     acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
     links.set_members(members.others())
     membership_updater = MembershipUpdater(members, driver, guard)
-    reader = Child(
-        "entry reader",
-        lambda: Essential("entry reader", EntryReader(log, driver.post, host)),
-        mailbox=MEMBERS_MAX,
-    )
+    reader = _entry_reader(log, driver, host)
     ticker = _ticker(config, driver, CatchUpMonitor(core))
     driver.connect(
         writer=writer,
@@ -155,9 +150,7 @@ def assemble(
         on_members=membership_updater.wake,
         ticker=ticker,
     )
-    snapshotter = None
-    if restored is not None:
-        snapshotter = Snapshotter(restored, applier, log, driver, config, host)
+    snapshotter = Snapshotter(restored, applier, log, driver, config, host) if restored else None
     scrubber = Scrubber(log, config.scrub_max_bytes_per_s, members, driver, host)
     tasks = (
         essential("log writer", writer),
@@ -258,6 +251,14 @@ def _connections(
     if peer_acceptor is not None:
         return GroupAcceptor(peer_acceptor, config.group, admission.admit), links
     return PeerListener(listener, admission.admit, host, credentials), links
+
+
+def _entry_reader(log: Log, driver: Driver, host: Host) -> Child[Any]:
+    return Child(
+        "entry reader",
+        lambda: Essential("entry reader", EntryReader(log, driver.post, host)),
+        mailbox=MEMBERS_MAX,
+    )
 
 
 def _ticker(config: LedgerConfig, driver: Driver, monitor: CatchUpMonitor) -> RaftTicker:

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager, suppress
 import trio
 from attrs import define, field
 
+from dledger_py.broker.archive.claim_format import parse_claim_name
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.retention import retention
 from dledger_py.broker.retention.retention import Retention
@@ -40,6 +41,8 @@ class Bucket(MemoryStore):
     rejects: object = field(default=lambda summary: False)
 
     def put(self, name, parts):
+        if parse_claim_name(name) is not None:
+            return super().put(name, parts)
         summary = ChunkReader.open(BytesSource(name, b"".join(parts))).index.summary
         with self._lock:
             self.uploads[summary.topic] += 1

@@ -16,6 +16,7 @@ from dledger_py.broker.retention.retention import (
 )
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import LedgerSettings
+from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.feature_level import ARCHIVE, FeatureLevel
 from dledger_py.broker.state.groups import Groups
@@ -131,6 +132,7 @@ class FakeDependencies:
                 queues=queues,
                 feature_level=FeatureLevel(ARCHIVE - 1),
                 offsets=Offsets(),
+                archive=Archive(),
                 subscribers=Subscribers(),
                 groups=Groups(),
                 lite_topics=LiteTopics(),

@@ -161,6 +161,7 @@ async def test_one_failed_upload_is_repeated_without_the_others(broker):
     for topic in "ABCDEFGH":
         await broker.put_topic(topic, FOREVER)
         await broker.send(topic, "x")
+    await broker.context.archive.claims.writer()  # The first write of a term is the claim.
     broker.bucket.fail_next("put", Fault.RESPONSE_LOST)
 
     assert await broker.push_out()

@@ -174,14 +174,14 @@ def test_restored_directories_contain_the_log_of_the_backup(
     assert done == (
         f"restored: {tmp_path / 'a0'} belongs to cluster 'new', group 'g', member 'a0';"
         " members a0, a1;"
-        " 6 entries, term 4"
+        " 7 entries, term 4"
     )
     assert "restore a1 from the same backup, with the same --members" in other
     second = dledger(
         *("log", "restore", str(to), str(tmp_path / "a1"), "--json"),
         *("--member", "a1", "--members", "a1,a0", "--cluster", "new", "--group", "g"),
     )
-    assert (6, 4, ["a0", "a1"]) == tuple(
+    assert (7, 4, ["a0", "a1"]) == tuple(
         json.loads(second.out)[name] for name in ("lastIndex", "lastTerm", "members")
     )
     assert 0 == dledger("log", "verify", str(tmp_path / "a1")).code
@@ -217,7 +217,7 @@ def test_rescue_proceeds_when_data_loss_is_accepted(dledger: Any, member: Path) 
     assert "WARNING: n1 would continue as the only member" in ended.out
     assert "rescued: n1 is the only member, starting with term 4" in ended.out
     found = reopened(member)
-    assert (7, 4, 7) == (found.log.last_index, found.hard_state.term, found.hard_state.commit)
+    assert (8, 4, 8) == (found.log.last_index, found.hard_state.term, found.hard_state.commit)
     found.close()
     report = json.loads(dledger("log", "rescue", "--json", str(member)).out)
     assert (False, ["n1"]) == (report["rescued"], report["reach"][0]["members"])
