@@ -377,6 +377,7 @@ class Archiver:
         losses = self.losses.count_trimmed(readers, command.queues)
         if any(queue.topic == LITE_INDEX for queue in command.queues):
             losses.update(lite_losses)
+        self.losses.announce(losses, unread)
         if isinstance(reply := await self.broker.proposer.commit(command), Declined):
             return reply
         self._recorded_chunks += len(command.chunks)

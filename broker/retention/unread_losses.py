@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+import structlog
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
@@ -22,6 +23,8 @@ from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX, group_of_retry_topic, is_retry_topic
 from dledger_py.broker.state.needs import Range, count_within, union
 from dledger_py.monitoring.samples import Pacer
+
+log = structlog.get_logger()
 
 Readers = Mapping[str, Sequence[str]]
 """The consumer groups of each topic."""
@@ -139,6 +142,14 @@ class UnreadLosses:
             if lagging and first_kept > first_stored:
                 await lite_progress.scan_lite_topics(state, parent, partial(visit, parent, lagging))
         return losses
+
+    def announce(self, losses: Losses, unread: Iterable[Unread]) -> None:
+        """Log what a command may delete, because a leader that fails cannot report the outcome."""
+        counts = Losses(losses)
+        for item in unread:
+            counts[item.topic, item.group] += item.messages
+        for (topic, group), count in (+counts).items():
+            log.info("retention.deleting_unread", topic=topic, group=group, count_max=count)
 
     def report(self, losses: Losses) -> None:
         """Report one event for each topic and consumer group."""

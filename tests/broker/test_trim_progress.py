@@ -4,6 +4,7 @@ from itertools import count
 from unittest.mock import Mock
 
 import pytest
+from structlog.testing import capture_logs
 
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.proposing.proposer import Proposer
@@ -13,6 +14,7 @@ from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.commands.trims import TrimMessages
 from dledger_py.broker.state.feature_level import ARCHIVE, TOPIC_GUARDS
+from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.storage.archive_folder import ArchiveFolder
 from dledger_py.storage.memory_store import Fault
@@ -203,3 +205,23 @@ async def test_nothing_is_uploaded_while_the_leaders_disk_fails(broker, monkeypa
 
     assert await broker.retention.check() is None
     assert not broker.bucket.uploads
+
+
+async def test_a_deletion_is_logged_even_if_the_leader_never_learns_the_outcome(
+    broker, monkeypatch
+):
+    async def lose_leadership(_number):
+        raise LedgerError("the outcome is unknown")
+
+    await broker.put_topic("Plain")
+    await broker.send("Plain", "xyz")
+    await broker.commit("Plain", 1)
+    during_replication(monkeypatch, lose_leadership)
+
+    with capture_logs() as lines:
+        assert not await broker.push_out()
+
+    announced = [line for line in lines if line["event"] == "retention.deleting_unread"]
+    assert [("Plain", "workers", 2)] == [
+        (line["topic"], line["group"], line["count_max"]) for line in announced
+    ]
