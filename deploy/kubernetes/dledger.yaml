@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest bf1ccdbbf47a).
+# `make manifest` generates this file from deploy/helm/dledger (digest dd9ea63c8d8c).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -160,7 +160,7 @@ spec:
             matchLabels: {app: broker}
       containers:
         - name: broker
-          image: "localhost/dledger-py:0.9.0"
+          image: "localhost/dledger-py:0.9.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -255,7 +255,7 @@ spec:
             matchLabels: {app: namesrv}
       containers:
         - name: namesrv
-          image: "localhost/dledger-py:0.9.0"
+          image: "localhost/dledger-py:0.9.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:

@@ -24,7 +24,8 @@ def test_the_manifest_was_generated_from_the_current_chart():
 def test_the_chart_version_matches_the_package_version():
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
 
-    assert dledger_py.__version__ == chart["version"] == chart["appVersion"]
+    assert dledger_py.__version__ == chart["appVersion"]
+    assert dledger_py.__version__.replace(".dev", "-dev") == chart["version"]  # Helm needs SemVer.
 
 
 def test_the_stable_address_is_a_service_for_the_ready_members(tmp_path):
