@@ -56,6 +56,7 @@ from dledger_py.client.subscriptions import (
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
+from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
 
@@ -480,6 +481,8 @@ async def open_consumer(
         )
         tasks.start_soon(consumer.run, name=f"consumer {group}")
         try:
+            with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
+                await consumer._assignment.has_subscribed.wait()
             with watched(services.pool.watch, consumer, group, subscriptions) as consumer._probe:
                 yield consumer
                 await consumer.drain()

@@ -61,6 +61,7 @@ from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
@@ -640,5 +641,8 @@ async def open_pop_consumer(
             services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
         )
         async with consumer._in_group():
+            with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
+                for topic in subscriptions:
+                    await consumer._brokers(topic)  # This sends the first heartbeats.
             tasks.start_soon(consumer.run, name=f"{group} pops")
             yield consumer

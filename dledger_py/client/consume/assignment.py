@@ -142,6 +142,8 @@ class QueueAssignment:
             self._handover = Handover(services.requester, client_id, group)
         self._loops = anyio.CancelScope()
         self._rebalance_needed = anyio.Event()
+        self.has_subscribed = anyio.Event()
+        """Set when the first heartbeats have been answered, or have failed."""
 
     @property
     def queues(self) -> tuple[Queue, ...]:
@@ -221,6 +223,7 @@ class QueueAssignment:
             if not await self._check_expressions():
                 return
             await self._services.membership.heartbeat(group=self.group)
+            self.has_subscribed.set()
             while True:
                 self._rebalance_needed = anyio.Event()
                 is_balanced = await self._rebalance()
@@ -232,6 +235,8 @@ class QueueAssignment:
             self._consumer.fail(ConsumerFailed("the client was closed before its consumer"))
         except AUTH_ERRORS as error:
             self._consumer.fail(consumer_not_admitted(self.group, error))
+        finally:
+            self.has_subscribed.set()
 
     async def _fetch_routes(self) -> None:
         """Fetch the routes of the subscribed topics to find out which brokers need heartbeats.

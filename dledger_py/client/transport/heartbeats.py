@@ -56,6 +56,11 @@ have sent a heartbeat.
 
 HEARTBEAT_TIMEOUT_S = 3.0
 
+SUBSCRIBE_TIMEOUT_S = 3.0
+"""How long opening a consumer waits for its first heartbeats. A new group can miss the messages
+that are sent before then.
+"""
+
 
 @frozen
 class _Membership:

@@ -1,0 +1,16 @@
+"""Tests that a consumer group has subscribed when its consumer's block starts."""
+
+import pytest
+
+from dledger_py.client import connect
+from dledger_py.embedded import Options, open_cluster
+
+
+@pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
+async def test_the_group_has_subscribed_when_the_block_starts(kind):
+    async with open_cluster(Options()) as cluster, connect(cluster.address) as client:
+        await client.create_topic("Orders")
+        clients = cluster.group.member("n0").broker.context.client_table
+
+        async with getattr(client, kind)("billing", "Orders"):
+            assert ["billing"] == list(clients.consumer_groups_of("Orders"))
