@@ -10,7 +10,7 @@ responded. The history of a copied subscription ends at the time of the original
 See also: `new_subscriptions` holds the subscriptions that wait for this task.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from math import inf
 from typing import Final
@@ -34,6 +34,7 @@ from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import LedgerError
+from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
@@ -116,12 +117,7 @@ class SubscriptionSync(SupervisedTask):
                     NoLeader(f"another server must confirm that group {row.group} is new")
                 )
                 return
-            # Apache's brokers and older releases list a topic's groups without times.
-            is_listed = any(
-                reply.subscribed_ms is None and row.group in reply.group_list
-                for reply in self._reported.get(row.topic, {}).values()
-            )
-            if is_listed or not is_certain:
+            if not is_certain:
                 row = SubscriberRow(row.group, row.topic, since_ms=0)
                 log.warning(
                     "group.start_unknown",
@@ -186,8 +182,8 @@ class SubscriptionSync(SupervisedTask):
 
     async def _copy(self, source: str, topic: str, reply: GroupList, asked_ms: int) -> None:
         broker = self.broker
-        previous = self._reported.get(topic, {}).get(source, GroupList()).subscribed_ms or {}
-        for group, since_ms in (reply.subscribed_ms or {}).items():
+        previous = self._times_in(self._reported.get(topic, {}).get(source, GroupList()))
+        for group, since_ms in self._times_in(reply).items():
             # A subscription is copied only once, so that an operator can delete the group.
             if previous.get(group) != since_ms and needs_subscription(broker.state, group, topic):
                 local_ms = since_ms and max(0, asked_ms - ((reply.now_ms or 0) - since_ms))
@@ -195,6 +191,14 @@ class SubscriptionSync(SupervisedTask):
                 ensure_groups(broker, (group,))
                 await self._record(SubscriberRow(group, topic, local_ms, history_ends))
         self._reported.setdefault(topic, {})[source] = reply
+
+    def _times_in(self, reply: GroupList) -> Mapping[str, int]:
+        """Return when each group subscribed. Apache's brokers and older releases list no times."""
+        if reply.subscribed_ms is not None:
+            return reply.subscribed_ms
+        connected = self.broker.client_table.consumer_groups()
+        broadcasting = {g.name for g in connected if g.message_model is MessageModel.BROADCASTING}
+        return {group: 0 for group in reply.group_list if group not in broadcasting}
 
     async def _history_ends(self, topic: str, since_ms: int) -> tuple[tuple[int, int], ...]:
         """Find where the queues ended at a time. A queue that cannot be read has no history."""

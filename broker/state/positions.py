@@ -38,15 +38,14 @@ def history_end_for_new_group(tables: Tables, topic: str, queue_id: int) -> int 
     """Return the end of a queue if it has been trimmed from the log, and otherwise None.
 
     A group may only seem to be new because the log has lost its subscription. The history therefore
-    ends at the latest gap, for as long as the log has every message after that gap.
+    ends at the earliest gap after which the log still has every message.
     """
     queues = tables.queues
     gaps, first_in_log = queues.gaps(topic, queue_id), queues.min_offset(topic, queue_id)
     if not gaps.count(tables.deletions.first_offset(topic, queue_id), first_in_log):
         return None
-    if gaps.ranges and first_in_log <= queues.lowest_new_offset:
-        return queues.lowest_new_offset
-    return queues.next_offset(topic, queue_id)
+    gap_ends = (end for _start, end in gaps.ranges if first_in_log <= end)
+    return next(gap_ends, queues.next_offset(topic, queue_id))
 
 
 def undecided_history_end(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:

@@ -336,5 +336,7 @@ def test_a_group_whose_subscription_was_lost_receives_everything_after_the_gap(
     for _ in range(3):
         scene.answer(SendMessage(producer_group="p", topic=TOPIC, queue_id=0), b"x")
     first = scene.machine.queues.lowest_new_offset
+    scene.ledger.apply(LOSS_COMMAND)  # A later loss must not hide these messages.
+    scene.create_topic("other", "")
 
     assert in_queue(0, range(first, first + 3)) == scene.popped()

@@ -185,3 +185,11 @@ async def test_a_deleted_group_is_not_copied_again(cluster, autojump_clock):
     await cluster.advance(PERIOD_S + 2)
 
     assert [] == cluster.here.machine.subscribed_groups(TOPIC)
+
+
+async def test_an_offline_group_of_an_older_release_holds_messages(cluster, autojump_clock):
+    cluster.other.machine.feature_level.number = ARCHIVE
+    cluster.other.beat(GROUP, TOPIC)
+    await cluster.advance(2)
+
+    assert [GROUP] == cluster.here.machine.subscribed_groups(TOPIC)

@@ -269,7 +269,8 @@ class ArchiveClients:
             await trio.sleep(PENDING_INTERVAL_S)
             later_end = (await connection.call(end_query)).header.offset
             await _pull(connection, group, (FOREVER, 0), later_end)
-            if (start := await _start_offset(connection, group)) is not None and start > end:
+            start = await _start_offset(connection, group) or 0
+            if self.history.has_acknowledged((FOREVER, 0), range(end, start)):
                 self.fail(Violation(f"W18: {group} subscribed before {end} but starts at {start}"))
 
     async def _commit_offset(self, connection: Connection, group: str, offset: int) -> None:

@@ -78,6 +78,9 @@ class ArchiveHistory:
         """Return the offsets at which reads should start, some of which may be in gaps."""
         return [0, *(offset + 1 for offset in self._acknowledged.get(queue, ()))]
 
+    def has_acknowledged(self, queue: Queue, offsets: range) -> bool:
+        return any(offset in offsets for offset in self._acknowledged.get(queue, ()))
+
     def count_missing(self, queue: Queue, records: Sequence[Record]) -> int:
         """Count the acknowledged messages that are not among these records."""
         found = {record.queue_offset for record in records}
