@@ -335,8 +335,9 @@ class QueueStatisticsHandler:
     async def _progress(self, group: str, topic: str, queue_id: int) -> QueueProgress:
         broker = self.broker
         gaps = broker.state.queues.gaps(topic, queue_id)
-        # Tools subtract the offsets, so a group that is in a gap is shown at its end.
-        offset = gaps.skip(broker.state.offsets.get(group, topic, queue_id) or 0)
+        if (offset := broker.state.offsets.get(group, topic, queue_id)) is None:
+            offset = broker.state.first_readable_offset(topic, queue_id)
+        offset = gaps.skip(offset)  # Tools subtract the offsets, so show the end of a gap.
         online_group = broker.client_table.consumer_group(group)
         pull_offset = online_group.pulled.get((topic, queue_id), 0) if online_group else 0
         return QueueProgress(

@@ -142,11 +142,11 @@ class EndTransactionHandler:
         previous_verdict = self.broker.half_messages.final_verdict(position)
         if previous_verdict is verdict:
             return Response()
-        detail = (
-            ""
-            if previous_verdict is None
-            else f": it is {previous_verdict.name.lower().replace('_', ' ')}"
-        )
+        losses, detail = self.broker.state.log_losses, ""
+        if previous_verdict is not None:
+            detail = f": it is {previous_verdict.name.lower().replace('_', ' ')}"
+        elif losses.is_gap_due or losses.positions.skip(position) != position:
+            detail = ": it may have been lost"  # Without a detail, the proxy would report success.
         raise Refused(f"{NOT_PENDING} {position}{detail}")
 
     def _end_after_read(

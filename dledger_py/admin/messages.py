@@ -327,8 +327,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         status = ConsumeStatus.PULL
     else:
         status = ConsumeStatus.NOT_CONSUME_YET
-    offset = progress.consumer_offset if progress is not None else 0
-    backlog = message.queue_offset - offset
+    backlog = progress.distance_to(message.queue_offset) if progress else message.queue_offset
     return Track(group=group, status=status, detail=f"{backlog} messages ahead of it in the queue")
 
 

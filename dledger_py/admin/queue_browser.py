@@ -17,6 +17,7 @@ from dledger_py.admin.records import QueueState, UnknownName
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client import Message, Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.remoting.commands.gaps import Gaps
 from dledger_py.remoting.commands.progress import QueryConsumeQueue, QueueEntries
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -70,12 +71,18 @@ async def read_before(
 
 
 async def without_gaps(admin: Admin, queue: Queue, offsets: range) -> list[int]:
-    """Return the consecutive *offsets*, except for those that lie in a gap between messages."""
+    """Return the consecutive *offsets*, except for those that compaction has removed.
+
+    If they reach the gap after a loss, they continue at its end.
+    """
+    states = {(q.broker_name, q.queue_id): q for q in await admin.topic_status(queue.topic)}
+    gaps = Gaps(state.gaps if (state := states.get((queue.broker, queue.queue_id))) else ())
+    usable = [gaps.at_rank(gaps.rank(offsets.start) + number) for number in range(len(offsets))]
     address = await address_of(admin, queue.broker)
     entries = await _list_entries(admin, address, queue, offsets.start, len(offsets))
     stored = {entry.offset for entry in entries}
     last = max(stored, default=-1)
-    return [offset for offset in offsets if offset in stored or offset > last]
+    return [offset for offset in usable if offset in stored or offset > last]
 
 
 async def newest(

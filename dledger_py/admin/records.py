@@ -216,7 +216,11 @@ class QueueState:
     @property
     def messages(self) -> int:
         """The number of stored messages. In a compacted topic, this is an upper bound."""
-        return Gaps(self.gaps).count(self.min_offset, self.max_offset)
+        return self.count_from(self.min_offset)
+
+    def count_from(self, offset: int) -> int:
+        """Count the stored messages at or after an offset, like `messages`."""
+        return Gaps(self.gaps).count(max(offset, self.min_offset), self.max_offset)
 
 
 @frozen(kw_only=True)

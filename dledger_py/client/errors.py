@@ -293,16 +293,24 @@ class CommitUncertain(Indefinite):
     broker asks another process in the producer group, which calls its `check` function. Do not undo
     the local transaction, and do not resend the message. `topic` and `unique_id` identify the
     message.
+
+    If `is_pending` is false, the broker no longer has the half message, and will not ask. It has
+    expired, or was lost in a restore. Send the message again unless a search finds its id.
     """
 
     retryable = False
 
-    def __init__(self, topic: str, unique_id: str, reason: str) -> None:
+    def __init__(self, topic: str, unique_id: str, reason: str, *, is_pending: bool = True) -> None:
+        advice = (
+            "this client will commit the message when the broker checks the transaction"
+            if is_pending
+            else "the half message is gone, so send the message again unless a search finds its id"
+        )
         super().__init__(
             f"message {unique_id} for {topic!r} may not be committed yet: {reason}",
-            hint="do not undo the local transaction; this client will commit the message when the "
-            "broker checks the transaction",
+            hint=f"do not undo the local transaction; {advice}",
         )
+        self.is_pending = is_pending
         self.topic = topic
         self.unique_id = unique_id
 

@@ -42,6 +42,7 @@ from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.commands.transactions import (
     COMMIT,
+    NOT_PENDING,
     ROLLBACK,
     UNKNOWN,
     CheckTransactionState,
@@ -245,7 +246,10 @@ class TransactionProducer:
             if was_rejected and await self._is_committed(half, deadline - anyio.current_time()):
                 self._trace(half, TransactionState.COMMIT)
                 return
-            raise CommitUncertain(half.queue.topic, half.unique_id, str(error)) from error
+            is_gone = isinstance(error, ResponseError) and NOT_PENDING in error.remark
+            raise CommitUncertain(
+                half.queue.topic, half.unique_id, str(error), is_pending=not is_gone
+            ) from error
 
     async def _is_committed(self, half: _HalfMessage, timeout_s: float) -> bool:
         """Check whether the committed message is in its topic.

@@ -90,7 +90,7 @@ def test_a_verdict_for_a_lost_half_message_does_not_end_another_transaction(tmp_
     restored.ledger.apply(LOSS_COMMAND)
     lost, new = prepared(original, b"old"), prepared(restored, b"new")
 
-    assert 0 != restored.ask(verdict(lost)).code
+    assert restored.ask(verdict(lost)).remark.endswith("it may have been lost")
     assert [] == stored(restored)
     assert 0 == restored.ask(verdict(new)).code
     assert [b"new"] == [record.body for record in stored(restored)]
@@ -114,3 +114,12 @@ def test_a_resent_message_is_recognised_after_the_gap(harness):
         harness.send(b"e", properties="UNIQ_KEY\x01U1\x02")
 
     assert 5 == count_stored(harness)
+
+
+async def test_a_group_without_offsets_has_no_lag_in_a_re_created_topic(harness):
+    harness.answer(DeleteTopic(topic="orders"))
+    harness.answer(CreateTopic(topic="orders", perm=6, read_queue_nums=1, write_queue_nums=1))
+    frame = await harness.ask_async(GetConsumeStats(consumer_group=GROUP, topic="orders"))
+
+    (progress,) = decode_body(ConsumeStats, frame.body).offset_table.values()
+    assert 0 == progress.distance_to(progress.broker_offset)

@@ -23,8 +23,10 @@ async def test_a_repeated_commit_succeeds_if_the_message_was_committed(
         at.leader.broker.context.half_messages._final_verdicts.clear()  # Simulate a leader change.
 
         if rolled_back:
-            with pytest.raises(CommitUncertain, match="none is pending"):
+            with pytest.raises(CommitUncertain, match="none is pending") as raised:
                 await transactions._commit(halves[0], 5)
+            assert not raised.value.is_pending
+            assert "send the message again" in str(raised.value)
         else:
             await transactions._commit(halves[0], 5)
 
