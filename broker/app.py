@@ -268,6 +268,7 @@ class Broker:
     def _ledger_role_changed(self, view: RoleView) -> None:
         if self.context.deduplication_loader is not None:
             self.context.deduplication_loader.role_changed(view)
+        self.context.archive.claims.role_changed(view)
         self.clock_monitor.role_changed()
         self._role_changed()
 

@@ -38,6 +38,7 @@ from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import CLAIMS
 from dledger_py.ledger.errors import LedgerError
+from dledger_py.ledger.machine import RoleView
 from dledger_py.storage.bucket_note import BucketNote, read_note, write_note
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
 from dledger_py.storage.object_store import ObjectStore, read_parts
@@ -91,9 +92,15 @@ class Claims:
     """The number of the claim that this process wrote last."""
     _known: Mapping[int, Claim | None] = field(factory=dict, init=False)
     _reported: Collection[int] = field(default=(), init=False)
+    _first_term: int = field(default=0, init=False)
+    """The term of the first leader that this process has known."""
     _note: BucketNote | None = field(default=None, init=False)
     _note_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _lock: trio.Lock = field(factory=trio.Lock, init=False)
+
+    def role_changed(self, view: RoleView) -> None:
+        if view.leader is not None:
+            self._first_term = self._first_term or view.term
 
     async def writer(self) -> int:
         """Return the writer for the leader's uploads."""
@@ -135,24 +142,24 @@ class Claims:
             return Survey(missing=listing.missing, garbage=garbage, old_claims=old_claims)
 
     async def load_note(self) -> BucketNote:
-        """Bring the member's note up to date, once, and return it."""
+        """Bring the member's note up to date, once, and return it. A leader must be known."""
         async with self._note_lock:
             if self._note is None:
                 ledger = self._broker.ledger
+                term = self._first_term or ledger.view.term
                 self._note = await self._broker.archive.run_on_disk(
-                    self._update_note, ledger.members.own.directory_id, ledger.term_at_start
+                    self._update_note, ledger.members.own.directory_id, term - 1
                 )
             return self._note
 
     def _update_note(self, directory_id: int, term: int) -> BucketNote:
+        """A new or copied directory cannot tell whose claims were made up to `term`."""
         config, folder = self._broker.config, self._broker.archive.folder
         inode = folder.files.inode(f"{config.data_dir}/{DIRECTORY_ID_NAME}")
         previous, inherited_term = None, term
         with suppress(ValueError):  # If the note is damaged, the directory may be a copy.
             previous = read_note(folder)
-            if previous is None:
-                inherited_term = 0
-            elif (previous.directory_id, previous.inode) == (directory_id, inode):
+            if previous and (previous.directory_id, previous.inode) == (directory_id, inode):
                 inherited_term = previous.inherited_term
         settings = config.archive
         note = BucketNote(
@@ -174,12 +181,15 @@ class Claims:
         """Return the claims of this incarnation's leaders, and those that its restore wrote."""
         members, writers = self._broker.ledger.members, self._broker.state.writers.by_number
         directory_ids = {members.own.directory_id, *map(members.directory_id_of, members.names)}
-        return {
+        own = {
             number
             for number in listing.claims
             if number in directory_ids
             or (number in writers and writers[number].term > inherited_term)
         }
+        # An earlier leader may have been a member for longer, and known of older claims.
+        claims = filter(None, map(listing.claims.get, own))
+        return own | {n for claim in claims for n in claim.replaces if n in listing.claims}
 
     def _report_others(self, listing: _Listing, own: set[int]) -> None:
         others = sorted(listing.claims.keys() - own)

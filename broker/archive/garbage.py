@@ -127,7 +127,8 @@ class GarbageCollector(SupervisedTask):
         while True:
             epoch = (broker.ledger.view.term, broker.state.feature_level.number)
             try:
-                await claims.load_note()
+                if broker.ledger.view.leader is not None:
+                    await claims.load_note()
                 if broker.leadership.leads and (epoch != checked or trio.current_time() >= due_at):
                     await self._collect_objects()
                     due_at, checked = trio.current_time() + interval_s, epoch

@@ -177,8 +177,6 @@ class Ledger:
         self._losses = LossTracker(config, self._files, self._host)
         self._parts: Parts | None = None
         self._has_run = False
-        self.term_at_start = 0
-        """The term of the last entry that the log had when it was opened."""
         self._opened = trio.Event()
 
     # ---- writing and reading
@@ -656,7 +654,6 @@ class Ledger:
         recovered = await self._open(inbox)
         if recovered is None:
             return
-        self.term_at_start = recovered.log.last_term
         listener = self._listener
         try:
             if self._peer_acceptor is None:

@@ -27,7 +27,7 @@ class BucketNote:
     inode: int
     """The inode number of the file that has the directory id."""
     inherited_term: int
-    """The last term before the directory was copied, restored or rescued, or 0."""
+    """The term before the first leader that this directory knew after it was created or copied."""
 
 
 def read_note(folder: ArchiveFolder) -> BucketNote | None:

@@ -109,6 +109,30 @@ async def test_a_former_follower_notices_that_its_group_is_a_copy(world, tmp_pat
     assert names(shared) == world.chunks()
 
 
+@pytest.mark.parametrize("member", ["lagging", "new"])
+async def test_a_member_that_missed_the_original_s_last_term_leaves_its_claim_alone(
+    world, tmp_path, member
+):
+    async with world.running(tmp_path / "original", 3) as original:
+        await original.group.wait_followers()
+        late = (await original.context()).config.node
+        await original.collect()
+        await original.group.stop(late)
+        shared = await original.archive(b"shared")
+    shutil.copytree(tmp_path / "original", tmp_path / "copy")
+    if member == "new":
+        shutil.rmtree(tmp_path / "copy" / late / "archive")
+    async with world.running(tmp_path / "copy", 3) as copy:
+        await copy.group.wait_all_applied()
+        await (await copy.context()).ledger.transfer_leadership(late)
+        await copy.group.wait_until(
+            lambda: copy.group.members[late].broker.context.leadership.leads
+        )
+        await copy.drop(shared)
+        await world.pass_days(100, copy)
+    assert names(shared) == world.chunks()
+
+
 async def test_a_shared_object_stays_until_neither_group_needs_it(world, tmp_path):
     world.files = DiskImage()
     shared = await copy_with_history(world, tmp_path)
