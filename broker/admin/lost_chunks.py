@@ -21,6 +21,7 @@ from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
 from dledger_py.broker.retention.retention import Retention
+from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names, needs
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands import lost_chunks as commands
@@ -34,6 +35,7 @@ from dledger_py.remoting.commands.lost_chunks import (
     ChunkLoss,
     GetUnreadableChunks,
     GiveUpChunk,
+    LostMessages,
     UnreadableChunk,
 )
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
@@ -139,11 +141,9 @@ class LostChunkHandler:
                 popped = state.pops.get((group, *queue))
                 for checkpoint in popped.checkpoints.values() if popped else ():
                     unread_ranges += ((offset, offset + 1) for offset in checkpoint.in_flight())
-                count = needs.count_within(needs.union(unread_ranges), offsets)
-                unread[group] += min(count, part.messages)
+                unread[group] += self._count(topic, part, unread_ranges)
             pending = needs.pending_ranges(state, *queue, offsets, self.broker.now_ms())
-            count = needs.count_within(pending, offsets)
-            counted.append(evolve(part, pending=min(count, part.messages)))
+            counted.append(evolve(part, pending=self._count(topic, part, pending)))
             await pacer.step(100)
         return ChunkLoss(
             chunk=self._describe(examination.chunk),
@@ -152,6 +152,15 @@ class LostChunkHandler:
             lost=tuple(counted),
             unread=dict(+unread),
         )
+
+    def _count(self, topic: str, part: LostMessages, ranges: list[needs.Range]) -> int:
+        """Count the lost messages within these ranges of offsets, which may contain gaps."""
+        within = (
+            (max(start, part.first_offset), min(end, part.last_offset + 1))
+            for start, end in needs.union(ranges)
+        )
+        counts = (stored_messages(self.broker, topic, part.queue_id, item) for item in within)
+        return min(sum(counts), part.messages)
 
     # --- giving up -------------------------------------------------------------------------------
 

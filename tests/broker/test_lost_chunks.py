@@ -4,7 +4,7 @@ import json
 import threading
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import structlog
@@ -29,6 +29,7 @@ from dledger_py.cli.main import main
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger import snapshotter
+from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lost_chunks import (
     ChunkList,
@@ -43,6 +44,7 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.storage.chunk_format import BLOCK_BYTES
 from dledger_py.storage.memory_store import Fault, MemoryStore
+from dledger_py.storage.object_store import ObjectNotFound
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, pull, send
 from tests.broker.transaction_requests import half_send, verdict
 
@@ -243,10 +245,13 @@ async def test_a_chunk_is_lost_only_where_the_copies_of_all_members_are_damaged(
         assert chunk.id not in second.broker.context.state.archive
 
 
-async def test_a_chunk_is_not_given_up_while_the_bucket_fails(tmp_path):
+async def test_a_chunk_is_not_given_up_while_the_bucket_fails(tmp_path, monkeypatch):
     async with running(tmp_path, bucket=(store := MemoryStore())) as session:
         chunk = await session.archive_orders()
+        monkeypatch.setattr(bucket, "READ_PAUSE_S", 1e-9)
         store.outage = Fault.UNREACHABLE
+        # If the bucket does not exist, S3 responds to a query of the size as for a missing object.
+        monkeypatch.setattr(MemoryStore, "size", Mock(side_effect=ObjectNotFound("no object")))
         with pytest.raises(ResponseError, match="the bucket is failing"):
             await session.give_up(chunk)
         store.outage = None
@@ -255,6 +260,23 @@ async def test_a_chunk_is_not_given_up_while_the_bucket_fails(tmp_path):
         loss = await session.give_up(chunk)
 
         assert ({"the bucket": "missing"}, [(0, 11, 12)]) == (loss.copies, ranges(loss))
+
+
+async def test_the_unread_messages_of_a_chunk_with_a_gap_are_counted_exactly(tmp_path):
+    async with running(tmp_path, bucket=(store := MemoryStore())) as session:
+        context, rule = session.context, "+reserve.mode=forever"
+        queues = {"read_queue_nums": 1, "write_queue_nums": 1}
+        await session.client.call(CreateTopic(topic="orders", perm=6, attributes=rule, **queues))
+        for number in range(6):
+            if number == 3:
+                await context.ledger.commit(LOSS_COMMAND)
+            await send(session.client, "orders", b"x")
+        await context.proposer.commit(EnsureGroups(stamped_ms=1, groups=(GroupConfig(name="g"),)))
+        await context.proposer.commit(CommitOffsets(stamped_ms=1, commits=(("g", "orders", 0, 2),)))
+        chunk = await session.archive()
+        del store.objects[object_name(chunk.writer, chunk.id)]
+
+        assert (6, {"g": 4}) == (chunk.messages, (await session.examine(chunk)).unread)
 
 
 async def test_lost_pending_messages_are_reported_and_the_intact_ones_stay_pending(tmp_path):
