@@ -17,7 +17,7 @@ See also: `state.pops` explains why a message is never both acknowledged and red
 Source: PopReviveService.java.
 """
 
-from bisect import bisect_left
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Final
@@ -36,6 +36,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
+from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.pops import Handle, PopKey, offsets_to_runs
 from dledger_py.broker.state.put_messages import Message
@@ -179,9 +180,12 @@ class Redelivery(Scheduler[PopKey]):
         deliveries: list[_Delivery] = []
         size = 0
         batch_chunk_ids = frozenset[ChunkId]()
-        for handle, checkpoint in queue.due(now_ms):
-            offsets = checkpoint.in_flight()
-            chunk_ids = self._chunks_of(key, offsets)
+        parts = (
+            (handle, checkpoint, *part)
+            for handle, checkpoint in queue.due(now_ms)
+            for part in self._split_by_chunk(key, checkpoint.in_flight())
+        )
+        for handle, checkpoint, chunk_ids, offsets in parts:
             if self._unreadable.has(key, chunk_ids):
                 continue
             if checkpoints and chunk_ids != batch_chunk_ids:
@@ -197,7 +201,7 @@ class Redelivery(Scheduler[PopKey]):
             size += sum(span.size for span in pop_spans)
             if checkpoints and (size > BYTES_MAX or len(deliveries) + count > MESSAGES_MAX):
                 break
-            checkpoints.append((*handle, checkpoint.pending))
+            checkpoints.append((*handle, sum(map(checkpoint.bit, offsets))))
             spans += pop_spans
             delivery = _Delivery(pop_ms=_popped_ms(handle), was_attempted=not checkpoint.suspended)
             later_delivery = evolve(delivery, was_attempted=False) if stops_at_failure else delivery
@@ -212,11 +216,21 @@ class Redelivery(Scheduler[PopKey]):
             deliveries=deliveries,
         )
 
-    def _chunks_of(self, key: PopKey, offsets: Sequence[int]) -> frozenset[ChunkId]:
+    def _split_by_chunk(
+        self, key: PopKey, offsets: Sequence[int]
+    ) -> list[tuple[frozenset[ChunkId], Sequence[int]]]:
+        """Divide a pop's offsets into the parts that can move separately, with their chunks."""
         state, (_group, topic, queue_id) = self.broker.state, key
-        archived = offsets[: bisect_left(offsets, state.queues.min_offset(topic, queue_id))]
-        found = (state.archive.find(topic, queue_id, offset) for offset in archived)
-        return frozenset(chunk.id for _span, chunk in filter(None, found))
+        first_in_log = state.queues.min_offset(topic, queue_id)
+        if offsets[0] >= first_in_log:
+            return [(frozenset(), offsets)]
+        parts = defaultdict[frozenset[ChunkId], list[int]](list)
+        for offset in offsets:
+            found = state.archive.find(topic, queue_id, offset) if offset < first_in_log else None
+            parts[frozenset([found[1].id] if found else ())].append(offset)
+        if state.feature_level.has(LOST_CHUNKS):
+            return list(parts.items())
+        return [(frozenset[ChunkId]().union(*parts), offsets)]
 
     def _read(self, batch: _DueBatch, *, nowait: bool) -> list[Record]:
         """Read the records of the due messages.

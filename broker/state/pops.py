@@ -304,10 +304,6 @@ class PopQueue:
             del self.checkpoints[handle]
         return True
 
-    def drop(self, handle: Handle) -> None:
-        """Remove a checkpoint."""
-        self.in_flight -= self.checkpoints.pop(handle).pending.bit_count()
-
 
 @define
 class Pops:
@@ -492,10 +488,15 @@ class Pops:
         self.count += needs_split
         return pop_ms
 
-    def redelivered(self, key: PopKey, handle: Handle) -> None:
-        """Remove a checkpoint whose messages have been stored for redelivery."""
-        self._queues[key].drop(handle)
-        self.count -= 1
+    def redelivered(self, key: PopKey, handle: Handle, bits: int) -> None:
+        """Remove those messages of a checkpoint that have been stored for redelivery."""
+        queue = self._queues[key]
+        checkpoint = queue.checkpoints[handle]
+        checkpoint.pending ^= bits
+        queue.in_flight -= bits.bit_count()
+        if not checkpoint.pending:
+            del queue.checkpoints[handle]
+            self.count -= 1
 
     def complete(self, key: PopKey) -> int | None:
         """Complete a change to a queue, and remove the queue if it has no messages in flight.

@@ -246,7 +246,7 @@ class TransactionProducer:
             if was_rejected and await self._is_committed(half, deadline - anyio.current_time()):
                 self._trace(half, TransactionState.COMMIT)
                 return
-            is_gone = isinstance(error, ResponseError) and NOT_PENDING in error.remark
+            is_gone = was_rejected and NOT_PENDING in str(error)
             raise CommitUncertain(
                 half.queue.topic, half.unique_id, str(error), is_pending=not is_gone
             ) from error

@@ -92,12 +92,13 @@ async def test_messages_in_flight_survive_a_leader_change(tmp_path) -> None:
 async def test_a_follower_holds_a_pop_until_a_message_arrives(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
+        await group.wait_initialised()
         leader = await group.wait_leader()
         async with dial(leader) as producer:
             await populate(producer, 0)
-            await popped(producer)  # This also creates the consumer group.
+            await popped(producer)  # This also creates and subscribes the consumer group.
             follower = (await group.wait_followers())[0]
-            await group.wait_until(lambda: GROUP in follower.broker.context.state.groups)
+            await group.wait_all_applied()
             found: list[PopResult] = []
             async with dial(follower) as client, trio.open_nursery() as nursery:
 

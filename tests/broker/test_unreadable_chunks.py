@@ -187,6 +187,21 @@ def test_redeliveries_overtake_an_unreadable_chunk(harness, fault) -> None:
     assert [1] == numbers_in(harness.pop().records)
 
 
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_readable_messages_of_one_pop_are_redelivered(harness, fault) -> None:
+    send(harness, range(4))
+    assert 4 == len(harness.pop(init_mode=FROM_FIRST, max_msg_nums=4).records)
+    ids = harness.archive([0], [1], [2], log_offset=3)
+    repair = break_chunk(harness, ids[1], fault)
+
+    run(harness, INVISIBLE_MS)
+    assert [0, 2, 3] == numbers_in(harness.pop().records)
+    repair()
+    run(harness, RETRY_MS)
+
+    assert [1] == numbers_in(harness.pop().records)
+
+
 def test_redeliveries_that_wait_for_the_bucket_do_not_hold_up_other_queues(harness) -> None:
     send(harness, range(2))
     for number in range(IN_FLIGHT_MAX):

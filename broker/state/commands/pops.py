@@ -17,7 +17,7 @@ from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import ARCHIVE, EXACT_ATTEMPTS, KEYED_POPS
+from dledger_py.broker.state.feature_level import ARCHIVE, EXACT_ATTEMPTS, KEYED_POPS, LOST_CHUNKS
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Claim,
@@ -257,8 +257,8 @@ class RedeliverMessages:
                 tables.declined_puts.add(position)
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
-        for first, pop_ms, _pending in due.checkpoints:
-            tables.pops.redelivered(key, (first, pop_ms))
+        for first, pop_ms, pending in due.checkpoints:
+            tables.pops.redelivered(key, (first, pop_ms), pending)
         return Applied(Done(changed=True), [*applied.effects, *_complete(tables, key, before)])
 
     def _error(self, tables: Tables) -> str | None:
@@ -267,7 +267,9 @@ class RedeliverMessages:
         queue = tables.pops.get((due.group, due.topic, due.queue_id))
         for first, pop_ms, pending in due.checkpoints:
             checkpoint = queue.checkpoints.get((first, pop_ms)) if queue is not None else None
-            if checkpoint is None or checkpoint.pending != pending:
+            # From level 7, some messages may move without those that are in another chunk.
+            mask = pending if pending > 0 and tables.feature_level.has(LOST_CHUNKS) else -1
+            if checkpoint is None or checkpoint.pending & mask != pending:
                 return "a message was acknowledged or changed after the redelivery was proposed"
             if checkpoint.until_ms > due.stamped_ms:
                 return "the invisible time of a message has not expired"
