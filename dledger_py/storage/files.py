@@ -16,9 +16,13 @@ import errno
 import fcntl
 import os
 import shutil
+import threading
 from typing import Protocol
 
 from dledger_py.runtime import system
+
+_DIRECTORY_LOCK = threading.RLock()
+"""Keeps a thread from creating or using a directory while another thread is creating it."""
 
 
 class DirectoryInUse(Exception):
@@ -146,12 +150,13 @@ class RealFiles:
         return sorted(os.listdir(directory))
 
     def make_directory(self, directory: str) -> None:
-        if os.path.isdir(directory):
-            return
-        parent = os.path.dirname(directory.rstrip("/")) or "."
-        self.make_directory(parent)
-        os.mkdir(directory)
-        self.fsync_directory(parent)
+        with _DIRECTORY_LOCK:
+            if os.path.isdir(directory):
+                return
+            parent = os.path.dirname(directory.rstrip("/")) or "."
+            self.make_directory(parent)
+            os.mkdir(directory)
+            self.fsync_directory(parent)
 
     def fsync_directory(self, directory: str) -> None:
         fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
