@@ -145,6 +145,7 @@ class Claims:
         """Bring the member's note up to date, once, and return it. A leader must be known."""
         async with self._note_lock:
             if self._note is None:
+                await self._broker.archive.load()  # Loading removes temporary files.
                 ledger = self._broker.ledger
                 term = self._first_term or ledger.view.term
                 self._note = await self._broker.archive.run_on_disk(

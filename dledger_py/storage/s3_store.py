@@ -21,6 +21,7 @@ import os
 import re
 import threading
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from importlib.util import find_spec
 from pathlib import Path
@@ -113,8 +114,10 @@ class S3Store:
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
         content = b"".join(parts)
-        if is_stored(self, name, content):
-            return
+        with suppress(ObjectNotFound):
+            self._request("write", check_name(name), lambda client: client.head(name))
+            if is_stored(self, name, content):
+                return
         try:
             self._upload(name, content, "create" if self._supports_conditions else "overwrite")
         except _NotImplemented:
