@@ -11,6 +11,7 @@ from dledger_py.broker.archive.claim_format import claim_name
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.ledger.group_recovery import rescue_member
 from dledger_py.storage import RealFiles
+from dledger_py.storage.memory_store import Fault
 from tests.broker.bucket_groups import DiskImage, names, open_world
 
 
@@ -199,7 +200,9 @@ async def test_a_damaged_claim_of_another_group_stops_deletions_but_not_uploads(
 
 async def test_nothing_is_uploaded_before_a_claim_covers_it(world, tmp_path):
     async with world.running(tmp_path) as group:
-        world.bucket.fail_next("put")
+        world.bucket.choose_fault = lambda _operation, name: (
+            Fault.DENIED if name.startswith("claim-") else None
+        )
         with pytest.raises(StoreFailed, match="claim-"):
             await group.archive(b"unclaimed")
         assert not world.chunks()
