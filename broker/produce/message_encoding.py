@@ -164,7 +164,8 @@ class MessageEncoder:
     def _encode_single(
         self, request: SendMessage, target: SendTarget, body: bytes, born_host: bytes
     ) -> EncodedMessages:
-        topic = target.topic
+        # A due time and the store time must agree, or a damaged index could not be rebuilt.
+        topic, now_ms = target.topic, self.broker.now_ms()
         placement = self.place(
             topic,
             target.queue_id,
@@ -172,15 +173,14 @@ class MessageEncoder:
             body,
             request.sys_flag,
             request.reconsume_times,
-            self.broker.now_ms(),
+            now_ms,
             is_retry=names.is_retry_topic(request.topic),
         )
         if placement.topic == names.HALF_TOPIC:
             topic = half_records.HALF_TOPIC
         queue = (placement.topic, placement.queue_id)
-        record = self._record(
-            request, topic, queue, request.flag, born_host, placement.body, placement.properties
-        )
+        content = placement.body, placement.properties
+        record = self._record(request, topic, queue, request.flag, born_host, *content, now_ms)
         return EncodedMessages(
             placement.unique_id,
             ((*queue, placement.code, record),),
@@ -358,7 +358,14 @@ class MessageEncoder:
             if is_compacted(topic):
                 check_key(topic, properties, self.broker.state.feature_level)
             record = self._record(
-                request, topic, queue, item.flag, born_host, item.body, item.properties
+                request,
+                topic,
+                queue,
+                item.flag,
+                born_host,
+                item.body,
+                item.properties,
+                broker.now_ms(),
             )
             messages.append((*queue, _tag_code(properties), record))
             size += len(record)
@@ -406,6 +413,7 @@ class MessageEncoder:
         born_host: bytes,
         body: bytes,
         properties: bytes,
+        now_ms: int,
     ) -> bytes:
         """Encode a message that is addressed to `topic` and stored in `queue`."""
         sys_flag = request.sys_flag & ~(records.MULTI_TAGS | records.TRANSACTION_MASK)
@@ -417,7 +425,7 @@ class MessageEncoder:
             sys_flag=sys_flag,
             born_timestamp_ms=request.born_timestamp,
             born_host=born_host,
-            store_timestamp_ms=self.broker.now_ms(),
+            store_timestamp_ms=now_ms,
             store_host=self.broker.store_host,
             reconsume_times=request.reconsume_times,
             body=body,

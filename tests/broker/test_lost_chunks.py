@@ -3,6 +3,7 @@
 import json
 import threading
 from contextlib import asynccontextmanager
+from itertools import count
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -209,6 +210,7 @@ async def test_a_chunk_without_an_index_is_described_by_the_replicated_state(tmp
 
 async def test_no_message_is_lost_if_only_the_index_is_damaged(tmp_path):
     async with running(tmp_path) as session:
+        session.context.now_ms = count(session.context.now_ms()).__next__  # No two reads agree.
         await send(session.client, "clicks", properties="TAGS\x01t\x02DELAY\x0118\x02")
         await send(session.client, "clicks", properties="TIMER_DELAY_MS\x01900000\x02")
         await session.client.call(half_send("clicks"), b"half")
@@ -295,8 +297,7 @@ async def test_lost_pending_messages_are_reported_and_the_intact_ones_stay_pendi
 
         assert ("delayed", "half") == (delayed_loss.chunk.kind, half_loss.chunk.kind)
         assert 4 == delayed_loss.lost[0].pending == half_loss.lost[0].pending
-        # The due time is computed before the store time, which may be a little later.
-        assert 7_100_000 < delayed_loss.lost[0].first_due_ms - delayed.oldest_ms <= 7_200_000
+        assert delayed.oldest_ms + 7_200_000 == delayed_loss.lost[0].first_due_ms
         assert ["4 messages" in text for text in session.losses()] == [True, True]
         assert [4] == list(state.transactions.offsets())
         assert 4 == state.first_readable_offset(SCHEDULE_TOPIC, 17)
