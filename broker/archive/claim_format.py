@@ -18,7 +18,7 @@ _NAME: Final = re.compile(r"claim-([0-9a-f]{16})\.json\.gz")
 
 @frozen(kw_only=True)
 class Claim:
-    """The objects that one incarnation of a broker group does not allow anybody to delete."""
+    """The objects that one incarnation of a broker group keeps from being deleted."""
 
     author: str
     """Who wrote the claim, and when. Only operators read this."""

@@ -1,4 +1,4 @@
-"""Keeps the group's claim in the bucket up to date, and finds the objects that nobody needs.
+"""Keeps the group's claim in the bucket up to date, and finds the unneeded objects.
 
 Copying, restoring or rescuing a broker group creates another *incarnation* of it, which shares the
 bucket and the older objects with the original. They cannot talk to each other, so each of them
