@@ -81,7 +81,8 @@ class Churn:
     def check(self, tables: Tables) -> None:
         """Check the newest state of any member. **Raises** Violation."""
         for topic in _kept_topics(tables):
-            first = tables.first_readable_offset(topic, 0)
+            # A gap moves the first offset of an empty queue, but not its rank.
+            first = tables.queues.gaps(topic, 0).rank(tables.first_readable_offset(topic, 0))
             if first > self._kept_from.setdefault((topic, tables.deletions.position(topic)), first):
                 raise Violation(f"W25: {topic} lost a message although it is kept forever")
 
