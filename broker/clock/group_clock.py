@@ -184,7 +184,9 @@ class GroupClock:
         uptime_ns = self.host.uptime_ns()
         saved_offset_ns = (saved.time_ms - saved.uptime_ms) * NS_PER_MS
         is_same_boot = saved.boot_id != "" and saved.boot_id == self.host.boot_id()
-        if abs(saved_offset_ns - self._offset_ns) <= _SKEW_MAX_NS:
+        # After a reboot, equal offsets mean that the wall clock has started from the same time.
+        has_rebooted = "" not in (saved.boot_id, self.host.boot_id()) and not is_same_boot
+        if not has_rebooted and abs(saved_offset_ns - self._offset_ns) <= _SKEW_MAX_NS:
             self.agreed = saved.agreed  # The wall clock and the uptime are consistent.
         elif is_same_boot and uptime_ns >= saved.uptime_ms * NS_PER_MS:
             self._offset_ns, self.agreed = saved_offset_ns, saved.agreed

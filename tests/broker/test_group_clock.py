@@ -214,6 +214,14 @@ def test_a_single_node_immediately_accepts_a_clock_correction_soon_after_boot():
     assert node.error_ms == 0
 
 
+def test_a_clock_that_starts_from_the_same_time_at_every_boot_is_not_trusted():
+    node = started()
+    uptime_ms = node.machine.true_ms - node.machine.booted_ms
+    node.restart(error_ms=-uptime_ms - 40_000, down_ms=60_000, reboot=True)
+
+    assert (-60_000, False) == (node.error_ms, node.clock.agreed)
+
+
 def test_a_single_node_that_boots_with_a_slow_clock_resumes_from_the_saved_time():
     node = started()
     node.restart(error_ms=-4000 * DAY_MS, down_ms=60_000, reboot=True)
