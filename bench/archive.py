@@ -25,7 +25,7 @@ import trio
 from attrs import frozen
 
 from bench.peers.measure import anonymous_mb, rss_mb
-from bench.peers.peer import PeerFailed, PeerMissing, wait_until
+from bench.peers.peer import PeerMissing
 from bench.peers.workloads import build_generator
 from bench.replay import MESSAGES, REPLAYS, CountingRelay, Replay
 from bench.scale import START_TIMEOUT_S, Bench, Row, for_all_nodes, log_size_bytes
@@ -35,7 +35,8 @@ from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.runtime import logs
-from tests.archive.seaweed import HOST, open_seaweed
+from toolchain.children import ChildFailed, wait_until
+from toolchain.seaweed import HOST, open_seaweed
 
 TOPIC: Final = "History"
 QUEUES: Final = 4
@@ -308,7 +309,7 @@ def main() -> int:
     try:
         for name in [options.load] if options.load else LOADS:
             trio.run(LOADS[name], run)
-    except* (subprocess.CalledProcessError, PeerFailed) as errors:
+    except* (subprocess.CalledProcessError, ChildFailed) as errors:
         for failure in errors.exceptions:
             reason = getattr(failure, "stderr", b"").decode().strip() or failure
             print(f"bench-archive: {reason}", file=sys.stderr)

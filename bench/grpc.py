@@ -26,7 +26,6 @@ import trio
 from attrs import frozen
 
 from bench.grpc_load import HOST, Channel, unverified_tls_context
-from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
 from bench.peers.measure import FIXED_COMPILER_THREADS, CompilerThreads, cpu_seconds, rss_mb
 from bench.peers.rocketmq import HEAP
@@ -34,6 +33,7 @@ from dledger_py.admin.groups import update as update_group
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.runtime.process import raise_file_limit
+from toolchain.children import Children, open_children
 
 APACHE_VERSION: Final = "5.3.3"
 SEND_TOPIC: Final = "Sent"

@@ -13,11 +13,11 @@ import hpack
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
-from bench.peers.peer import PeerFailed
 from dledger_py.grpc import frames
 from dledger_py.grpc.frames import encode_frame
 from dledger_py.proxy.proto import definition_pb2 as definition
 from dledger_py.proxy.proto import service_pb2 as service
+from toolchain.children import ChildFailed
 
 HOST: Final = "127.0.0.1"
 IN_FLIGHT: Final = 64
@@ -49,7 +49,7 @@ class Channel:
     def send_messages(self, topic: str, seconds: float) -> int:
         """Keep `IN_FLIGHT` sends in flight for `seconds`, and return the number of stored messages.
 
-        **Raises** PeerFailed if a send fails.
+        **Raises** ChildFailed if a send fails.
         """
         blocks = cycle([self._headers("SendMessage") for _ in range(HEADER_BLOCKS)])
         request = service.SendMessageRequest()
@@ -102,7 +102,7 @@ class Channel:
         Call `ping` first. This method reads frames until the settings and the ping response have
         arrived.
 
-        **Raises** PeerFailed if a call has ended or returned an error.
+        **Raises** ChildFailed if a call has ended or returned an error.
         """
         missing_frames = {(frames.PING, 0), (frames.DATA, 1)}
         while missing_frames:
@@ -110,7 +110,7 @@ class Channel:
                 if (stream_id > 1 and kind == frames.DATA) or (
                     stream_id and flags & frames.END_STREAM
                 ):
-                    raise PeerFailed(f"a consumer's call ended early: {payload!r}")
+                    raise ChildFailed(f"a consumer's call ended early: {payload!r}")
                 if kind == frames.DATA:
                     _check(service.TelemetryCommand.FromString(payload[PREFIX_BYTES:]).status)
                 missing_frames.discard((kind, stream_id))
@@ -156,7 +156,7 @@ class Channel:
         self._flush()
         data = b""
         if not self._reader.has_backlog and not (data := self.socket.recv(1 << 16)):
-            raise PeerFailed("the proxy closed the connection")
+            raise ChildFailed("the proxy closed the connection")
         for kind, flags, stream_id, payload in self._reader.read(data):
             if kind in (frames.PING, frames.SETTINGS) and not flags & frames.ACK:
                 ack_payload = payload if kind == frames.PING else b""
@@ -164,7 +164,7 @@ class Channel:
             elif kind == frames.WINDOW_UPDATE and not stream_id:
                 self._window += int.from_bytes(payload)
             elif kind in (frames.GOAWAY, frames.RST_STREAM):
-                raise PeerFailed(f"the proxy ended stream {stream_id}: {payload!r}")
+                raise ChildFailed(f"the proxy ended stream {stream_id}: {payload!r}")
             elif kind in (frames.DATA, frames.HEADERS, frames.PING):
                 yield kind, flags, stream_id, payload
 
@@ -179,4 +179,4 @@ def unverified_tls_context() -> ssl.SSLContext:
 
 def _check(status: definition.Status) -> None:
     if status.code != definition.OK:
-        raise PeerFailed(f"the proxy responded with {status.code}: {status.message}")
+        raise ChildFailed(f"the proxy responded with {status.code}: {status.message}")

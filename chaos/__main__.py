@@ -37,7 +37,7 @@ from chaos.mixed import scenario as mixed
 from chaos.verdict import Verdict, report
 from dledger_py.cluster.layout import node_names
 from dledger_py.runtime import logs
-from tests.archive import seaweed
+from toolchain import seaweed
 
 Run = Callable[[Path, Say], Awaitable[Verdict | Report]]
 

@@ -1,1 +1,1 @@
-"""Runs the build tools that the tests, the chaos scenarios and the benchmarks need."""
+"""Runs build tools and third-party servers for the tests, chaos scenarios and benchmarks."""

@@ -16,17 +16,17 @@ from typing import Literal
 import trio
 from attrs import frozen
 
-from bench.peers.children import Children, open_children, run_tool
 from bench.peers.maven import fetch_jars
-from bench.peers.peer import (
-    NODES,
+from bench.peers.peer import NODES, RunningCluster, require_tool
+from dledger_py.cluster.ports import PortReservations
+from toolchain.children import (
     READY_TIMEOUT_S,
-    PeerFailed,
-    RunningCluster,
-    require_tool,
+    ChildFailed,
+    Children,
+    open_children,
+    run_tool,
     wait_until,
 )
-from dledger_py.cluster.ports import PortReservations
 
 VERSION = "4.4.0"
 ARTIFACTS = (
@@ -134,7 +134,7 @@ class Kafka:
                     for address in addresses:
                         if leader := (await request_metadata(address)).leaders.get(topic):
                             return leader
-                    raise PeerFailed(f"kafka: topic {topic!r} does not exist or has no leader")
+                    raise ChildFailed(f"kafka: topic {topic!r} does not exist or has no leader")
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])

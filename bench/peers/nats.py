@@ -16,16 +16,9 @@ from typing import Any, Literal
 import trio
 from attrs import frozen
 
-from bench.peers.children import Children, open_children, run_tool
-from bench.peers.peer import (
-    NODES,
-    PeerFailed,
-    PeerMissing,
-    RunningCluster,
-    require_tool,
-    wait_until,
-)
+from bench.peers.peer import NODES, PeerMissing, RunningCluster, require_tool
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import ChildFailed, Children, open_children, run_tool, wait_until
 
 VERSION = "2.15.2"
 """The NATS release. Go 1.26 can build this release, whereas 2.15.4 needs Go 1.27."""
@@ -84,7 +77,7 @@ class Nats:
         env = {"GOBIN": str(self._binary.parent)}
         try:
             await run_tool([go, "install", MODULE], timeout_s=BUILD_TIMEOUT_S, env=env)
-        except PeerFailed as error:
+        except ChildFailed as error:
             raise PeerMissing(f"cannot build nats-server: {error}") from error
 
     @asynccontextmanager
@@ -185,7 +178,7 @@ async def _stream_leader(monitors: dict[str, int], topic: str) -> str:
                 leader = stream.get("cluster", {}).get("leader")
                 if leader and topic in (stream["name"], *stream["config"].get("subjects", [])):
                     return str(leader)
-    raise PeerFailed(f"nats: stream {topic!r} does not exist or has no leader")
+    raise ChildFailed(f"nats: stream {topic!r} does not exist or has no leader")
 
 
 async def _get_monitoring_page(port: int, path: str) -> dict[str, Any] | None:

@@ -9,11 +9,12 @@ from typing import Literal
 
 from attrs import frozen
 
-from bench.peers.peer import NODES, Endpoints, PeerFailed, RunningCluster
+from bench.peers.peer import NODES, Endpoints, RunningCluster
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.layout import NAMESRV
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.state import read_state
+from toolchain.children import ChildFailed
 
 DURABILITY_GUARANTEES = {
     "sync": "written and fdatasync'ed on two of three nodes",
@@ -61,7 +62,7 @@ class DledgerPeer:
                     try:
                         return cluster.members[await cluster.wait_leader()].address
                     except ClusterError as error:
-                        raise PeerFailed(f"{error}\n{error.hint or ''}") from error
+                        raise ChildFailed(f"{error}\n{error.hint or ''}") from error
 
                 async def kill(address: str) -> None:
                     await cluster.kill(nodes[address])
@@ -80,7 +81,7 @@ class DledgerPeer:
                     paused=partial(_paused, cluster),
                 )
         except ClusterError as error:
-            raise PeerFailed(f"{error}\n{error.hint or ''}") from error
+            raise ChildFailed(f"{error}\n{error.hint or ''}") from error
 
 
 @contextmanager

@@ -9,24 +9,14 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, null
 from pathlib import Path
 from typing import Protocol
 
-import trio
 from attrs import field, frozen
 
 NODES = 3
 """The number of servers in each system. Three is the minimum that tolerates a failed server."""
 
-READY_TIMEOUT_S = 90.0
-"""The time limit for a cluster to become ready. Three JVMs or Erlang nodes need about 40 s."""
-
-READY_POLL_INTERVAL_S = 0.05
-
 
 class PeerMissing(Exception):
     """Raised before startup if a system is not installed. The message says what to install."""
-
-
-class PeerFailed(Exception):
-    """A system failed to start or crashed. Its remaining processes have been stopped."""
 
 
 class LoadFailed(Exception):
@@ -108,7 +98,7 @@ class System(Protocol):
     def running(self, scratch: Path) -> AbstractAsyncContextManager[RunningCluster]:
         """Run a new cluster with its data in `scratch`.
 
-        **Raises** PeerFailed if the cluster fails. The message includes the end of the relevant
+        **Raises** ChildFailed if the cluster fails. The message includes the end of the relevant
         log.
         """
 
@@ -142,22 +132,3 @@ def require_tool(name: str, *, install: str) -> str:
     if path is None:
         raise PeerMissing(f"{name} is not installed: {install}")
     return path
-
-
-async def wait_until(
-    condition: Callable[[], Awaitable[bool]],
-    *,
-    what: str,
-    explain: Callable[[], str],
-    timeout_s: float = READY_TIMEOUT_S,
-) -> None:
-    """Poll `condition` until it returns true.
-
-    **Raises** PeerFailed on timeout. `explain` supplies the details of the message.
-    """
-    with trio.move_on_after(timeout_s):
-        while True:
-            if await condition():
-                return
-            await trio.sleep(READY_POLL_INTERVAL_S)
-    raise PeerFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")

@@ -13,9 +13,9 @@ from pathlib import Path
 import trio
 from attrs import frozen
 
-from bench.peers.children import Children, open_children, run_tool
-from bench.peers.peer import NODES, PeerFailed, RunningCluster, require_tool, wait_until
+from bench.peers.peer import NODES, RunningCluster, require_tool
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import ChildFailed, Children, open_children, run_tool, wait_until
 
 CTL_TIMEOUT_S = 60.0
 
@@ -84,7 +84,7 @@ class RabbitMQ:
                     for queue in queues:
                         if queue["name"].startswith(topic) and queue["leader"]:
                             return f"127.0.0.1:{clients[queue['leader'].partition('@')[0]]}"
-                    raise PeerFailed(f"rabbitmq: queue {topic!r} does not exist or has no leader")
+                    raise ChildFailed(f"rabbitmq: queue {topic!r} does not exist or has no leader")
 
                 async def kill(address: str) -> None:
                     await children.kill(addresses[address])
@@ -110,7 +110,7 @@ class RabbitMQ:
                 await _ctl(
                     common_env, ["await_online_nodes", str(NODES), "--timeout", "5"], children
                 )
-            except PeerFailed:
+            except ChildFailed:
                 return False
             return True
 

@@ -11,10 +11,10 @@ from typing import Literal
 import trio
 from attrs import frozen
 
-from bench.peers.children import open_children, run_tool
-from bench.peers.peer import NODES, RunningCluster, wait_until
+from bench.peers.peer import NODES, RunningCluster
 from bench.peers.workloads import GENERATOR
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import open_children, run_tool, wait_until
 
 
 @frozen(kw_only=True)

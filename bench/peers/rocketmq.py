@@ -14,11 +14,11 @@ from pathlib import Path
 
 from attrs import frozen
 
-from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
-from bench.peers.peer import NODES, PeerFailed, RunningCluster, require_tool, wait_until
+from bench.peers.peer import NODES, RunningCluster, require_tool
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import ChildFailed, Children, open_children, wait_until
 
 VERSION = "5.5.0"
 """The newest release whose modules are all on Maven Central."""
@@ -96,7 +96,7 @@ class RocketMQ:
                 async def find_leader(_topic: str = "") -> str:
                     brokers = await registered_brokers()
                     if 0 not in brokers:
-                        raise PeerFailed(f"{self.name}: the broker group has no leader")
+                        raise ChildFailed(f"{self.name}: the broker group has no leader")
                     return brokers[0]
 
                 async def kill(address: str) -> None:

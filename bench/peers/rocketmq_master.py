@@ -12,13 +12,13 @@ from typing import Final, Literal
 
 from attrs import frozen
 
-from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
 from bench.peers.measure import FIXED_COMPILER_THREADS
-from bench.peers.peer import NODES, Endpoints, RunningCluster, require_tool, wait_until
+from bench.peers.peer import NODES, Endpoints, RunningCluster, require_tool
 from bench.peers.rocketmq import BROKER_CLASS, CLUSTER, GROUP, HOST, VERSION, Launcher
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import Children, open_children, wait_until
 
 MODULES: Final = ("rocketmq-namesrv", "rocketmq-proxy")
 

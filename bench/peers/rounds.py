@@ -21,9 +21,10 @@ import trio
 from attrs import define, field, frozen
 
 from bench.peers.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
-from bench.peers.peer import LoadFailed, Peer, PeerFailed, PeerMissing, RunningCluster
+from bench.peers.peer import LoadFailed, Peer, PeerMissing, RunningCluster
 from bench.peers.rows import Row, describe_system, print_progress, problem_row
 from bench.peers.workloads import Workload, e2e_args, send_args
+from toolchain.children import ChildFailed
 
 WARM_UP_S = 10.0
 """The warm-up time for each new cluster. The warm-up keeps 64 messages of 1 KiB in flight."""
@@ -99,7 +100,7 @@ class Rounds:
                 scratch = Path(tempfile.mkdtemp(prefix="bench-peers-", dir=self.plan.scratch))
                 try:
                     await self._run_cluster(peer, number, scratch)
-                except PeerFailed as error:
+                except ChildFailed as error:
                     self.write(problem_row(peer, "failed", str(error)) | {"round": number})
                 finally:
                     shutil.rmtree(scratch, ignore_errors=True)
@@ -165,7 +166,7 @@ class _Cluster:
             except LoadFailed as error:
                 attempts_left -= 1
                 if not attempts_left:
-                    raise PeerFailed(f"the warm-up of {self.peer.name} failed: {error}") from error
+                    raise ChildFailed(f"the warm-up of {self.peer.name} failed: {error}") from error
                 start_s = trio.current_time()
 
     async def measure(self, workload: Workload) -> Row:
@@ -244,7 +245,7 @@ class _Cluster:
         samples = [self._sample_usage()]
 
         async def sample() -> None:
-            with suppress(PeerFailed):  # The generator reports the same failure.
+            with suppress(ChildFailed):  # The generator reports the same failure.
                 while True:
                     await trio.sleep(SAMPLE_INTERVAL_S)
                     samples.append(self._sample_usage())
@@ -266,7 +267,7 @@ class _Cluster:
         try:
             return sample_usage(self.running.pids.values())
         except OSError as error:
-            raise PeerFailed(f"{self.peer.name}: a server has exited: {error}") from error
+            raise ChildFailed(f"{self.peer.name}: a server has exited: {error}") from error
 
     async def _run_generator(self, args: list[str]) -> Row:
         command = self._command(args, await self.running.find_client_address())
@@ -297,15 +298,15 @@ class _Cluster:
 async def _in_background(fn: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
     """Run a background task for the duration of the block.
 
-    A LoadFailed or PeerFailed from the block propagates without being wrapped in an exception
+    A LoadFailed or ChildFailed from the block propagates without being wrapped in an exception
     group.
     """
-    failure: LoadFailed | PeerFailed | None = None
+    failure: LoadFailed | ChildFailed | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(fn)
         try:
             yield
-        except (LoadFailed, PeerFailed) as error:
+        except (LoadFailed, ChildFailed) as error:
             failure = error
         nursery.cancel_scope.cancel()
     if failure is not None:
@@ -320,7 +321,7 @@ async def _measure_with_retry(cluster: "_Cluster", workload: Workload) -> Row:
     for tries in range(1, ATTEMPTS_MAX + 1):
         try:
             return await cluster.measure(workload) | {"tries": tries}
-        except (LoadFailed, PeerFailed) as error:
+        except (LoadFailed, ChildFailed) as error:
             failure = str(error)
             print_progress(f"  {workload.title}: {failure}")
             await trio.sleep(RETRY_DELAY_S)

@@ -25,14 +25,14 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.children import open_children, run_tool
-from bench.peers.peer import PeerFailed, PeerMissing, wait_until
+from bench.peers.peer import PeerMissing
 from bench.peers.rabbitmq import RabbitMQ
 from bench.work_queues.harness import TIMEOUT_S, Bench, Report, numbered_send
 from bench.worker import meter
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.runtime import logs
 from dledger_py.runtime.interpreter import describe_interpreter
+from toolchain.children import ChildFailed, open_children, run_tool, wait_until
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 SYSTEMS: Final = ("ours", "celery", "dramatiq")
@@ -159,7 +159,7 @@ def main() -> int:
                 trio.run(runs.run_ours)
             if peers:
                 trio.run(runs.run_peers, peers)
-        except (PeerMissing, PeerFailed) as error:
+        except (PeerMissing, ChildFailed) as error:
             print(f"bench.worker: {error}", file=sys.stderr)
             return 1
     return 1 if summarise(runs).missed else 0

@@ -37,7 +37,7 @@ from dledger_py.client import Client, ClientError, connect
 from dledger_py.cluster.layout import NAMESRV, node_names
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
-from tests.archive.seaweed import open_seaweed
+from toolchain.seaweed import open_seaweed
 
 FILLER_TOPIC: Final = "ChaosFiller"
 FILLER_BYTES: Final = 32 * 1024

@@ -6,12 +6,12 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.archive.seaweed import open_seaweed
 from tests.archive.small_cluster import describe, open_scene
 from tests.migration.apache.application import (
     JavaError,
     eventually,
 )
+from toolchain.seaweed import open_seaweed
 
 TRIMS = 5
 

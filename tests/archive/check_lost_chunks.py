@@ -8,9 +8,9 @@ import trio
 
 from dledger_py.storage.archive_settings import ArchiveSettings
 from dledger_py.storage.s3_store import open_bucket
-from tests.archive.seaweed import open_seaweed
 from tests.archive.small_cluster import open_scene
 from tests.migration.apache.application import JavaError, eventually, label_of
+from toolchain.seaweed import open_seaweed
 
 
 @pytest.mark.parametrize("fault", ["damaged files", "missing object"])

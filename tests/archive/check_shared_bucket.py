@@ -20,8 +20,8 @@ from dledger_py.storage import s3_store
 from dledger_py.storage.archive_settings import ArchiveSettings
 from dledger_py.storage.object_store import ObjectExists
 from dledger_py.storage.s3_store import open_bucket
-from tests.archive.seaweed import Seaweed
 from tests.migration.apache.application import eventually
+from toolchain.seaweed import Seaweed
 
 SEGMENT_BYTES = 64 * 1024
 SETTINGS = {

@@ -9,8 +9,8 @@ import pytest
 from dledger_py.storage.chunk_format import chunk_name
 from dledger_py.storage.object_store import ObjectNotFound, ObjectStoreDenied, ObjectStoreError
 from dledger_py.storage.s3_store import PAGE_OBJECTS
-from tests.archive.seaweed import KEY_ID, SECRET, Seaweed, write_credentials
 from tests.storage.store_contract import check_contract
+from toolchain.seaweed import KEY_ID, SECRET, Seaweed, write_credentials
 
 
 async def test_the_store_follows_the_contract(seaweed: Seaweed) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.archive.seaweed import Seaweed, open_seaweed
+from toolchain.seaweed import Seaweed, open_seaweed
 
 pytest.register_assert_rewrite("tests.storage.store_contract")
 

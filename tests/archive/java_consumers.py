@@ -17,7 +17,6 @@ from zlib import crc32
 
 from attrs import define, field
 
-from bench.peers.children import run_tool
 from bench.peers.maven import fetch_jars
 from chaos.apache.driver import Driver, open_driver
 from tests.migration.apache import servers
@@ -28,6 +27,7 @@ from tests.migration.apache.application import (
     open_application,
     wait_until_empty,
 )
+from toolchain.children import run_tool
 
 REMOTING_VERSION = "5.5.0"
 GRPC_VERSION = "5.2.2"

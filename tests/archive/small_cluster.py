@@ -10,7 +10,6 @@ from attrs import define, field
 
 from dledger_py.client.errors import ClientError
 from dledger_py.cluster.local import LocalCluster
-from tests.archive.seaweed import Seaweed
 from tests.migration.apache.application import (
     Application,
     Json,
@@ -19,6 +18,7 @@ from tests.migration.apache.application import (
     message,
     open_application,
 )
+from toolchain.seaweed import Seaweed
 
 CLIENT_VERSION = "5.5.0"
 SEGMENT_BYTES = 128 * 1024

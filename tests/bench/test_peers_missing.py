@@ -11,15 +11,15 @@ import pytest
 import trio
 from attrs import frozen
 
-from bench.peers.children import open_children, run_tool
 from bench.peers.kafka import Kafka
 from bench.peers.nats import Nats
-from bench.peers.peer import Peer, PeerFailed, PeerMissing, RunningCluster
+from bench.peers.peer import Peer, PeerMissing, RunningCluster
 from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.rocketmq import RocketMQ
 from bench.peers.rocketmq_master import RocketMQMaster
 from bench.peers.rounds import Plan, Rounds
 from dledger_py.runtime import system
+from toolchain.children import ChildFailed, open_children, run_tool
 
 CACHE = Path("cache")
 
@@ -67,7 +67,7 @@ class Absent:
     @asynccontextmanager
     async def running(self, scratch: Path) -> AsyncIterator[RunningCluster]:
         if self.name:
-            raise PeerFailed("it fell over")
+            raise ChildFailed("it fell over")
         yield
 
 
@@ -127,14 +127,14 @@ async def test_a_server_that_exits_is_reported_with_the_end_of_its_log(tmp_path:
             await trio.lowlevel.wait_readable(pidfd)
         os.close(pidfd)
 
-        with pytest.raises(PeerFailed, match="exit code 3") as caught:
+        with pytest.raises(ChildFailed, match="exit code 3") as caught:
             children.check()
 
     assert "no room" in str(caught.value)
 
 
 async def test_a_tool_that_fails_is_reported_with_its_output() -> None:
-    with pytest.raises(PeerFailed, match="exit code 4") as caught:
+    with pytest.raises(ChildFailed, match="exit code 4") as caught:
         await run_tool(["sh", "-c", "echo why; exit 4"], timeout_s=10)
 
     assert "\nwhy\n" in str(caught.value)

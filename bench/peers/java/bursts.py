@@ -22,7 +22,8 @@ from bench.peers.measure import (
     sample_usage,
     usage_between,
 )
-from bench.peers.peer import PeerFailed, RunningCluster
+from bench.peers.peer import RunningCluster
+from toolchain.children import ChildFailed
 
 IDLE_INTERVAL_S: Final = 0.1
 IDLE_CORES_MAX: Final = 0.45
@@ -66,7 +67,7 @@ class Target:
     async def burst(self, *, seconds: float, rate_per_s: float = 0.0) -> dict[str, Any]:
         """Run a burst, and return the client's results with the CPU and memory usage.
 
-        **Raises** LoadFailed if the burst fails, or PeerFailed if a process has exited.
+        **Raises** LoadFailed if the burst fails, or ChildFailed if a process has exited.
         """
         with self.pause_others():
             await self.wait_compiled(IDLE_TIMEOUT_S)
@@ -111,7 +112,7 @@ class Target:
             usage = sample_usage([*self._server_pids, self.driver.pid])
             jit_s, client_jit_s = self._server_jit.cpu_seconds(), self._client_jit.cpu_seconds()
         except OSError as error:
-            raise PeerFailed(f"a process has exited: {error}") from error
+            raise ChildFailed(f"a process has exited: {error}") from error
         return _Sample(
             usage=usage,
             server_s=sum(usage.cpu_s[pid] for pid in self._server_pids) - jit_s,

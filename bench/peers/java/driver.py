@@ -11,12 +11,12 @@ from typing import Any, Final
 import trio
 from attrs import define, field
 
-from bench.peers.children import run_tool
 from bench.peers.java.loads import JavaLoad, Library
 from bench.peers.maven import fetch_jars
 from bench.peers.measure import FIXED_COMPILER_THREADS
 from bench.peers.peer import LoadFailed, require_tool
 from dledger_py.cluster.servers import log_tail
+from toolchain.children import run_tool
 
 SOURCES: Final = Path(__file__).resolve().parent / "src"
 SHARED_CLASSES: Final = ("Burst", "Client", "Driver", "Mode")
@@ -35,7 +35,7 @@ RESPONSE_TIMEOUT_S: Final = 120.0
 async def build(library: Library, cache: Path) -> str:
     """Fetch the library and compile its program if necessary, and return the class path.
 
-    **Raises** PeerMissing if a tool is not installed, or PeerFailed if compilation fails.
+    **Raises** PeerMissing if a tool is not installed, or ChildFailed if compilation fails.
     """
     javac = require_tool("javac", install="apt install default-jdk-headless (11 or newer)")
     jars = cache / f"{library.artifact}-{library.version}"

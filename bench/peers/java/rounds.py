@@ -20,11 +20,12 @@ from attrs import define, field, frozen
 from bench.peers.java.bursts import Target
 from bench.peers.java.driver import build, java_command, open_driver
 from bench.peers.java.loads import GRPC, JavaLoad, Library
-from bench.peers.peer import LoadFailed, PeerFailed, PeerMissing, RunningCluster, System
+from bench.peers.peer import LoadFailed, PeerMissing, RunningCluster, System
 from bench.peers.rows import Row, describe_system, print_progress, problem_row
 from dledger_py.admin import Admin
 from dledger_py.admin.groups import update as update_group
 from dledger_py.client.errors import ClientError
+from toolchain.children import ChildFailed
 
 QUEUES: Final = 8
 
@@ -89,7 +90,7 @@ class JavaRounds:
                 await self._run_pair(pair, scratch)
             except* PeerMissing as errors:
                 self.write(problem_row(pair.theirs, "skipped", _first_message(errors)))
-            except* (PeerFailed, ClientError) as errors:
+            except* (ChildFailed, ClientError) as errors:
                 self.write(problem_row(pair.theirs, "failed", _first_message(errors)))
             finally:
                 shutil.rmtree(scratch, ignore_errors=True)

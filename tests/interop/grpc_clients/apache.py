@@ -9,11 +9,10 @@ from pathlib import Path
 from programs import BUILD
 from proxy import START_LIMIT_S, open_proxy
 
-from bench.peers.children import Children, open_children
-from bench.peers.peer import wait_until
 from dledger_py.admin import Admin
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import Children, open_children, wait_until
 
 JARS = BUILD / "apache"
 LITE_TOPICS_MAX = 100

@@ -14,9 +14,9 @@ from typing import Any
 import trio
 from attrs import define
 
-from bench.peers.children import run_tool
 from tests.migration.apache import servers
 from tests.polling import wait_until
+from toolchain.children import run_tool
 
 SOURCE = Path(__file__).with_name("Application.java")
 TIMEOUT_MS = 30_000

@@ -12,8 +12,6 @@ import pytest
 import trio
 from attrs import define, field
 
-from bench.peers.children import run_tool
-from bench.peers.peer import wait_until
 from dledger_py.admin import Admin
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
@@ -24,6 +22,7 @@ from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.running_brokers import BrokerGroup
 from tests.migration.apache.servers import JVM_OPTIONS, VERSIONS, open_apache
+from toolchain.children import run_tool, wait_until
 
 SETTLE = "6s"
 """The clients fetch routes and rebalance every second. The rest is a margin for slow machines."""

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 from attrs import evolve, frozen
 
-from bench.peers.peer import wait_until
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.policies import PolicyRule, to_acl_info
 from dledger_py.admin.requester import Requester
@@ -23,6 +22,7 @@ from dledger_py.remoting.commands.offsets import GetMaxOffset, UpdateConsumerOff
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire.schema import Request
 from tests.migration.apache.servers import CLUSTER, START_TIMEOUT_S, VERSIONS, open_apache
+from toolchain.children import wait_until
 
 pytestmark = pytest.mark.e2e
 

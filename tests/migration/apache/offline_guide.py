@@ -11,13 +11,13 @@ from pathlib import Path
 import trio
 from attrs import frozen
 
-from bench.peers.children import open_children
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.security import SecurityFiles
 from tests.migration.apache.application import WAIT_TIMEOUT_S, eventually
 from tests.migration.apache.servers import HOST
 from tests.migration.apache.stores import BROKER_NAME
+from toolchain.children import open_children
 
 GUIDE = Path(__file__).parents[3] / "docs/migration/offline.md"
 MEMBERS = ("n0", "n1", "n2")

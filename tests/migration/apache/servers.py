@@ -9,11 +9,10 @@ from pathlib import Path
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.children import Children, open_children
 from bench.peers.maven import fetch_jars
-from bench.peers.peer import wait_until
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
+from toolchain.children import Children, open_children, wait_until
 
 VERSIONS = tuple(os.environ.get("APACHE_VERSIONS", "4.9.7 5.3.3 5.5.0").split())
 """The releases to test with. Maven does not have the broker and name server of 4.9.8."""

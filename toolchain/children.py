@@ -13,14 +13,13 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import trio
 from attrs import define, field
 
-from bench.peers.peer import PeerFailed
 from dledger_py.cluster.servers import describe_exit, log_tail
 from dledger_py.runtime import system
 
@@ -31,6 +30,15 @@ _EXEC_SERVER = (
 
 KILL_TIMEOUT_S = 20.0
 """How long to wait for a killed server to exit. A JVM first has to unmap gigabytes of files."""
+
+READY_TIMEOUT_S = 90.0
+"""The time limit for a cluster to become ready. Three JVMs or Erlang nodes need about 40 s."""
+
+READY_POLL_INTERVAL_S = 0.05
+
+
+class ChildFailed(Exception):
+    """A server or a tool failed to start, crashed or timed out."""
 
 
 @define(eq=False)
@@ -82,10 +90,10 @@ class Children:
             self._signal_all(signal.SIGCONT)
 
     def check(self) -> None:
-        """Raise PeerFailed if a server has exited."""
+        """Raise ChildFailed if a server has exited."""
         for name, child in self._processes.items():
             if (code := child.poll()) is not None:
-                raise PeerFailed(f"{name} exited with {describe_exit(code)}\n{self.tail(name)}")
+                raise ChildFailed(f"{name} exited with {describe_exit(code)}\n{self.tail(name)}")
 
     def tail(self, name: str) -> str:
         return f"the last lines of {self._logs[name]}:\n{log_tail(self._logs[name])}"
@@ -127,7 +135,7 @@ async def run_tool(
     Unlike a server, the program gets no parent-death signal. The kernel sends that signal when the
     thread that started the program exits, and Trio's worker threads exit after ten idle seconds.
 
-    **Raises** PeerFailed if the program fails or times out.
+    **Raises** ChildFailed if the program fails or times out.
     """
     with trio.move_on_after(timeout_s):
         process = await trio.run_process(
@@ -141,10 +149,29 @@ async def run_tool(
         if process.returncode == 0:
             return process.stdout.decode()
         output = (process.stdout + process.stderr).decode(errors="replace")[-2000:]
-        raise PeerFailed(
+        raise ChildFailed(
             f"{' '.join(command)}: {describe_exit(process.returncode)}\n{output}{explain()}"
         )
-    raise PeerFailed(f"{' '.join(command)}: timed out after {timeout_s:g} s\n{explain()}")
+    raise ChildFailed(f"{' '.join(command)}: timed out after {timeout_s:g} s\n{explain()}")
+
+
+async def wait_until(
+    condition: Callable[[], Awaitable[bool]],
+    *,
+    what: str,
+    explain: Callable[[], str],
+    timeout_s: float = READY_TIMEOUT_S,
+) -> None:
+    """Poll `condition` until it returns true.
+
+    **Raises** ChildFailed on timeout. `explain` supplies the details of the message.
+    """
+    with trio.move_on_after(timeout_s):
+        while True:
+            if await condition():
+                return
+            await trio.sleep(READY_POLL_INTERVAL_S)
+    raise ChildFailed(f"{what}: timed out after {timeout_s:g} s\n{explain()}")
 
 
 async def _wait_exited(child: "subprocess.Popen[bytes]") -> None:
@@ -158,4 +185,4 @@ async def _wait_exited(child: "subprocess.Popen[bytes]") -> None:
             return
     finally:
         os.close(pidfd)
-    raise PeerFailed(f"process {child.pid} was killed but has not exited")
+    raise ChildFailed(f"process {child.pid} was killed but has not exited")

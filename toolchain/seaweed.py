@@ -12,12 +12,11 @@ from urllib.request import Request, urlopen
 import trio
 from attrs import define, field
 
-from bench.peers.children import Children, open_children
-from bench.peers.peer import wait_until
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.storage.archive_settings import ArchiveSettings
 from dledger_py.storage.object_store import ObjectStore
 from dledger_py.storage.s3_store import open_bucket
+from toolchain.children import Children, open_children, wait_until
 
 HOST = "127.0.0.1"
 BUCKET = "archive"
