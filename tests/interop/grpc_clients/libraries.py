@@ -10,6 +10,7 @@ from pathlib import Path
 from matrix import Client
 from programs import BUILD, Program, call
 
+from chaos.apache.programs import DRIVERS
 from toolchain import maven
 
 HERE = Path(__file__).parent
@@ -44,14 +45,9 @@ LACKS = {
 """The features that a library does not have, by client and check."""
 
 
-def _build_java() -> None:
-    shutil.rmtree(BUILD / "grpc-java" / "lib", ignore_errors=True)  # Remove other versions' jars.
-    maven.package(HERE / "java")
-
-
 def _build_oldest_java() -> None:
     """Build the same program for use with the oldest release of the client."""
-    _build_java()
+    DRIVERS["grpc"].build()
     maven.copy_dependencies(
         HERE / "java", BUILD / "grpc-java" / OLDEST_JAVA, rocketmq_version=OLDEST_JAVA
     )
@@ -82,7 +78,7 @@ LIBRARIES = {
     "java": Program(
         client=_client("java", "rocketmq-client-java"),
         tools=("java", "mvn"),
-        build=_build_java,
+        build=DRIVERS["grpc"].build,
         command=_java_command,
     ),
     "python": Program(
