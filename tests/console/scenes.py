@@ -11,6 +11,7 @@ from dledger_py.cli.commands import admin as admin_command
 from dledger_py.cli.commands import send as send_command
 from dledger_py.embedded import Options, open_cluster
 from tests.console.visitor import Visitor, open_console
+from tests.polling import wait_until
 
 MARKUP = "<i>italic</i>"
 
@@ -28,21 +29,24 @@ async def open_orders(key_file=None):
             admin = Admin.with_cluster_key(cluster.address, key_file, timeout_s=30)
         await admin.update_topic("Orders", read_queues=1, write_queues=1)
         await groups.update(admin, "billing", {})
-        with trio.fail_after(60):
-            while "Orders" not in await admin.topic_list():  # noqa: ASYNC110
-                await trio.sleep(0.02)
+
+        async def is_routed():
+            return "Orders" in await admin.topic_list()
+
+        await wait_until(is_routed, "the name server lists Orders")
         yield Visitor(port), admin
 
 
 async def signed_in(port, user):
     visitor = Visitor(port)
-    with trio.fail_after(60):  # Retry until the name server knows the user.
-        while True:
-            page = await visitor.submit("/sign-in?next=//other.test", user=user, secret="a secret")
-            if page.status == 303:
-                assert "/" == page.headers["Location"]
-                return visitor
-            await trio.sleep(0.5)
+
+    async def sign_in():
+        page = await visitor.submit("/sign-in?next=//other.test", user=user, secret="a secret")
+        return page.status == 303 and page
+
+    page = await wait_until(sign_in, f"the name server knows {user}", interval_s=0.5)
+    assert "/" == page.headers["Location"]
+    return visitor
 
 
 async def run(admin, line, exit_code=0):
