@@ -110,9 +110,11 @@ async def test_a_topic_is_created_on_the_leaders(tmp_path: Path) -> None:
 
 async def test_a_broker_error_is_returned_to_the_caller(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
-        fake.broker.refuse = Refused("the name is no name", code=29)
+        fake.broker.refuse = Refused("the name is not a name", code=29)
 
-        with pytest.raises(ResponseError, match=r"29 \(INVALID_PARAMETER\): the name is no name"):
+        with pytest.raises(
+            ResponseError, match=r"29 \(INVALID_PARAMETER\): the name is not a name"
+        ):
             await Admin(fake.name_server).update_topic("N ew", broker_address=fake.broker_address)
 
 

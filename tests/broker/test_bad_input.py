@@ -116,7 +116,7 @@ SENDS: Final[tuple[Row, ...]] = (
     ("topic of timers", {"b": "rmq_sys_wheel_timer"}, b"x", 16, "forbidden"),
     ("queue beyond the last", {"e": "4"}, b"x", 29, "invalid queue id 4"),
     ("queue of 33 bits", {"e": str(2**31)}, b"x", 1, "e: '2147483648'"),
-    ("queue that is no number", {"e": "x"}, b"x", 1, "e: 'x'"),
+    ("queue that is not a number", {"e": "x"}, b"x", 1, "e: 'x'"),
     ("retries of an illegal group", {"b": "%RETRY%a.b"}, b"x", 29, "a.b"),
     ("retries without a group", {"b": "%RETRY%"}, b"x", 29, "name is empty"),
     ("topic that cannot be made", {"b": "new", "c": "bills"}, b"x", 17, "new"),

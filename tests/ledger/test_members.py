@@ -134,7 +134,7 @@ def test_known_member_can_report_a_new_data_directory():
     assert 102 == table.directory_id_of("n2"), "that is what the log says"
 
     table.record_hello(hello_from_n1(5, configuration(n0=100, n1=101, n2=102)))
-    assert table.directory_rejection(new) is None, "what is older is no news"
+    assert table.directory_rejection(new) is None, "what is older is not news"
 
     table.use(configuration(n0=100, n1=101, n2=302), 6)
     assert table.directory_rejection(new) is not None, "the log itself is as new"

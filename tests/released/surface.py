@@ -75,7 +75,11 @@ def removals(old, new):
 def _lost_of_name(path, before, after):
     if after is None:
         return [path]
-    lost = [f"{path} is no {base}" for base in before["bases"] if base not in after["bases"]]
+    lost = [
+        f"{path} is not a subclass of {base}"
+        for base in before["bases"]
+        if base not in after["bases"]
+    ]
     if not call_works(before["call"], after["call"]):
         lost.append(f"{path}(): arguments")
     for member, call in before["members"].items():

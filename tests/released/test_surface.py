@@ -31,7 +31,7 @@ def test_each_kind_of_removal_is_detected() -> None:
         "dledger_py.admin.Admin.topic_list(): arguments",
         "dledger_py.client.Message.body",
         "dledger_py.client.connect",
-        "dledger_py.client.errors.ClientError is no Exception",
+        "dledger_py.client.errors.ClientError is not a subclass of Exception",
         "dledger cluster up",
         "dledger admin clusterList --json",
         "setting ledger.peers of broker",

@@ -92,7 +92,7 @@ def test_readiness_is_reported_once_and_not_inherited(monkeypatch: pytest.Monkey
     assert "DLEDGER_READY_FD" not in os.environ
 
 
-@pytest.mark.parametrize("fd", ["no number", "99999"])
+@pytest.mark.parametrize("fd", ["not a number", "99999"])
 def test_parent_that_does_not_read_the_readiness_report_causes_no_error(
     fd: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -136,7 +136,7 @@ REFUSED = {
         13,
         "batch cannot contain transactional",
     ),
-    "batch that is no batch": (send(batch=True), b"rubbish", 13, "batch"),
+    "batch that is not a batch": (send(batch=True), b"rubbish", 13, "batch"),
     "empty batch": (send(batch=True), b"", 13, "no message"),
     "empty body": (send(), b"", 13, "the message body is empty"),
     "batch truncated in a property": (
