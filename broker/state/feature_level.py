@@ -72,6 +72,9 @@ TOPIC_GUARDS: Final = 7
 CLAIMS: Final = 7
 """The group records its writers, and claims the objects that it needs in the bucket."""
 
+TRIMMED_ATTEMPTS: Final = 7
+"""If a trim deletes the failed message of an ordered pop, the next one uses up no attempt."""
+
 HIGHEST: Final = 7
 """The highest level that this build supports."""
 

@@ -134,6 +134,12 @@ class OrderedQueue(OrderedState):
             if not self.by_key[key].held:
                 del self.by_key[key]
 
+    def excuse_successors(self, offset: int) -> None:
+        """Keep a message's failure from being counted for the next one, before it is trimmed."""
+        key = self.held[offset].key
+        for message in (self if key is None else self.by_key[key]).popped():
+            message.suspended = True
+
     def may_pop_keyed(
         self, offsets: Sequence[int], admitted: Mapping[int, int], stamped_ms: int, attempt_id: str
     ) -> bool:

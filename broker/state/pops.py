@@ -536,7 +536,9 @@ class Pops:
             if not keys:
                 del self._lite_attempts[queue.order.attempt_id]
 
-    def trim(self, starts: Mapping[tuple[str, int], int]) -> tuple[PopKey, ...]:
+    def trim(
+        self, starts: Mapping[tuple[str, int], int], *, excuses: bool = False
+    ) -> tuple[PopKey, ...]:
         """Remove trimmed messages. `starts` contains the new first offset of each queue.
 
         Return the keys of the queues that changed. The caller must call `complete` for each of
@@ -546,11 +548,14 @@ class Pops:
             key for key, queue in self._queues.items() if queue.progress < starts.get(key[1:], 0)
         ]
         for key in keys:
-            self.trim_queue(key, starts[key[1:]])
+            self.trim_queue(key, starts[key[1:]], excuses=excuses)
         return tuple(keys)
 
-    def trim_queue(self, key: PopKey, first: int) -> None:
-        """Remove a queue's messages below an offset. The caller must call `complete`."""
+    def trim_queue(self, key: PopKey, first: int, *, excuses: bool = False) -> None:
+        """Remove a queue's messages below an offset. The caller must call `complete`.
+
+        `excuses` applies `OrderedQueue.excuse_successors`, which older feature levels lack.
+        """
         queue = self._queues[key]
         self.count -= len(queue.checkpoints) + bool(queue.order.held)
         for handle, checkpoint in list(queue.checkpoints.items()):
@@ -558,6 +563,8 @@ class Pops:
                 if offset < first:
                     queue.remove(handle, offset)
         for offset in [offset for offset in queue.order.held if offset < first]:
+            if excuses:
+                queue.order.excuse_successors(offset)
             queue.order.remove(offset)
             queue.in_flight -= 1
         queue.next_offset = max(queue.next_offset, first)

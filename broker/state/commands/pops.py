@@ -17,7 +17,13 @@ from dledger_py.broker.state.cbor import converter
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import ARCHIVE, EXACT_ATTEMPTS, KEYED_POPS, LOST_CHUNKS
+from dledger_py.broker.state.feature_level import (
+    ARCHIVE,
+    EXACT_ATTEMPTS,
+    KEYED_POPS,
+    LOST_CHUNKS,
+    TRIMMED_ATTEMPTS,
+)
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Claim,
@@ -355,7 +361,8 @@ def trim_pops(tables: Tables, queues: Sequence[tuple[str, int]]) -> list[Effect]
     effects: list[Effect] = []
     if tables.pops.count:
         first_offsets = {queue: tables.first_readable_offset(*queue) for queue in queues}
-        for key in tables.pops.trim(first_offsets):
+        excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
+        for key in tables.pops.trim(first_offsets, excuses=excuses):
             effects += _complete(tables, key, (None, True))
     return effects
 
@@ -468,8 +475,9 @@ def _pop(
         if tables.feature_level.has(ARCHIVE) and _claims_deleted(tables, claim):
             return Reason.OUTDATED
         return tables.pops.pop(key, claim, **times)
-    if is_lite and queue is not None and not claim.runs:
-        tables.pops.trim_queue(key, claim.next_offset)  # The pop skips trimmed messages.
+    if is_lite and queue is not None and not claim.runs:  # The pop skips trimmed messages.
+        excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
+        tables.pops.trim_queue(key, claim.next_offset, excuses=excuses)
     exact = tables.feature_level.has(EXACT_ATTEMPTS)
     return tables.pops.pop_in_order(
         key, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times

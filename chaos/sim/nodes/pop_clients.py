@@ -44,8 +44,6 @@ class PopClient:
     random: Random
     ordered: bool
     fail: Callable[[Violation], None]
-    is_trimmed: bool = False
-    """If a trim deletes the message that failed in an ordered pop, the next one is charged."""
     suspended: int = 0
     _lost_pops: int = 0
     _failures: Counter[str] = field(factory=Counter)
@@ -90,9 +88,7 @@ class PopClient:
             decode_records(reply.body), locations, strict=True
         ):
             name, attempts = _name_of(record), count + record.reconsume_times
-            attempts_max = (
-                self._failures[name] + self._lost_pops + (self.ordered and self.is_trimmed)
-            )
+            attempts_max = self._failures[name] + self._lost_pops
             if attempts > attempts_max:
                 self.fail(
                     Violation(

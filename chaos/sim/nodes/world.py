@@ -223,11 +223,7 @@ class World:
             self.clients, (False, True) if Workload.ATTEMPTS in self.mix else (), strict=False
         ):
             rng = random_source(self.seed, f"pops {ordered}")
-            self.pop_clients.append(
-                PopClient(
-                    clients, self.names, rng, ordered, self.fail, Feature.TRIMMING in self.mix
-                )
-            )
+            self.pop_clients.append(PopClient(clients, self.names, rng, ordered, self.fail))
             self.nursery.start_soon(self.pop_clients[-1].run)
         if Workload.VERDICTS in self.mix:
             rng = random_source(self.seed, "transactions")
