@@ -13,6 +13,7 @@ Source: docs/development/protocol/consuming.md and admin.md; AdminBrokerProcesso
 Broker2Client.java.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
@@ -121,7 +122,7 @@ class ResetHandler:
     def clone(
         self, request: CloneOffsets, context: RequestContext
     ) -> Response[None] | DeferredResponse[Any]:
-        """Copy one consumer group's offsets to another group. Pending resets are not affected.
+        """Copy one consumer group's offsets to another group, which cancels its pending resets.
 
         **Raises** GroupNotFound if the destination group does not exist.
         """
@@ -147,7 +148,7 @@ class ResetHandler:
                 )
                 for start in range(0, len(copies) or 1, OFFSETS_PER_ENTRY_MAX)
             ]
-            broker.proposer.propose_and_complete(entries, deferred)
+            broker.proposer.propose_and_complete([*self._ended_resets(copies), *entries], deferred)
 
         # Offsets that were committed before this request must be copied too.
         broker.offset_commits.propose(on_committed)
@@ -321,6 +322,17 @@ class ResetHandler:
                 for queue_id in subscriber.history_ends.keys() - source_offsets.keys():
                     first = broker.state.first_readable_offset(topic, queue_id)
                     yield destination, topic, queue_id, first
+
+    def _ended_resets(self, copies: Iterable[commands.Commit]) -> Iterable[commands.EndResets]:
+        """Yield the commands without which pending resets would invalidate these commits."""
+        pending = defaultdict(list)
+        for group, topic, queue_id, _offset in copies:
+            if (reset := self.broker.state.resets.get(group, topic, queue_id)) is not None:
+                pending[group, topic].append((queue_id, reset[0]))
+        for (group, topic), queues in pending.items():
+            yield commands.EndResets(
+                stamped_ms=self.broker.now_ms(), group=group, topic=topic, queues=tuple(queues)
+            )
 
 
 def _no_op() -> None:

@@ -21,8 +21,8 @@ Invariants:
   clients.
 - A member confirms its leadership before reporting that an offset is past the end of the queue. A
   follower may be lagging, and its response would make consumers receive messages again. Similarly,
-  only the leader announces offset resets (see `state.resets`), because other members may not know
-  that a reset has completed.
+  the leader serves a pull while an offset reset is pending (see `state.resets`), because other
+  members may not know that the reset has completed.
 - The leader serves the pull with which a consumer group chooses how much of a queue's history it
   reads, and records that choice (see `state.positions`).
 
@@ -35,7 +35,7 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
-from dledger_py.access.forwarding import FORWARDED_BY
+from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
@@ -156,17 +156,13 @@ class PullHandler:
             broker.filter_warnings.check(
                 request.consumer_group, request.topic, request.expression_type, request.subscription
             )
-        if (
-            broker.state.resets.count
-            and self._pending_reset(request) is not None
-            and broker.leadership.leads
-        ):
-            return self._pull_after_reset(request, message_filter, context)
         end = undecided_history_end(
             broker.state, request.consumer_group, request.topic, request.queue_id
         )
         if end is not None:
             return self._first_pull(request, message_filter, context, end)
+        if broker.state.resets.count and self._pending_reset(request) is not None:
+            return self._pull_after_reset(request, message_filter, context)
         if (
             request.sys_flag & COMMITS_OFFSET
             and request.commit_offset >= 0
@@ -222,7 +218,7 @@ class PullHandler:
             and broker.leadership.leads
         ):
             broker.ledger.read_barrier_nowait(
-                lambda outcome: self._run_reset(pull, connection, outcome)
+                lambda outcome: self._run_reset(pull, connection, None, outcome)
             )
         else:
             self._run_or_refuse(pull)
@@ -295,18 +291,24 @@ class PullHandler:
         Any offset commit in the pull is ignored, because the reset invalidated it. A read
         barrier is needed first, because a deposed leader may not know that the reset has completed.
         """
+        if not self.broker.leadership.leads:
+            return self.broker.leadership.relay(context, repeatable=True)
         pull = self._start(request, message_filter, context)
+        client = context.frame.fields.get(BORN_HOST)
         self.broker.ledger.read_barrier_nowait(
-            lambda outcome: self._run_reset(pull, context.connection, outcome)
+            lambda outcome: self._run_reset(pull, context.connection, client, outcome)
         )
         return pull.deferred
 
-    def _run_reset(self, pull: _Pull, connection: Connection, outcome: object) -> None:
+    def _run_reset(
+        self, pull: _Pull, connection: Connection, client: str | None, outcome: object
+    ) -> None:
         """Notify the consumer of its new offset, or complete the reset.
 
         The reset is complete when the consumer pulls from the new offset. Once the consumer has
         been notified, a pull from any offset also completes the reset. (RocketMQ notifies the
-        consumer once and does not check that the response arrived.)
+        consumer once and does not check that the response arrived.) `client` is the address of a
+        consumer whose pull was forwarded, because other consumers share that connection.
         """
         request = pull.request
         reset = self._pending_reset(request)
@@ -316,14 +318,13 @@ class PullHandler:
             self._run_or_refuse(pull)
         else:
             queue = (request.consumer_group, request.topic, request.queue_id)
-            announced_resets: dict[tuple[str, str, int], Reset] = connection.attributes.setdefault(
-                _ANNOUNCED_RESETS_KEY, {}
+            announced_resets: dict[tuple[str, str, int], tuple[Reset, str | None]] = (
+                connection.attributes.setdefault(_ANNOUNCED_RESETS_KEY, {})
             )
             offset, _stamped_ms = reset
-            was_announced = announced_resets.get(queue) == reset
-            announced_resets[queue] = (
-                reset  # The next pull may arrive before `EndResets` is applied.
-            )
+            was_announced = announced_resets.get(queue) == (reset, client)
+            # The next pull may arrive before `EndResets` is applied.
+            announced_resets[queue] = reset, client
             if request.queue_offset != offset and not was_announced:
                 self._respond_empty(pull, MOVED, "OFFSET_RESET", offset)
                 return

@@ -5,7 +5,7 @@ A group need not handle a message only if one of the following applies:
 
 - It was sent before the group was known to be subscribed.
 - An operator has since deleted the topic or the group, or has reset the group's offsets.
-- It was acknowledged, or sent back for a retry, in a period whose writes were lost.
+- It was acknowledged in a period whose writes were lost.
 - It is in a ruined chunk, or waits behind one that has not been given up.
 - Compaction may have superseded it, or its key always fails.
 - No rule keeps it, and a broker has reported the loss. A report excuses only as many messages as it
@@ -31,9 +31,6 @@ from chaos.checkers.delivery_events import (
 )
 from chaos.checkers.history import History
 
-SEND_BACK_S: Final = 5.0
-"""How long a consumer may need to send a failed message back."""
-
 
 class _Period(Protocol):
     @property
@@ -45,7 +42,6 @@ class _Period(Protocol):
 def skipped(history: History) -> tuple[str, ...]:
     """Check that each group has successfully handled every message that it must handle."""
     handled = {(event.group, event.value) for event in history.of(Handled) if event.succeeded}
-    handled |= _lost_retries(history)
     findings = []
     for group, topic in _topics(history).items():
         missing = [
@@ -110,16 +106,6 @@ def overtaken(history: History) -> tuple[str, ...]:
 def count_due(history: History) -> int:
     """Return the number of deliveries that `skipped` demands, or demands a report for."""
     return sum(1 for pair in _topics(history).items() for _ in _due(history, *pair))
-
-
-def _lost_retries(history: History) -> set[tuple[str, str]]:
-    return {
-        (event.group, event.value)
-        for loss in history.of(WritesLost)
-        for event in history.of(Handled)
-        if event.sent_back_s is not None
-        and loss.began_s - SEND_BACK_S <= event.sent_back_s <= loss.ended_s
-    }
 
 
 def _topics(history: History) -> dict[str, str]:

@@ -46,8 +46,6 @@ class Handled:
     topic: str
     value: str
     succeeded: bool = True
-    sent_back_s: float | None = None
-    """When a pull consumer failed the message, which it then sends back and commits past."""
 
 
 class Action(Enum):

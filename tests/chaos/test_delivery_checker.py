@@ -49,10 +49,6 @@ EXCUSED = {
     "the group was deleted": [decided(Action.DELETE_GROUP, "g", 5)],
     "the offsets were reset": [decided(Action.RESET_OFFSETS, "g", 15)],
     "the message was lost": [WritesLost(began_s=10.5, ended_s=12)],
-    "its retry was lost": [
-        handled(succeeded=False, sent_back_s=31),
-        WritesLost(began_s=30, ended_s=32),
-    ],
     "the subscription was lost": [WritesLost(began_s=1.5, ended_s=5)],
     "its chunk is ruined": [Ruined(topic="T", queue_ids=(0,), values=("m",)), GaveUp()],
     "it waits behind a ruined chunk": [RUINED_QUEUE],

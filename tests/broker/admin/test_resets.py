@@ -307,8 +307,9 @@ def test_an_unconfirmed_leader_does_not_redirect_consumers(harness) -> None:
     assert 19 == harness.client.answers[-1].code
 
     harness.leadership.leads = False
-    assert (0, 10) == moved(harness, pull(8))
-    assert (0, 10) == moved(harness, pull(5))
+    for offset in (8, 5):
+        harness.ask(pull(offset))
+    assert 2 == len(harness.leadership.relayed)
     assert 1 == harness.machine.resets.count
 
 

@@ -69,3 +69,22 @@ async def test_a_pending_reset_survives_a_restart_of_all_members(tmp_path) -> No
             code = (await pull(client, "orders", 0)).code
 
     assert 21 == code
+
+
+async def test_a_consumer_that_pulls_from_a_follower_is_reset(tmp_path) -> None:
+    async with brokers(tmp_path, 3) as group:
+        await group.start()
+        await group.wait_leader()
+        follower, _other = await group.wait_followers()
+        async with dial(follower) as first, dial(follower) as reconnected:
+            for body in (b"0", b"1", b"2"):
+                await send(first, "orders", body)
+            await first.call(ResetOffsets(group=GROUP, topic="orders", timestamp=0))
+            await group.wait_all_applied()
+            codes = [(await pull(client, "orders", 2)).code for client in (first, reconnected)]
+            codes.append((await pull(reconnected, "orders", 0)).code)
+            await reconnected.call(commit(1))
+            committed = (await reconnected.call(offset_query())).header.offset
+
+    assert [21, 21, 0] == codes
+    assert 1 == committed

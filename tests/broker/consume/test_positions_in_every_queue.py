@@ -1,7 +1,7 @@
 """Tests that a group that has subscribed to a topic has a position in each of its queues."""
 
 import pytest
-from attrs import define
+from attrs import define, evolve
 
 from dledger_py.broker.monitoring.lag import consumed_topics, consumer_groups
 from dledger_py.broker.state import positions
@@ -340,3 +340,93 @@ def test_a_group_whose_subscription_was_lost_receives_everything_after_the_gap(
     scene.create_topic("other", "")
 
     assert in_queue(0, range(first, first + 3)) == scene.popped()
+
+
+def commit(scene, offset: int, group: str = GROUP, topic: str = TOPIC) -> None:
+    scene.apply(CommitOffsets(stamped_ms=scene.now_ms, commits=((group, topic, 0, offset),)))
+
+
+def lose_writes(scene, topic: str = TOPIC) -> None:
+    """Store five messages, report a loss, and store a message after the gap."""
+    for _ in range(5):
+        scene.send_with(topic, b"old", {})
+    scene.ledger.apply(LOSS_COMMAND)
+    scene.send_with(topic, b"new", {})
+
+
+def moved_to(scene, offset: int, topic: str = TOPIC) -> int | None:
+    """Pull, and return the offset to which the broker moves the consumer instead of serving it."""
+    frame = scene.answer(evolve(pull(offset), topic=topic))
+    is_moved = frame.code == ResponseCode.PULL_OFFSET_MOVED
+    return int(frame.fields["nextBeginOffset"]) if is_moved else None
+
+
+@pytest.mark.parametrize("topic", [TOPIC, f"%RETRY%{GROUP}"])
+@pytest.mark.parametrize("committed", [None, 2])
+def test_a_running_consumer_returns_to_the_offset_that_survived_a_loss(scene, topic, committed):
+    scene.join()
+    if committed is not None:
+        commit(scene, committed, topic=topic)
+    lose_writes(scene, topic)
+    scene.restore_own_snapshot()
+    for outdated in (committed or 0, 5):
+        commit(scene, outdated, topic=topic)
+
+    assert (committed or 0) == scene.start(0, topic=topic) == moved_to(scene, 5, topic)
+    assert moved_to(scene, committed or 0, topic) is None
+    commit(scene, 4, topic=topic)
+    assert 4 == scene.start(0, topic=topic)
+
+
+def test_a_loss_rewinds_a_group_that_had_offsets_before_it_subscribed(scene):
+    scene.answer(pull(0))
+    commit(scene, 2)
+    scene.join()
+    lose_writes(scene)
+
+    assert 2 == moved_to(scene, 5)
+
+
+def test_a_loss_does_not_rewind_a_group_that_has_consumed_everything(scene):
+    scene.join()
+    commit(scene, 5)
+    lose_writes(scene)
+
+    assert moved_to(scene, 9) is None
+
+
+def test_a_loss_does_not_block_the_commits_of_a_program_that_has_not_subscribed(scene):
+    scene.answer(pull(0))
+    commit(scene, 2)
+    lose_writes(scene)
+    commit(scene, 4)
+
+    assert 4 == scene.machine.offsets.get(GROUP, TOPIC, 0)
+
+
+def test_a_consumer_may_still_choose_the_history_after_a_loss(scene):
+    scene.fill(0)
+    scene.join()
+    lose_writes(scene)
+
+    assert [None, None] == [moved_to(scene, 0), moved_to(scene, 2)]
+
+
+def test_a_consumer_whose_first_pull_was_lost_returns_to_the_end_of_the_history(scene):
+    scene.fill(0)
+    scene.join()
+    lose_writes(scene)
+    commit(scene, 10)
+
+    assert 5 == moved_to(scene, 10)
+
+
+def test_a_copy_of_offsets_cancels_a_pending_reset(scene):
+    for group, offset in ((GROUP, 1), ("source", 4)):
+        scene.join(group)
+        commit(scene, offset, group)
+    lose_writes(scene)
+    scene.answer(CloneOffsets(src_group="source", dest_group=GROUP, topic=TOPIC))
+
+    assert 4 == scene.start(0)
+    assert moved_to(scene, 4) is None

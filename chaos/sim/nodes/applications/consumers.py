@@ -157,7 +157,6 @@ class GroupConsumer:
                 topic=group.topic.name,
                 value=value,
                 succeeded=not fails,
-                sent_back_s=trio.current_time() if fails and group.mode is Mode.PULL else None,
             )
         )
         context.exercised |= context.features_of.get(value, frozenset()) | group.mode.features
