@@ -8,14 +8,17 @@ find them, and searches on from there if a change in the code has altered those 
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from itertools import islice
 from typing import Any
 
+from chaos.doubles.memory_store import MemoryStore
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
 from chaos.sim.nodes.mutants import Mutant, hunt
 from chaos.sim.nodes.run import SECONDS
 from dledger_py.broker.archive import claims, rewriter
+from dledger_py.broker.archive.bucket import parse_object_name
 from dledger_py.broker.archive.claim_format import Claim
 from dledger_py.broker.consume import offsets
 from dledger_py.broker.delay.deliveries import Deliveries
@@ -28,6 +31,7 @@ from dledger_py.broker.state.rule_changes import RuleChanges
 SEEDS = 100
 
 original_plan, original_stretches = Archiver._plan, Deliveries._stretches
+original_put = MemoryStore.put
 
 
 def end_of_queue(tables: Any, _group: str, topic: str, queue_id: int) -> int | None:
@@ -47,6 +51,17 @@ async def plan_as_if_uncontended(self: Archiver, cuts: Any, position: int, _cont
     return await original_plan(self, cuts, position, ())
 
 
+async def writer_of_all_copies(_self: claims.Claims) -> int:
+    return 1
+
+
+def overwrite(self: MemoryStore, name: str, parts: Sequence[bytes]) -> None:
+    """Upload without the condition that the object is absent."""
+    if name in self.objects and parse_object_name(name):
+        self.objects[name] = b"".join(parts)
+    original_put(self, name, parts)
+
+
 def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
     return Mutant(
         name=name, patches=patches, first_seed=first_seed, seeds=SEEDS, seconds=SECONDS, mix=None
@@ -64,6 +79,12 @@ MUTANTS = (
         "a copy of the group deletes the original's objects",
         3260,
         (Claim, "keeps", lambda *_args: False),
+    ),
+    _mutant(
+        "a copy of the group overwrites the original's objects",
+        879,
+        (claims.Claims, "writer", writer_of_all_copies),
+        (MemoryStore, "put", overwrite),
     ),
     _mutant(
         "the objects of a backup are deleted", 1886, (claims, "_find_unused", keep_for_no_time)
