@@ -15,6 +15,7 @@ from attrs import frozen
 from toolchain import maven
 from toolchain.builds import BuildFailed as BuildFailed
 from toolchain.builds import call as call
+from toolchain.java import JAVA
 
 SOURCES: Final = Path(__file__).resolve().parents[2] / "tests" / "interop"
 BUILD: Final = SOURCES / ".build"
@@ -82,7 +83,7 @@ def _java_command(folder: Path, jars: Path = BUILD / "java" / "lib") -> Sequence
     classpath = f"{BUILD / 'java' / 'interop.jar'}:{jars}/*"
     # The client writes files to its log directory and to the home directory.
     properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
-    return ["java", "-Xmx128m", *properties, "-cp", classpath, "interop.Interop"]
+    return [*JAVA, "-Xmx128m", *properties, "-cp", classpath, "interop.Interop"]
 
 
 def _build_grpc_java() -> None:
@@ -91,9 +92,8 @@ def _build_grpc_java() -> None:
 
 
 def _driver_command(jar: Path, folder: Path) -> Sequence[str]:
-    options = ["-Xmx384m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
     properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
-    return ["java", *options, *properties, "-cp", f"{jar}:{jar.parent}/lib/*", "interop.Driver"]
+    return [*JAVA, "-Xmx384m", *properties, "-cp", f"{jar}:{jar.parent}/lib/*", "interop.Driver"]
 
 
 def _java_with(version: str) -> Launcher:

@@ -11,6 +11,7 @@ from matrix import STEADY, Client
 from programs import BUILD, Program, call
 
 from toolchain import maven
+from toolchain.java import JAVA
 
 SOURCES = Path(__file__).parent / "oldest"
 JAVA_FIRST = "4.0.0-incubating"
@@ -32,7 +33,7 @@ def _java_command(folder: Path, jars: str) -> Sequence[str]:
     classpath = f"{BUILD}/oldest-java/oldest.jar:{BUILD}/oldest-java/{jars}/*"
     for_old_netty = "--add-opens=java.base/java.nio=ALL-UNNAMED"
     options = ["-Xmx128m", for_old_netty, f"-Duser.home={folder}"]
-    return ["java", *options, "-cp", classpath, "interop.Oldest"]
+    return [*JAVA, *options, "-cp", classpath, "interop.Oldest"]
 
 
 def _build_go() -> None:

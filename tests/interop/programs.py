@@ -27,7 +27,7 @@ sys.path.append(str(HERE.resolve().parents[1]))  # The package `chaos` is not in
 
 from chaos.apache.programs import BUILD, LAUNCHERS, call  # noqa: E402
 from chaos.apache.programs import BuildFailed as BuildFailed  # noqa: E402
-from toolchain import maven  # noqa: E402
+from toolchain import java, maven  # noqa: E402
 
 
 class Transport(Enum):
@@ -99,7 +99,7 @@ def _mqadmin_command(folder: Path, jars: Path = BUILD / "mqadmin" / "lib") -> Se
     properties = [f"-Drocketmq.log.root={folder}", f"-Duser.home={folder}"]
     properties.append(f"-Drocketmq.home.dir={folder}")  # It signs with the keys in conf/tools.yml.
     namesrv = "-Drocketmq.namesrv.addr=NAMESRV"  # This is filled in when the program starts.
-    return ["java", "-Xmx256m", *properties, namesrv, "-cp", classpath, "interop.MQAdmin"]
+    return [*java.JAVA, "-Xmx256m", *properties, namesrv, "-cp", classpath, "interop.MQAdmin"]
 
 
 def _program(client: Client, **traits: object) -> Program:

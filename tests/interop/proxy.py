@@ -21,6 +21,7 @@ from dledger_py.admin.groups import update as update_group
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
 from toolchain import maven
+from toolchain.java import JAVA
 
 CLIENT = "java5"
 CHECKS: Mapping[str, str] = {
@@ -72,7 +73,7 @@ class ProxyRun:
         started_at = time.monotonic()
         jars = f"{BUILD / CLIENT / 'interop5.jar'}:{BUILD / CLIENT / 'lib'}/*"
         home = f"-Duser.home={self.folder}"
-        command = ["java", "-Xmx128m", home, "-cp", jars, "interop.Checks", name, endpoint]
+        command = [*JAVA, "-Xmx128m", home, "-cp", jars, "interop.Checks", name, endpoint]
         problems: tuple[str, ...] = (f"no end within {CHECK_LIMIT_S} s",)
         with trio.move_on_after(CHECK_LIMIT_S):
             done = await trio.run_process(
@@ -110,7 +111,7 @@ async def open_proxy(
     path.write_text(json.dumps(settings))
     ports.close()
     command = [
-        *("java", "-Xmx512m", f"-Duser.home={folder}", "-cp", f"{jars}/*"),
+        *(*JAVA, "-Xmx512m", f"-Duser.home={folder}", "-cp", f"{jars}/*"),
         *("org.apache.rocketmq.proxy.ProxyStartup", "-pc", str(path)),
     ]
     async with trio.open_nursery() as nursery:

@@ -13,6 +13,7 @@ from dledger_py.admin import Admin
 from dledger_py.cluster.leaders import addresses_by_group
 from dledger_py.cluster.ports import PortReservations
 from toolchain.children import Children, open_children, wait_until
+from toolchain.java import JAVA
 
 JARS = BUILD / "apache"
 LITE_TOPICS_MAX = 100
@@ -68,8 +69,8 @@ def _start(children: Children, name: str, folder: Path, settings: Mapping[str, o
     home, config = folder / name, folder / f"{name}.conf"
     lines = (f"{key}={value}\n" for key, value in {"bindAddress": "127.0.0.1", **settings}.items())
     config.write_text("".join(lines))
-    options = ["-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:MaxDirectMemorySize=1g"]
+    options = ["-Xmx512m", "-XX:MaxDirectMemorySize=1g"]
     options += [f"-Duser.home={home}", f"-Drocketmq.home.dir={home}"]
     main_class = f"org.apache.rocketmq.{name}.{name.title()}Startup"
-    command = ["java", *options, "-cp", f"{JARS}/*", main_class, "-c", str(config)]
+    command = [*JAVA, *options, "-cp", f"{JARS}/*", main_class, "-c", str(config)]
     children.start(name, command, folder=home)

@@ -12,6 +12,7 @@ from programs import BUILD, Program, call
 
 from chaos.apache.programs import DRIVERS
 from toolchain import maven
+from toolchain.java import JAVA
 
 HERE = Path(__file__).parent
 PYTHON = BUILD / "grpc-python" / "bin" / "python"
@@ -55,8 +56,8 @@ def _build_oldest_java() -> None:
 
 def _java_command(folder: Path, library: str = "lib") -> Sequence[str]:
     jars = f"{BUILD}/grpc-java/driver.jar:{BUILD}/grpc-java/{library}/*"
-    options = ["-Xmx384m", "-XX:TieredStopAtLevel=1", f"-Duser.home={folder}"]
-    return ["java", *options, "-cp", jars, "interop.Driver"]
+    options = ["-Xmx384m", f"-Duser.home={folder}"]
+    return [*JAVA, *options, "-cp", jars, "interop.Driver"]
 
 
 def _build_python(python: Path = PYTHON, requirements: str = "requirements.txt") -> None:

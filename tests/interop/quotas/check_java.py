@@ -14,6 +14,7 @@ from dledger_py.client import connect
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.json_bodies import encode_body
+from toolchain.java import JAVA
 
 HERE = Path(__file__).parent
 CACHE = Path.home() / ".cache" / "dledger-bench"
@@ -25,9 +26,9 @@ async def run_java(library, version, program, home, *arguments):
     """Run a program, and return the milliseconds and the detail of each step."""
     jars = CACHE / f"{library}-{version}"
     await fetch_jars([f"org.apache.rocketmq:{library}:{version}"], jars, system=library)
-    options = ["-XX:TieredStopAtLevel=1", f"-Duser.home={home}", "-cp", f"{jars}/*"]
+    options = [f"-Duser.home={home}", "-cp", f"{jars}/*"]
     with trio.fail_after(PATIENCE_S):
-        command = ["java", *options, str(HERE / program), *arguments]
+        command = [*JAVA, *options, str(HERE / program), *arguments]
         output = (await trio.run_process(command, capture_stdout=True)).stdout.decode()
     print(output)
     rows = [line.split(maxsplit=3) for line in output.splitlines() if line.startswith("> ")]

@@ -343,7 +343,12 @@ async def test_transactions_commit_roll_back_and_are_checked(cluster, mq):
             properties="UNIQ_KEY\x01ORPHAN\x02TRAN_MSG\x01true\x02PGROUP\x01checked\x02",
         )
         await call(cluster.master.address, orphan, b"checked")
-        assert set(await stored_bodies(mq, "Halves", 2)) == {b"committed", b"checked"}
+
+        async def has_both() -> bool:  # Apache repeats a message if a check overlaps its commit.
+            return set(await stored_bodies(mq, "Halves", 2)) >= {b"committed", b"checked"}
+
+        await wait_until(has_both, **POLLING)
+    assert set(await stored_bodies(mq, "Halves", 2)) == {b"committed", b"checked"}
 
 
 async def test_a_request_receives_its_reply(cluster, mq):
@@ -430,9 +435,27 @@ async def test_pop_mode_works_or_fails_clearly(cluster, mq, ordered):
         assert await stored_bodies(mq, f"%DLQ%{topic}", 1) == [b"2"]
 
 
-async def test_lite_topics_and_priorities_work_on_recent_releases(cluster, mq):
+# These fixtures skip tests, because pytest-trio would lose the reason for a skip inside a test.
+@pytest.fixture
+def recent_release(cluster):
     if not cluster.has_lite_topics:
         pytest.skip("this release has neither feature")
+
+
+@pytest.fixture
+def older_release(cluster):
+    if cluster.has_lite_topics:
+        pytest.skip("this release has both features")
+
+
+@pytest.fixture(params=[False, True])
+def server_side(request, cluster) -> bool:
+    if request.param and cluster.is_release_4:
+        pytest.skip("release 4 resets only through the consumers")
+    return request.param
+
+
+async def test_lite_topics_and_priorities_work_on_recent_releases(cluster, recent_release, mq):
     await cluster.create("Urgent", queues=2, attributes="+message.type=PRIORITY")
     assert (await mq.send("Urgent", b"x", priority=1)).queue_id == 1
 
@@ -446,9 +469,7 @@ async def test_lite_topics_and_priorities_work_on_recent_releases(cluster, mq):
             assert await receive(messages, 1) == [body]
 
 
-async def test_lite_topics_and_priorities_are_refused_by_older_releases(cluster, mq):
-    if cluster.has_lite_topics:
-        pytest.skip("this release has both features")
+async def test_lite_topics_and_priorities_are_refused_by_older_releases(cluster, older_release, mq):
     await cluster.create("Urgent")
     with pytest.raises(SendRefused, match="priorities require"):
         await mq.send("Urgent", b"x", priority=1)
@@ -471,10 +492,7 @@ async def test_a_search_finds_the_first_message_at_or_after_the_time(cluster, mq
     assert [await mq.search_offset("Timed", 0, at) for at in times] == [0, 3, 6]
 
 
-@pytest.mark.parametrize("server_side", [False, True])
 async def test_a_reset_moves_running_and_stopped_consumers(cluster, mq, server_side):
-    if server_side and cluster.is_release_4:
-        pytest.skip("release 4 resets only through the consumers")
     name = f"Reset{server_side}"
     await cluster.create(name, queues=2)
     await mq.send_batch(name, numbered(3), queue=0)

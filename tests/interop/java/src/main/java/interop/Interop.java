@@ -25,6 +25,9 @@ import org.apache.rocketmq.client.utils.MessageUtil;
 import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageExt;
+import org.apache.rocketmq.remoting.netty.NettyClientConfig;
+import org.apache.rocketmq.remoting.netty.NettyRemotingClient;
+import org.apache.rocketmq.remoting.protocol.RemotingCommand;
 
 /**
  * Apache's Java client, unmodified, as one of four that say in JSON lines what they saw.
@@ -41,6 +44,8 @@ public final class Interop {
     private static final long REPLY_WITHIN_MS = 10_000;
     /** The key of the first requests, which may fail: a cold JVM can take seconds for its calls. */
     private static final String HELLO = "hello";
+    private static final int GET_BROKER_CLUSTER_INFO = 106;
+    private static final long WARM_UP_MS = 10_000;
 
     private final Map<String, String> options = new TreeMap<>();
 
@@ -51,6 +56,7 @@ public final class Interop {
         }
         int code = 2;
         try {
+            program.warmUp();
             switch (args.length == 0 ? "" : args[0]) {
                 case "producer":
                     code = program.produce();
@@ -81,6 +87,21 @@ public final class Interop {
             code = 1;
         }
         System.exit(code); // the client leaves threads behind
+    }
+
+    /** Loads the networking classes, which on a busy machine outlasts the first request's timeout. */
+    private void warmUp() {
+        NettyClientConfig config = new NettyClientConfig();
+        config.setUseTLS(Boolean.getBoolean("tls.enable"));
+        NettyRemotingClient client = new NettyRemotingClient(config);
+        client.registerRPCHook(Security.SIGNER);
+        client.start();
+        RemotingCommand request = RemotingCommand.createRequestCommand(GET_BROKER_CLUSTER_INFO, null);
+        try {
+            client.invokeSync(option("namesrv").split(";")[0], request, WARM_UP_MS);
+        } catch (Exception error) {
+            System.err.println("the warm-up request failed: " + error); // Some checks expect that.
+        }
     }
 
     private int produce() throws Exception {
