@@ -156,7 +156,7 @@ test-wheel: $(READY)  ## Build the wheel with one Python version and test it wit
 	$(NEWEST_PYTHON) -m venv $(WHEEL)/newest && $(OLDEST_PYTHON) -m venv $(WHEEL)/oldest
 	$(WHEEL)/newest/bin/python -m pip wheel --quiet --no-deps --no-cache-dir --wheel-dir $(WHEEL) $(WHEEL)/*.tar.gz
 	$(WHEEL)/oldest/bin/python -m pip install --quiet "$$(echo $(WHEEL)/*.whl)[test]" hypothesis trustme
-	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles pyproject.toml | tar -xC $(WHEEL)
+	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles bench/*.py pyproject.toml | tar -xC $(WHEEL)
 	cd $(WHEEL) && oldest/bin/python -m pytest -m 'not e2e' tests/native
 
 SEED ?= 1
