@@ -17,11 +17,7 @@ from dledger_py.broker.errors import NoLeader
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import Subscribe
-from dledger_py.broker.state.positions import (
-    can_subscribe,
-    history_end_for_new_group,
-    needs_subscription,
-)
+from dledger_py.broker.state.positions import history_end_for_new_group, needs_subscription
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -61,19 +57,13 @@ class NewSubscriptions:
     changed_topics: set[str] = field(factory=set, init=False)
 
     def add_connected(self, groups: Iterable[ConsumerGroup]) -> None:
-        """Record the subscriptions that these groups' consumers list in their heartbeats.
-
-        This includes groups that already have offsets, because a loss rewinds only the consumers of
-        recorded subscriptions.
-        """
-        state = self._state
+        """Record the subscriptions that these groups' consumers list in their heartbeats."""
         rows = (
             self._row(group.name, topic)
             for group in groups
             if group.message_model is MessageModel.CLUSTERING
             for topic in group.subscriptions
-            if (group.name, topic) not in state.subscribers.by_pair
-            and can_subscribe(state, group.name, topic)
+            if needs_subscription(self._state, group.name, topic)
         )
         ready = (row for row in rows if self._wait_if_unsure(row) is None)
         while batch := tuple(islice(ready, ROWS_PER_ENTRY_MAX)):
@@ -112,8 +102,6 @@ class NewSubscriptions:
 
     def _row(self, group: str, topic: str) -> SubscriberRow:
         state = self._state
-        if state.offsets.of_topic(group, topic):
-            return SubscriberRow(group, topic, since_ms=0)
         history_ends = tuple(
             (queue_id, end)
             for queue_id in state.queues.queue_ids(topic)

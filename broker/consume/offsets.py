@@ -12,6 +12,7 @@ from typing import Final
 
 from attrs import define
 
+from dledger_py.broker.consume.rewinds import is_outdated_commit
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue
@@ -55,9 +56,13 @@ class OffsetHandler:
         known_queue(broker.state, request.topic, request.queue_id)
         check_has_queue_offsets(broker.state, request.consumer_group, request.topic)
 
-        key = (request.consumer_group, request.topic, request.queue_id, request.commit_offset)
+        key = (request.consumer_group, request.topic, request.queue_id)
+        # Apache's consumers commit one-way, and their tools wait for the response.
+        by_consumer = context.frame.is_one_way or bool(request.by_consumer)
+        if is_outdated_commit(broker, context, key, by_consumer=by_consumer):
+            return Response()
         if context.frame.is_one_way:
-            broker.offset_commits.add(*key)
+            broker.offset_commits.add(*key, request.commit_offset)
             return Response()
         deferred = context.deferred()
 
@@ -67,7 +72,7 @@ class OffsetHandler:
             else:
                 deferred.refuse(error)
 
-        broker.offset_commits.add(*key, on_committed)
+        broker.offset_commits.add(*key, request.commit_offset, on_committed)
         return deferred
 
     @handles(QueryConsumerOffset)

@@ -25,6 +25,7 @@ Invariants:
   members may not know that the reset has completed.
 - The leader serves the pull with which a consumer group chooses how much of a queue's history it
   reads, and records that choice (see `state.positions`).
+- After a loss, the leader moves running consumers back to their group's offset (see `rewinds`).
 
 Source: docs/development/protocol/consuming.md; PullMessageProcessor.java.
 """
@@ -38,6 +39,7 @@ from attrs import define, evolve
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.clients.group_creation import ensure_group
+from dledger_py.broker.consume import rewinds
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
@@ -156,21 +158,29 @@ class PullHandler:
             broker.filter_warnings.check(
                 request.consumer_group, request.topic, request.expression_type, request.subscription
             )
-        end = undecided_history_end(
-            broker.state, request.consumer_group, request.topic, request.queue_id
+        key, leads = (
+            (request.consumer_group, request.topic, request.queue_id),
+            broker.leadership.leads,
         )
-        if end is not None:
-            return self._first_pull(request, message_filter, context, end)
+        if not leads and rewinds.must_forward_pull(broker, context, key):
+            return broker.leadership.relay(context, repeatable=True)
+        offset = request.queue_offset
+        resume_offset = rewinds.rewind_offset(broker, context, key, offset) if leads else offset
         if broker.state.resets.count and self._pending_reset(request) is not None:
             return self._pull_after_reset(request, message_filter, context)
+        if resume_offset != offset:
+            pull = self._start(request, message_filter, context)
+            self._respond_empty(pull, MOVED, "OFFSET_RESET", resume_offset)
+            return pull.deferred
+        if (end := undecided_history_end(broker.state, *key)) is not None:
+            return self._first_pull(request, message_filter, context, end)
         if (
             request.sys_flag & COMMITS_OFFSET
             and request.commit_offset >= 0
-            and broker.leadership.leads
+            and leads
+            and not rewinds.is_outdated_commit(broker, context, key, by_consumer=True)
         ):
-            broker.offset_commits.add(
-                request.consumer_group, request.topic, request.queue_id, request.commit_offset
-            )
+            broker.offset_commits.add(*key, request.commit_offset)
         pull = self._start(request, message_filter, context)
         self._run(pull)
         return pull.deferred

@@ -184,7 +184,7 @@ class LiveSettings:
                 file=FILE_NAME,
                 reason=str(error),
                 advice="the configured settings apply; repeat any changes with: "
-                "dledger admin updateBrokerConfig",
+                "dledger admin updateBrokerConfig; if you edit the file by hand, remove its crc32c",
             )
             return {}
         finally:

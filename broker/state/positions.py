@@ -57,6 +57,22 @@ def undecided_history_end(tables: Tables, group: str, topic: str, queue_id: int)
     return None if has_offset else history_end(tables, group, topic, queue_id)
 
 
+def position_before_gap(tables: Tables, group: str, topic: str, queue_id: int) -> int | None:
+    """Return a group's position in a queue, if it has messages left there from before a loss."""
+    queues, is_gap_due = tables.queues, tables.log_losses.is_gap_due
+    if not (queues.lowest_new_offset or is_gap_due):
+        return None
+    offset = tables.offsets.get(group, topic, queue_id)
+    if offset is None:
+        offset = history_end(tables, group, topic, queue_id) or 0
+    first = tables.first_readable_offset(topic, queue_id)
+    position = queues.gaps(topic, queue_id).skip(max(offset, first))
+    end = queues.next_offset(topic, queue_id)
+    return (
+        position if position < (end if is_gap_due else min(end, queues.lowest_new_offset)) else None
+    )
+
+
 def needs_subscription(tables: Tables, group: str, topic: str) -> bool:
     """Check whether a subscription should be recorded for a group that reads a topic."""
     return (

@@ -1,11 +1,10 @@
-"""Tracks pending offset resets, from an operator's request or a loss until a consumer applies them.
+"""Tracks pending offset resets, from the operator's request until a consumer applies them.
 
 Invariants: A reset stays pending until a consumer resumes from the new offset. The consumer either
-pulls from that offset, or commits exactly that offset if no gap follows it. After such a pull, the
-leader proposes `EndResets`. While a reset is pending, other commits for the queue are ignored,
-because they refer to messages that were consumed before the reset. A leader change therefore
-neither loses nor repeats a reset. The latest reset of a queue wins. Resets are deleted together
-with their topic or group.
+commits exactly that offset or pulls from it. After such a pull, the leader proposes `EndResets`.
+While a reset is pending, other commits for the queue are ignored, because they refer to messages
+that were consumed before the reset. A leader change therefore neither loses nor repeats a reset.
+The latest reset of a queue wins. Resets are deleted together with their topic or group.
 
 **Source**: RocketMQ's `ConsumerOffsetManager.java`. RocketMQ loses pending resets on exit. It also
 clears a reset after reporting the new offset once, even if that response is lost.

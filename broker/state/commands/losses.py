@@ -7,11 +7,9 @@ See also: `state.log_losses` describes the gaps.
 """
 
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
-from dledger_py.broker.state.effects import Effect, LossCovered, OffsetsReset
+from dledger_py.broker.state.effects import Effect, LossCovered
 from dledger_py.broker.state.feature_level import GAPS
 from dledger_py.broker.state.log_losses import first_offset_after_loss
-from dledger_py.broker.state.names import retry_topic_name
-from dledger_py.broker.state.positions import undecided_history_end
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 
@@ -39,33 +37,4 @@ def leave_gaps(tables: Tables, log_position: int, now_ms: int) -> list[Effect]:
                 queue.gaps = queue.gaps.folded(tables.first_readable_offset(topic, queue_id))
     tables.log_losses.leave_gap(log_position, now_ms - newest_ms)
     queues.lowest_new_offset = first_offset_after_loss(now_ms, highest_offset)
-    gaps = queues.leave_gaps(queues.by_topic)
-    return [LossCovered(queues.lowest_new_offset), *gaps, *_rewind_consumers(tables, now_ms)]
-
-
-def _rewind_consumers(tables: Tables, now_ms: int) -> list[Effect]:
-    """Make running consumers return to their group's position, if messages remain before the gap.
-
-    A consumer may have passed such a message by sending it back for a retry that was then lost. It
-    may also have read a lost message at the same offset, if a rescue has kept an uncommitted entry.
-    """
-    pairs = set(tables.subscribers.by_pair)
-    pairs |= {(group, retry_topic_name(group)) for group, _topic in pairs}
-    effects: dict[Effect, None] = {}
-    for group, topic in sorted(pairs):
-        for queue_id in tables.queues.queue_ids(topic):
-            key = group, topic, queue_id
-            if tables.pops.get(key) is not None or tables.resets.get(*key) is not None:
-                continue
-            if undecided_history_end(tables, *key) is not None:
-                continue  # The group's first pull moves it back.
-            first = tables.first_readable_offset(topic, queue_id)
-            stored = tables.offsets.get(*key)
-            offset = first if stored is None else stored
-            end = tables.queues.next_offset(topic, queue_id)
-            has_messages_left = tables.queues.gaps(topic, queue_id).count(max(offset, first), end)
-            if has_messages_left and tables.resets.has_room(group, topic, (queue_id,)):
-                tables.offsets.put(*key, offset)
-                tables.resets.put(*key, (offset, now_ms))
-                effects[OffsetsReset(group, topic)] = None
-    return list(effects)
+    return [LossCovered(queues.lowest_new_offset), *queues.leave_gaps(queues.by_topic)]

@@ -12,7 +12,6 @@ from dledger_py.broker.state.retention_rules import record_rule_change
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
-from dledger_py.remoting.commands.gaps import NO_END
 
 Commit = tuple[str, str, int, int]
 """(group, topic, queue id, offset)."""
@@ -81,31 +80,12 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
     # topic's queue count is increased again.
     if topic not in tables.topics or not 0 <= queue_id < topic_settings.QUEUES_MAX:
         return False
-    if _awaits_rewind(tables, group, topic, queue_id, offset):
-        return False
     if tables.resets.count:
         reset = tables.resets.get(group, topic, queue_id)
         if reset is not None and not tables.resets.end(group, topic, queue_id, offset):
             return False  # The commit refers to messages that were consumed before the reset.
     # While popped messages are in flight, the group's offset is derived from them.
     return not tables.pops.count or tables.pops.get((group, topic, queue_id)) is None
-
-
-def _awaits_rewind(tables: Tables, group: str, topic: str, queue_id: int, offset: int) -> bool:
-    """Check whether a pull must first show that the consumer skips nothing before a gap.
-
-    Even a consumer that commits the offset of a reset may have lost the retry of a later message.
-    """
-    if not tables.queues.lowest_new_offset:
-        return False
-    key = group, topic, queue_id
-    if (reset := tables.resets.get(*key)) is not None:
-        start = reset[0]
-    elif (end := undecided_history_end(tables, *key)) is not None and end < offset:
-        start = end
-    else:
-        return False
-    return tables.queues.gaps(topic, queue_id).next_gap(start) != NO_END
 
 
 @frozen(kw_only=True)

@@ -485,6 +485,7 @@ class QueueReader:
             topic=self.queue.topic,
             queue_id=self.queue.queue_id,
             commit_offset=offset,
+            by_consumer=True,
         )
         await self._requester.request(self.queue, request, OFFSET_TIMEOUT_S)
         self._last_commit, self._has_committed = offset, True

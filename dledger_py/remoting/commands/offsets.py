@@ -31,6 +31,8 @@ class UpdateConsumerOffset(Request[None]):
     topic: str
     queue_id: Int32
     commit_offset: int
+    by_consumer: bool | None = None
+    """Our extension. It distinguishes a running consumer's commit from a tool's."""
 
 
 @frozen(kw_only=True)

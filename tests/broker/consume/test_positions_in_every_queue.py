@@ -5,7 +5,7 @@ from attrs import define, evolve
 
 from dledger_py.broker.monitoring.lag import consumed_topics, consumer_groups
 from dledger_py.broker.state import positions
-from dledger_py.broker.state.commands.offsets import CommitOffsets
+from dledger_py.broker.state.commands.offsets import CommitOffsets, ResetOffsets
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.needs import consumed_offset
 from dledger_py.ledger.machine import LOSS_COMMAND
@@ -20,7 +20,7 @@ from dledger_py.remoting.commands.heartbeats import (
     SubscriptionData,
     encode_heartbeat,
 )
-from dledger_py.remoting.commands.offsets import QueryConsumerOffset
+from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import FROM_FIRST, FROM_LAST
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.resets import CloneOffsets
@@ -354,79 +354,122 @@ def lose_writes(scene, topic: str = TOPIC) -> None:
     scene.send_with(topic, b"new", {})
 
 
-def moved_to(scene, offset: int, topic: str = TOPIC) -> int | None:
+def moved_to(scene, consumer, offset: int, topic: str = TOPIC) -> int | None:
     """Pull, and return the offset to which the broker moves the consumer instead of serving it."""
-    frame = scene.answer(evolve(pull(offset), topic=topic))
+    frame = scene.answer(evolve(pull(offset), topic=topic), by=consumer)
     is_moved = frame.code == ResponseCode.PULL_OFFSET_MOVED
     return int(frame.fields["nextBeginOffset"]) if is_moved else None
+
+
+def offset_after_commit(scene, sender, offset: int, topic: str = TOPIC, **fields) -> int | None:
+    request = UpdateConsumerOffset(
+        consumer_group=GROUP, topic=topic, queue_id=0, commit_offset=offset, **fields
+    )
+    assert 0 == scene.answer(request, by=sender).code
+    return scene.machine.offsets.get(GROUP, topic, 0)
 
 
 @pytest.mark.parametrize("topic", [TOPIC, f"%RETRY%{GROUP}"])
 @pytest.mark.parametrize("committed", [None, 2])
 def test_a_running_consumer_returns_to_the_offset_that_survived_a_loss(scene, topic, committed):
-    scene.join()
+    consumer = scene.join()
     if committed is not None:
         commit(scene, committed, topic=topic)
     lose_writes(scene, topic)
-    scene.restore_own_snapshot()
-    for outdated in (committed or 0, 5):
-        commit(scene, outdated, topic=topic)
 
-    assert (committed or 0) == scene.start(0, topic=topic) == moved_to(scene, 5, topic)
-    assert moved_to(scene, committed or 0, topic) is None
-    commit(scene, 4, topic=topic)
-    assert 4 == scene.start(0, topic=topic)
+    assert committed == offset_after_commit(scene, consumer, 5, topic)
+    assert (committed or 0) == moved_to(scene, consumer, 5, topic)
+    assert committed == offset_after_commit(scene, consumer, 5, topic)
+    assert moved_to(scene, consumer, committed or 0, topic) is None
+    assert 4 == offset_after_commit(scene, consumer, 4, topic)
 
 
-def test_a_loss_rewinds_a_group_that_had_offsets_before_it_subscribed(scene):
-    scene.answer(pull(0))
-    commit(scene, 2)
-    scene.join()
+def test_a_consumer_is_moved_back_although_another_has_resumed_first(scene):
+    early = scene.join()
     lose_writes(scene)
+    assert moved_to(scene, early, 0) is None
+    assert 1 == offset_after_commit(scene, early, 1)
+    late = scene.connect()
 
-    assert 2 == moved_to(scene, 5)
+    assert 1 == offset_after_commit(scene, late, 5)
+    assert 1 == moved_to(scene, late, 5)
 
 
-def test_a_loss_does_not_rewind_a_group_that_has_consumed_everything(scene):
-    scene.join()
+def test_a_consumer_is_moved_back_again_after_a_loss_in_a_later_term(scene):
+    consumer = scene.join()
+    lose_writes(scene)
+    assert moved_to(scene, consumer, 0) is None
+    scene.ledger.view = evolve(scene.ledger.view, term=8)
+
+    assert 0 == moved_to(scene, consumer, 5)
+
+
+def test_the_first_command_after_a_loss_is_not_an_outdated_commit(scene):
+    consumer = scene.join()
+    scene.send_with(TOPIC, b"old", {})
+    scene.ledger.apply(LOSS_COMMAND)
+
+    assert offset_after_commit(scene, consumer, 1) is None
+
+
+def test_a_loss_does_not_move_a_group_that_has_consumed_everything(scene):
+    consumer = scene.join()
     commit(scene, 5)
     lose_writes(scene)
 
-    assert moved_to(scene, 9) is None
+    assert moved_to(scene, consumer, scene.machine.queues.next_offset(TOPIC, 0)) is None
 
 
-def test_a_loss_does_not_block_the_commits_of_a_program_that_has_not_subscribed(scene):
-    scene.answer(pull(0))
+@pytest.mark.parametrize(
+    "settings",
+    [{"consume_type": ConsumeType.CONSUME_ACTIVELY}, {"message_model": MessageModel.BROADCASTING}],
+)
+def test_a_loss_does_not_move_consumers_that_choose_their_offsets(scene, settings):
+    consumer = scene.join(**settings)
     commit(scene, 2)
     lose_writes(scene)
-    commit(scene, 4)
 
-    assert 4 == scene.machine.offsets.get(GROUP, TOPIC, 0)
+    assert moved_to(scene, consumer, 4) is None
+    assert 5 == offset_after_commit(scene, consumer, 5, by_consumer=True)
 
 
-def test_a_consumer_may_still_choose_the_history_after_a_loss(scene):
-    scene.fill(0)
-    scene.join()
+@pytest.mark.parametrize(("by_consumer", "expected"), [(None, 4), (True, 2)])
+def test_a_tool_may_commit_for_a_stopped_group_after_a_loss(scene, by_consumer, expected):
+    scene.join().close()
+    commit(scene, 2)
     lose_writes(scene)
 
-    assert [None, None] == [moved_to(scene, 0), moved_to(scene, 2)]
+    assert expected == offset_after_commit(scene, scene.connect(), 4, by_consumer=by_consumer)
 
 
-def test_a_consumer_whose_first_pull_was_lost_returns_to_the_end_of_the_history(scene):
+@pytest.mark.parametrize(("offset", "expected"), [(0, None), (10, 5)])
+def test_a_loss_does_not_change_what_a_consumer_may_choose(scene, offset, expected):
     scene.fill(0)
+    consumer = scene.join()
+    lose_writes(scene)
+
+    assert expected == moved_to(scene, consumer, offset)
+
+
+def test_a_follower_forwards_a_pull_per_second_while_messages_remain_before_a_gap(scene):
     scene.join()
     lose_writes(scene)
-    commit(scene, 10)
+    scene.leadership.leads = False
+    for elapsed_ms in (0, 10, 1000):
+        scene.advance(elapsed_ms)
+        scene.ask(pull(3))
 
-    assert 5 == moved_to(scene, 10)
+    assert 2 == len(scene.leadership.relayed)
 
 
 def test_a_copy_of_offsets_cancels_a_pending_reset(scene):
-    for group, offset in ((GROUP, 1), ("source", 4)):
+    for group in (GROUP, "source"):
         scene.join(group)
-        commit(scene, offset, group)
-    lose_writes(scene)
+    for _ in range(5):
+        scene.send_with(TOPIC, b"x", {})
+    commit(scene, 4, "source")
+    scene.apply(ResetOffsets(stamped_ms=scene.now_ms, group=GROUP, topic=TOPIC, queues=((0, 1),)))
     scene.answer(CloneOffsets(src_group="source", dest_group=GROUP, topic=TOPIC))
 
     assert 4 == scene.start(0)
-    assert moved_to(scene, 4) is None
+    assert moved_to(scene, scene.connect(), 4) is None

@@ -31,7 +31,7 @@ SESSIONS_S = (0.5, 3.0, 10.0, 30.0)
 
 @define(eq=False, kw_only=True)
 class GroupConsumer:
-    """The only consumer of a group. Each of its sessions is a new process."""
+    """A consumer of a group. Each of its sessions is a new process."""
 
     context: Context
     group: Group

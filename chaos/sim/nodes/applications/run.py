@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from random import Random
 
 import trio
@@ -13,7 +13,7 @@ from chaos.checkers.delivery_events import Subscribed
 from chaos.sim.nodes.applications.administrator import Administrator
 from chaos.sim.nodes.applications.consumers import GroupConsumer
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
-from chaos.sim.nodes.applications.model import draw_groups, draw_topics
+from chaos.sim.nodes.applications.model import Group, Mode, draw_groups, draw_topics
 from chaos.sim.nodes.applications.producers import Producer
 from chaos.sim.nodes.applications.proxy import Proxy
 from chaos.sim.nodes.clients import Clients
@@ -74,16 +74,23 @@ class Applications:
                         self.new_machine("px", "10.0.4.1"), self.access, self.context.event_log
                     )
                     await nursery.start(proxy.run)
-                for number, group in enumerate(self.administrator.groups, 1):
+                for number, (group, name) in enumerate(self._consumers(), 1):
                     consumer = GroupConsumer(
                         context=self.context,
                         group=group,
                         machine=self.new_machine(f"g{number}", f"10.0.3.{number}"),
                         proxy=proxy,
-                        random=self._random(group.name),
+                        random=self._random(name),
                     )
                     nursery.start_soon(consumer.run)
                 nursery.start_soon(self._produce, proxy)
+
+    def _consumers(self) -> Iterator[tuple[Group, str]]:
+        """Yield each consumer's group and name. Where writes may be lost, some groups have two."""
+        groups = self.administrator.groups
+        yield from ((group, group.name) for group in groups)
+        if self.context.mix.may_lose_writes:
+            yield from ((group, f"{group.name}/2") for group in groups if group.mode is Mode.PULL)
 
     async def _produce(self, proxy: Proxy | None) -> None:
         process = self.new_machine("p", "10.0.3.100").boot()

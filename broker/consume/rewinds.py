@@ -1,0 +1,100 @@
+"""Moves consumers that kept running through a loss back to their group's offset.
+
+Such a consumer may have passed a message by sending it back for a retry that was then lost. It may
+also have read a lost message at the same offset, if a rescue has kept an uncommitted entry. Any
+number of consumers may hold such a position in one queue, and each may reconnect at any time.
+
+Invariants: While a group has unconsumed messages before a gap, the leader accepts the commits of a
+push consumer only on a connection that has resumed from the group's offset in the current term.
+Nothing is replicated, so a reconnection or a leader change causes repeats, but never a skip.
+
+See also: docs/decisions/gaps-after-a-loss.md.
+"""
+
+from typing import Final
+
+from attrs import define, field
+
+from dledger_py.access.forwarding import BORN_HOST
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.positions import position_before_gap
+from dledger_py.remoting.commands.heartbeats import ConsumeType, MessageModel
+from dledger_py.remoting.router import RequestContext
+
+FORWARDING_INTERVAL_MS: Final = 1_000
+"""How often a follower forwards a queue's pulls. It serves the others, which may have to wait."""
+
+_READERS_KEY: Final = "readers before a gap"
+
+
+@define(eq=False)
+class _Reader:
+    """What this member knows in one term about one client's position in one queue."""
+
+    was_moved: bool = False
+    has_resumed: bool = False
+    forwarded_ms: int | None = None
+
+
+@define(eq=False)
+class _Readers:
+    """The readers on one connection. Forwarded requests have the address of their client."""
+
+    term: int
+    by_address: dict[tuple[str | None, PopKey], _Reader] = field(factory=dict)
+
+
+def rewind_offset(broker: BrokerContext, context: RequestContext, key: PopKey, offset: int) -> int:
+    """Return the offset from which the leader lets a consumer continue that pulls from `offset`."""
+    if (position := position_before_gap(broker.state, *key)) is None:
+        return offset
+    reader = _reader(broker, context, key)
+    reader.has_resumed |= reader.was_moved or offset <= position
+    if reader.has_resumed or not _sends_back(broker, key):
+        return offset
+    reader.was_moved = True
+    return position
+
+
+def must_forward_pull(broker: BrokerContext, context: RequestContext, key: PopKey) -> bool:
+    """Check whether a follower must let the leader see this pull."""
+    if position_before_gap(broker.state, *key) is None or not _sends_back(broker, key):
+        return False
+    reader, now_ms = _reader(broker, context, key), broker.monotonic_ms()
+    if reader.forwarded_ms is not None and now_ms < reader.forwarded_ms + FORWARDING_INTERVAL_MS:
+        return False
+    reader.forwarded_ms = now_ms
+    return True
+
+
+def is_outdated_commit(
+    broker: BrokerContext, context: RequestContext, key: PopKey, *, by_consumer: bool
+) -> bool:
+    """Check whether the leader must ignore a commit, because its sender has yet to resume.
+
+    `by_consumer` decides if no consumer of the group has sent a heartbeat yet.
+    """
+    if position_before_gap(broker.state, *key) is None:
+        return False
+    is_known = broker.client_table.consumer_group(key[0]) is not None
+    may_send_back = _sends_back(broker, key) if is_known else by_consumer
+    return may_send_back and not _reader(broker, context, key).has_resumed
+
+
+def _sends_back(broker: BrokerContext, key: PopKey) -> bool:
+    """Check whether the group has push consumers. Others choose their offsets themselves."""
+    group = broker.client_table.subscriber(key[0])
+    return (
+        group is not None
+        and group.consume_type is ConsumeType.CONSUME_PASSIVELY
+        and group.message_model is MessageModel.CLUSTERING
+    )
+
+
+def _reader(broker: BrokerContext, context: RequestContext, key: PopKey) -> _Reader:
+    attributes, term = context.connection.attributes, broker.ledger.view.term
+    readers: _Readers | None = attributes.get(_READERS_KEY)
+    if readers is None or readers.term != term:
+        readers = attributes[_READERS_KEY] = _Readers(term)
+    return readers.by_address.setdefault((context.frame.fields.get(BORN_HOST), key), _Reader())
