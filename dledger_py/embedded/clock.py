@@ -231,7 +231,8 @@ class Clock:
                 return
 
     async def _trim(self) -> None:
-        broker = await self._leader()
+        # Retention keeps the entries that a member has not acknowledged.
+        broker = await self._group.wait_acknowledged()
         self.journal.catch_up(broker.context)
         if (
             trimmed := await time_controls(broker).retention.trim_with_marks(self._marks)

@@ -98,6 +98,22 @@ class Group:
             return leader.broker
         raise ClusterError(f"the members did not catch up within {TIMEOUT_S:g} s")
 
+    async def wait_acknowledged(self) -> Broker:
+        """Wait until the reachable members have acknowledged the applied entries.
+
+        Return the leader. A member can apply entries before the leader has its acknowledgement.
+        """
+        index = (await self.wait_leader()).broker.context.ledger.applied_index
+        with trio.move_on_after(TIMEOUT_S):
+            while True:
+                leader = await self.wait_leader()
+                peers = leader.broker.context.ledger.parts.core.statistics().peers
+                behind = {peer.peer for peer in peers if peer.match < index}
+                if not any(member.name in behind for member in self.reachable_from(leader)):
+                    return leader.broker
+                await trio.sleep(POLL_INTERVAL_S)
+        raise ClusterError(f"the members did not catch up within {TIMEOUT_S:g} s")
+
     async def wait_started(self) -> None:
         """Wait until a new broker group has enabled all features."""
         context = next(iter(self.members.values())).broker.context
