@@ -69,12 +69,13 @@ async def under_load(
     say: Say,
     *,
     body_bytes: int = 1024,
-    pause_s: float = PAUSE_S,
+    pause_s: float | None = None,
     batches: bool = False,
 ) -> AsyncIterator[Load]:
     """Run the load on a running cluster.
 
-    Each producer pauses for `pause_s` between sends. `batches` adds a producer of batches.
+    Each producer pauses for `pause_s` between sends, or for `PAUSE_S` by default. `batches` adds a
+    producer of batches.
 
     **Raises** TimeoutError if the remaining messages are not delivered in time.
     """
@@ -96,7 +97,7 @@ async def under_load(
             queues=QUEUES,
             recorder=recorder,
             body_bytes=body_bytes,
-            pause_s=pause_s,
+            pause_s=PAUSE_S if pause_s is None else pause_s,
         )
         load = Load(recorder=recorder, workload=workload, say=say)
         stopped = trio.Event()
