@@ -86,7 +86,7 @@ def serve():
             die_with_parent(parent)
             requests.detach()
             prepare_child(request, *fds)
-            return mains[request["module"]](request["arguments"])
+            exit_quickly(mains[request["module"]](request["arguments"]))
         for fd in fds:
             os.close(fd)
         requests.send(b"%d" % answer)
@@ -99,6 +99,16 @@ def prepare_child(request, log_fd, ready_fd):
     os.environ.update(request["environ"], DLEDGER_READY_FD=str(ready_fd))
     for number, fd in enumerate((os.open(os.devnull, os.O_RDONLY), log_fd, log_fd)):
         os.dup2(fd, number)
+
+
+def exit_quickly(code):
+    """Exit without freeing every object, which would first copy every page of the parent's heap."""
+    for thread in threading.enumerate():
+        if not thread.daemon and thread is not threading.current_thread():
+            thread.join()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
 
 
 if __name__ == "__main__":

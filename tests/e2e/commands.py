@@ -1,19 +1,17 @@
-"""Runs the `dledger` command in a new process."""
+"""Runs the `dledger log` commands."""
 
-import sys
+from functools import partial
 from pathlib import Path
-from subprocess import CompletedProcess
 
 import trio
+from click.testing import CliRunner
+
+from dledger_py.cli.main import cli
 
 
 async def dledger(*arguments: str | Path) -> str:
     """Run `dledger log …`, check that it succeeds, and return its output."""
-    ended: CompletedProcess[bytes] = await trio.run_process(
-        [sys.executable, "-m", "dledger_py.cli", "log", *map(str, arguments)],
-        capture_stdout=True,
-        capture_stderr=True,
-        check=False,
-    )
-    assert 0 == ended.returncode, ended.stderr.decode()
-    return ended.stdout.decode()
+    words = ["log", *map(str, arguments)]
+    result = await trio.to_thread.run_sync(partial(CliRunner().invoke, cli, words))
+    assert 0 == result.exit_code, (result.output, result.exception)
+    return result.stdout

@@ -17,6 +17,7 @@ from dledger_py.client import SendRefused, connect
 from dledger_py.client.errors import ResponseError
 from dledger_py.cluster.layout import node_names
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.cluster.servers import ServerProcess
 from dledger_py.remoting.commands.topics import GetTopic
 from tests.e2e.feature_levels import levels_of, wait_level
 from tests.polling import wait_next_poll
@@ -38,6 +39,21 @@ ARCHIVE_ATTRIBUTES = (
     "cleanup.policy=COMPACTION",
     "quota.messages.per.second=5",
 )
+
+
+@pytest.fixture(autouse=True)
+def _upgraded_members_start_directly(monkeypatch):
+    """Start a member of this version as an ordinary broker, so that it can be forked."""
+    spawn = ServerProcess._spawn
+
+    def spawn_directly(server, ready_fd):
+        if server.module == MODULES["broker"]:
+            config_path = server.arguments[server.arguments.index("--config") + 1]
+            if not release_link(config_path).exists():
+                server.module = "dledger_py.broker"
+        return spawn(server, ready_fd)
+
+    monkeypatch.setattr(ServerProcess, "_spawn", spawn_directly)
 
 
 def extract_sources(commit, folder):
