@@ -139,13 +139,21 @@ def pytest_runtest_setup() -> None:
 
 
 def pytest_sessionstart() -> None:
-    freeze_heap()  # Test collection creates little garbage.
+    gc.disable()  # Test collection creates little garbage.
 
 
 def pytest_collection_finish() -> None:
     """Freeze the heap, because scanning all collected tests would stall a test's event loop."""
-    gc.collect()
     freeze_heap()
+    gc.enable()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _frozen_leftovers() -> Iterator[None]:
+    """Freeze what a module's tests leave on the heap, so that later collections stay short."""
+    yield
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session", autouse=True)
