@@ -7,6 +7,7 @@ import sys
 from collections import Counter
 from contextlib import AsyncExitStack, contextmanager
 from functools import partial
+from math import inf
 from pathlib import Path
 
 import trio
@@ -32,6 +33,8 @@ REPEATS = 3
 """Periodic tasks run in some repetitions, so each function's lowest line count is used."""
 PERIODIC_TASKS = {"Ticker._tick", "Connection._sweep"}
 """These tasks run so often that they may appear in every repetition on a slow machine."""
+POLLING_LINES_PER_S = 100
+"""Other tasks poll with timers. They add at most this many lines to a function in each second."""
 TIMEOUT_S = 60
 HOUR_MS = 3_600_000
 
@@ -112,28 +115,33 @@ async def test_one_more_topic_or_group_costs_the_same_among_many():
             await admin.delete_topic(name)
 
         async def least_work(prefix):
-            least = None
+            """Return the lowest line count of each function, and the shortest duration."""
+            least, shortest_s = None, inf
             for number in range(REPEATS):
+                started_s = trio.current_time()
                 with counted_lines() as lines:
                     await life_cycle(f"{prefix}{number}")
                 least = lines if least is None else least & lines
-            return least
+                shortest_s = min(shortest_s, trio.current_time() - started_s)
+            return least, shortest_s
 
-        among_few = await least_work("few")
+        among_few, _ = await least_work("few")
         async with trio.open_nursery() as nursery:
             for number in range(MANY):
                 nursery.start_soon(use, f"filler{number}")
         for number in range(MANY):
             waiting.start_soon(pop, f"filler{number}", HOUR_MS)
         await life_cycle("after-the-waiting-pops")
-        among_many = await least_work("many")
+        among_many, shortest_s = await least_work("many")
         waiting.cancel_scope.cancel()
 
+    # A repetition takes more than a second only on a busy machine.
+    polling = POLLING_LINES_PER_S * max(0, shortest_s - 1)
     # A scan of all topics or groups would execute at least one line per item in every repetition.
     assert {} == {
         function: (among_few[function], lines)
         for function, lines in among_many.items()
-        if lines >= 2 * among_few[function] + MANY
+        if lines >= 2 * among_few[function] + MANY + polling
     }
 
 

@@ -9,6 +9,7 @@ import trio
 
 from dledger_py.broker import client_listener
 from dledger_py.broker.consume.lost_pulls import PLACEHOLDER_CONSUMER_ID
+from dledger_py.broker.leadership import leadership
 from dledger_py.broker.produce import deduplication_loader
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
 from dledger_py.client.errors import ResponseError
@@ -372,7 +373,12 @@ async def test_a_member_isolated_from_its_group_disconnects_its_clients(
 
 
 @pytest.mark.parametrize("connected_to", ["leader", "successor", "third"])
-async def test_pipelined_sends_succeed_in_order_during_a_handover(tmp_path, connected_to) -> None:
+async def test_pipelined_sends_succeed_in_order_during_a_handover(
+    tmp_path, monkeypatch, connected_to
+) -> None:
+    # A stall of this process would exceed these limits, and fail the sends in flight by design.
+    for limit in ("DEPOSED_GRACE_S", "DRAIN_TIMEOUT_S", "RESPONSE_TIMEOUT_S"):
+        monkeypatch.setattr(leadership, limit, PATIENCE_S)
     request = SendMessage(producer_group="pg", topic="orders", queue_id=0)
     responses: list[Frame] = []
     numbers = count(1)
