@@ -132,6 +132,8 @@ def test_the_environment_cannot_change_what_a_part_checks(checkout, monkeypatch)
 def test_only_some_lanes_overlap(checkout, monkeypatch, first, second, outcome) -> None:
     """The two parts can finish only while both are running. Otherwise they time out."""
     monkeypatch.setattr(Part, "limit_s", 60 if outcome == "passed" else 0.3)
+    # If the tests were started in the background, their children ignore SIGINT.
+    monkeypatch.setattr("release.runner.STOP_GRACE_S", 0.1)
     os.mkfifo(checkout.root / "build/pipe")
     parts = [part("a", "meet", first), part("b", "meet WRITE=1", second)]
 
