@@ -40,7 +40,8 @@ def lines(path):
 
 
 def process_options(url):
-    return {"cwd": Path(__file__).parent, "env": {**os.environ, "CELERY_BROKER_URL": url}}
+    env = {**os.environ, "CELERY_BROKER_URL": url, "PYTHONFAULTHANDLER": "1"}
+    return {"cwd": Path(__file__).parent, "env": env}
 
 
 def command(url, words):
@@ -59,6 +60,10 @@ def worker(url, log, words):
             block_until(lambda: process.poll() is not None or "ready." in lines(log))
             assert process.returncode is None
             yield process
+        except subprocess.TimeoutExpired:
+            os.killpg(process.pid, signal.SIGABRT)  # Each process prints its threads' stacks.
+            process.stdout.read()
+            raise
         finally:
             print(log.read_text())
 
