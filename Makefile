@@ -35,8 +35,10 @@ $(DLEDGER): $(BUILD_INPUTS) | $(BIN)/pip
 	@touch $@
 
 # One call of pip builds the C extension only once. Python compiles the few modules that are used on first import.
+# The pip that comes with Python 3.11 takes twice as long to install these packages as a current one.
 $(READY): $(BUILD_INPUTS) | $(BIN)/pip
 	@echo "Installing dledger-py and the tools for checks, tests and benchmarks into $(VENV) (about 400 MB, once)"
+	$(BIN)/python -m pip install --disable-pip-version-check --quiet --no-compile 'pip>=26'
 	$(INSTALL) '.[dev]' --no-compile
 	@touch $(DLEDGER) $@
 
@@ -61,7 +63,7 @@ check: $(READY)  ## Check formatting, lint rules, types and import contracts
 	$(BIN)/lint-imports
 
 # Use more workers than cores, because tests that start real processes spend much of their time waiting.
-WORKERS ?= $(shell expr $$(nproc) + 3)
+WORKERS ?= $(shell expr $$(nproc) + 5)
 pytest: $(READY)
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_OPTIONS)
 
