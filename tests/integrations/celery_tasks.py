@@ -1,5 +1,6 @@
 """The application that `test_celery` runs. Only `CELERY_BROKER_URL` selects the transport."""
 
+import ctypes
 import fcntl
 import os
 import signal
@@ -60,6 +61,13 @@ def threads_accept_sigterm():
     )
     masks = (int(status.split("SigBlk:")[1].split()[0], 16) for status in statuses)
     return [not mask & 1 << (signal.SIGTERM - 1) for mask in masks]
+
+
+@app.task(name="parent_death_signal")
+def parent_death_signal():
+    pr_get_pdeathsig, number = 2, ctypes.c_int(-1)
+    ctypes.CDLL(None).prctl(pr_get_pdeathsig, ctypes.byref(number))
+    return number.value
 
 
 @app.task(name="refuse")

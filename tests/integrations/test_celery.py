@@ -138,6 +138,11 @@ def test_only_the_main_thread_of_a_pool_process_accepts_sigterm(app):
     assert {False} == set(app.send_task("threads_accept_sigterm").get(WAIT_S))
 
 
+def test_a_replacement_process_does_not_die_with_the_pool_s_supervisor_thread(app):
+    # The two original processes run at most ten tasks.
+    assert any(0 == app.send_task("parent_death_signal").get(WAIT_S) for _ in range(11))
+
+
 def test_a_revoked_task_is_terminated(app, tmp_path, lock):
     result = app.send_task("hold", (str(tmp_path / "runs"),))
     block_until(lambda: lines(tmp_path / "runs"))

@@ -16,6 +16,7 @@ from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
 from dledger_py.integrations.kombu import SCHEME
 from dledger_py.integrations.kombu.channel import Channel, Declaration
+from dledger_py.integrations.kombu.pool_processes import protect_replacement_processes
 from dledger_py.integrations.kombu.process_state import process_state
 from dledger_py.integrations.kombu.settings import (
     DEFAULT_HOST,
@@ -68,6 +69,7 @@ class Transport(virtual.Transport):
         for module, step in _STARTUP_STEPS.items():
             if (step_class := getattr(sys.modules.get(module), step, None)) is not None:
                 step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
+        protect_replacement_processes()
 
     def driver_version(self) -> str:
         """Return the version of this package."""
