@@ -80,7 +80,10 @@ async def test_consumers_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
     async def member(names: str) -> None:
         async with (
             connect(names, timeout_s=30) as mq,
-            mq.pop_consumer("sorters", TOPIC, concurrency=6, ordered=True) as messages,
+            # A pop whose response is lost with the leader blocks its queue for the invisible time.
+            mq.pop_consumer(
+                "sorters", TOPIC, concurrency=6, ordered=True, invisible_s=10
+            ) as messages,
             trio.open_nursery() as handlers,
         ):
             async for message in messages:
