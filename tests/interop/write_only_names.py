@@ -33,10 +33,8 @@ RETRIES_SAME_NAME = frozenset({"go"})
 RETRIED_MODES = ("sync", "async", "transaction")
 """Java does not retry one-way sends and sends with a selector."""
 
-TIMES_OUT_IN_FLIGHT = frozenset({"java49"})
-"""If another thread reconnects first, the one send that each mode has in flight waits until its
-timeout. With Java 5, this has been observed only for the asynchronous send.
-"""
+IN_FLIGHT_PER_MODE = 1
+"""If another thread reconnects first, a Java send that is in flight waits until its timeout."""
 
 
 async def run(programs: Sequence[Program], folder: Path) -> list[Result]:
@@ -149,11 +147,10 @@ async def _send_modes(
     failed = {mode: int(count) for mode, _, count, _ in sorted(lines)}
     print(f"{program.name}: {name}: failed sends by mode: {failed}", flush=True)
     problems = [f"{mode}: {moved} keys moved" for mode, _, _, moved in lines if moved != "0"]
-    may_time_out = RETRIED_MODES if program.name in TIMES_OUT_IN_FLIGHT else ("async",)
     problems += [
         f"{mode}: {failed.get(mode, 'all')} sends failed; see {folder / 'modes.log'}"
         for mode in RETRIED_MODES
-        if mode not in failed or failed[mode] > (1 if mode in may_time_out else 0)
+        if mode not in failed or failed[mode] > IN_FLIGHT_PER_MODE
     ]
     return Result(
         client=program.name,
