@@ -74,7 +74,7 @@ MUTANTS = (
         334,
         *((module, "history_end", end_of_queue) for module in (positions, selection, offsets)),
     ),
-    _mutant("offsets are reused after a loss", 5, (machine, "leave_gaps", leave_no_gaps)),
+    _mutant("offsets are reused after a loss", 8, (machine, "leave_gaps", leave_no_gaps)),
     _mutant(
         "a copy of the group deletes the original's objects",
         3260,
@@ -91,7 +91,7 @@ MUTANTS = (
     ),
     _mutant(
         "a damaged chunk blocks later delayed messages",
-        89,
+        116,
         (Deliveries, "_stretches", lambda *args: list(islice(original_stretches(*args), 1))),
     ),
     _mutant(

@@ -359,6 +359,8 @@ async def _empty(world: World, fault: Fault, member: Member, other: Member) -> N
     while not member.ended.is_set():  # Other faults may restart the member meanwhile.
         member.process.die()
         await member.ended.wait()
+    if member is world.dead:  # It could never be replaced.
+        return
     world.empty(member)
     world.operator.lost[member.name] = directory_id
     await _restart_later(world, fault, member)
