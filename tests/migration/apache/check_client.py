@@ -107,11 +107,14 @@ class Cluster:
 
     @contextmanager
     def paused(self, broker: Broker) -> Iterator[None]:
-        os.kill(self.apache.pid(broker), signal.SIGSTOP)
+        pid = self.apache.pid(broker)
+        os.kill(pid, signal.SIGSTOP)
         try:
+            # On a busy machine, some threads still serve requests after the signal has been sent.
+            os.waitid(os.P_PID, pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             yield
         finally:
-            os.kill(self.apache.pid(broker), signal.SIGCONT)
+            os.kill(pid, signal.SIGCONT)
 
 
 async def run_cluster(version: str, folder: Path, started: Future, finished: Event) -> None:
@@ -578,7 +581,7 @@ async def test_the_loss_of_a_master(cluster, mq):
     await wait_until(is_replicated, **POLLING)
     async with mq.consumer("survivor", "Both", from_="first") as messages:
         assert sorted(await receive(messages, 2)) == [b"a", b"b"]
-        os.kill(cluster.apache.pid(cluster.master), signal.SIGKILL)
+        await cluster.apache.kill(cluster.master)
         assert {(await mq.send("Both", body)).broker for body in numbered(4)} == {"apache-b"}
         assert await receive(messages, 4) == numbered(4)
 
