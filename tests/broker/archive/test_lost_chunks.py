@@ -388,9 +388,13 @@ async def test_unnoticed_damage_neither_blocks_a_promotion_nor_is_copied_forever
     async with running(tmp_path, 2, founders=["n0"]) as session:
         group, ledger = session.group, session.context.ledger
         session.damage(await session.archive_orders(), 20)
+        await group.wait_until(lambda: ledger.log.first_index > 1)
 
         await ledger.add_member("n1", group.peer("n1"))
-        await group.start("n1", ledger=evolve(group.config("n1").ledger, join=True))
+        joining = evolve(group.config("n1").ledger, join=True)
+        await group.start("n1", ledger=joining)
+        await group.members["n1"].ended.wait()  # It has to copy the log, which has been trimmed.
+        await group.start("n1", ledger=joining)  # A broker process does this by itself.
 
         await group.wait_until(lambda: "n1" in ledger.members.voters)
         assert ["n0", "n1"] == sorted((await session.listed())[0].problems)
