@@ -89,6 +89,7 @@ PARTS: Final = (
         6,
         "TIMES=1 BUILD=0",
         needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, *_CLIENTS),
+        lane=ALONE,
     ),
     _chaos("mixed", 4, needs=(*_NETWORKS, needs.HISTORY, needs.JAVA, needs.SEAWEEDFS), lane=ALONE),
     _chaos("power-failures", 2, needs=_DISKS),
