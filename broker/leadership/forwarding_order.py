@@ -26,6 +26,7 @@ class ForwardedWrite:
     context: RequestContext
     deferred: DeferredResponse[Any]
     repeatable: bool
+    overwrites: bool
     received_at: float
     number: int
     """The sequence number, which increases with each write."""

@@ -21,6 +21,8 @@ Invariants:
   `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
   transit are discarded. This matters because the client retries elsewhere, and a late offset commit
   would overwrite newer ones.
+- For the same reason, an offset commit is not forwarded if it may have waited through a freeze of
+  this member.
 """
 
 from collections import deque
@@ -74,6 +76,7 @@ RECONNECT_DELAY_S: Final = (
 ORDERING_TIMEOUT_S: Final = (
     1.5  # The minimum time that a write waits for earlier writes on its connection.
 )
+BACKLOG_S: Final = 0.5  # How long a member may need to read the requests that a freeze held up.
 PREPARE_TIMEOUT_S: Final = 1.0  # How long a handover waits for the successor to prepare.
 DRAIN_TIMEOUT_S: Final = 0.25  # How long a handover waits for the entries in flight.
 DRAIN_POLL_INTERVAL_S: Final = 0.001
@@ -130,10 +133,13 @@ class Leadership:
     _forwarded: int = 0
     _refused: int = 0
 
-    def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
+    def relay(
+        self, context: RequestContext, *, repeatable: bool = False, overwrites: bool = False
+    ) -> DeferredResponse[Any]:
         """Forward a request to the leader, and return the client's deferred response.
 
         `repeatable` means that executing the request a second time has no further effect.
+        `overwrites` means that executing it late would undo the client's later requests.
 
         **Raises** NoLeader if another member has already forwarded the request, and TooBusy if too
         many requests are in progress.
@@ -151,6 +157,7 @@ class Leadership:
             context=context,
             deferred=context.deferred(),
             repeatable=repeatable,
+            overwrites=overwrites,
             received_at=trio.current_time(),
             number=next(self._numbers),
         )
@@ -308,6 +315,9 @@ class Leadership:
                 await order.wait_turn(write)
             if not write.is_open():
                 break
+            if write.overwrites and write.received_at < self.broker.ledger.frozen_until + BACKLOG_S:
+                reason = f"member {self.node} was frozen, so the request may be outdated"
+                return self._give_up(write, refusal(NoLeader(reason)))
             role_change, leader = self._changed, self.broker.view().leader
             if turn_scope.cancelled_caught or (leader is None and self.broker.ledger.alone):
                 return self._give_up(write, rejection)

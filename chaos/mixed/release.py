@@ -8,7 +8,7 @@ from typing import Final
 from attrs import evolve
 
 from chaos.apache.programs import BuildFailed, call
-from chaos.checkers.history import History, Timed
+from chaos.checkers.history import Fault, History, OffsetRead, Timed
 
 COMMIT: Final = "9504b47f"
 VERSION: Final = "0.8.0"
@@ -42,15 +42,19 @@ def install() -> None:
 
 
 def excuse_known_faults(history: History, *, until_ms: int) -> History:
-    """Do not check the order of the delivery times that passed while the release was running.
+    """Do not check the order of delivery times, or offset queries, while the release was running.
 
-    A recall can make that release deliver a message after one that was due later.
+    A recall can make that release deliver a message after one that was due later. After a freeze,
+    it can forward an offset commit that later commits have replaced.
     """
+    upgrades_ns = (fault.at_ns for fault in history.of(Fault) if fault.what == "upgraded")
+    until_ns = max(upgrades_ns, default=0)
     return History(
         tuple(
             evolve(event, exact=False)
             if isinstance(event, Timed) and event.earliest_ms < until_ms
             else event
             for event in history.events
+            if not (isinstance(event, OffsetRead) and event.began_ns < until_ns)
         )
     )

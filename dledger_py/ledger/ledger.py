@@ -596,6 +596,11 @@ class Ledger:
         return self._parts.applier.applied_index if self._parts is not None else 0
 
     @property
+    def frozen_until(self) -> float:
+        """The Trio time at which the event loop last resumed after a freeze (see `ticker`)."""
+        return self.parts.ticker.frozen_until
+
+    @property
     def peer_address(self) -> tuple[str, int]:
         """The host and port on which this member listens for its peers. The ledger must be open."""
         host, port = self.parts.listener.getsockname()[:2]

@@ -10,6 +10,8 @@ stall before it relies on its lease.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
+from typing import Final
 
 import structlog
 import trio
@@ -18,6 +20,9 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.runtime.histogram import Histogram
 
 log = structlog.get_logger()
+
+FREEZE_S: Final = 1.5
+"""A stall of this length is a *freeze*. Clients try another member after as little as 2 s."""
 
 
 class RaftTicker(SupervisedTask):
@@ -41,9 +46,16 @@ class RaftTicker(SupervisedTask):
         self._stall_s = stall_s
         self._stalled = stalled
         self._next_tick_at = 0.0
+        self._frozen_until = -inf
         self.ticks = 0
         self.stalls = 0
         self.delays_s = Histogram()
+
+    @property
+    def frozen_until(self) -> float:
+        """The Trio time at which the last freeze ended, even if no tick has followed it yet."""
+        now = trio.current_time()
+        return now if now - self._next_tick_at >= FREEZE_S else self._frozen_until
 
     def check(self) -> None:
         """Call `stalled` if the next tick is more than one interval late."""
@@ -57,6 +69,8 @@ class RaftTicker(SupervisedTask):
             await trio.sleep_until(self._next_tick_at)
             late_s = trio.current_time() - self._next_tick_at
             self.delays_s.add(late_s)
+            if late_s >= FREEZE_S:
+                self._frozen_until = trio.current_time()
             if late_s > self._stall_s:
                 self.stalls += 1
                 log.warning("loop.stalled", late_ms=round(late_s * 1000))

@@ -264,7 +264,7 @@ class FakeLeadership:
     def serve_waiting(self) -> None:
         """Do nothing, because this fake never queues writes."""
 
-    def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
+    def relay(self, context: RequestContext, **_options: bool) -> DeferredResponse[Any]:
         self.relayed.append(context.frame)
         return context.deferred()
 

@@ -4,8 +4,20 @@ import pytest
 from attrs import evolve
 
 from chaos.checkers import positions, timers
-from chaos.checkers.history import Found, History, Outcome, Sent, Stored, Timed, Tried
+from chaos.checkers.history import (
+    Fault,
+    Found,
+    History,
+    OffsetCommitted,
+    OffsetRead,
+    Outcome,
+    Sent,
+    Stored,
+    Timed,
+    Tried,
+)
 from chaos.checkers.kinds import BATCH_PRODUCER, KindStream, batches_torn, kind_findings
+from chaos.checkers.messages import rewound
 from chaos.mixed import release, schedule
 from chaos.mixed.coverage import Coverage, with_trimmed_reads_as_final
 from chaos.mixed.schedule import KINDS, PAIRS, Span
@@ -142,6 +154,17 @@ def test_only_the_old_release_may_reorder_delivery_times(upgraded_ms, count) -> 
     history = release.excuse_known_faults(History(events), until_ms=upgraded_ms)
 
     assert count == len(timers.timers_reordered(history))
+
+
+@pytest.mark.parametrize(("upgraded_ns", "count"), [(1, 1), (3, 0)])
+def test_an_outdated_offset_is_excused_only_before_the_last_upgrade(upgraded_ns, count) -> None:
+    events = (
+        OffsetCommitted(at_ns=0, group="g", queue_id=0, offset=9),
+        OffsetRead(began_ns=2, at_ns=2, group="g", queue_id=0, offset=4),
+        Fault(at_ns=upgraded_ns, what="upgraded", nodes=("n0",)),
+    )
+
+    assert count == len(rewound(release.excuse_known_faults(History(events), until_ms=0)))
 
 
 @pytest.mark.parametrize(

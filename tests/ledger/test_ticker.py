@@ -52,3 +52,19 @@ async def test_missed_ticks_are_reported_before_the_next_tick_and_on_demand(mock
         assert ["tick"] * 3 + ["stalled", "stalled", "tick"] == seen
         assert 0 == ticker.stalls
         nursery.cancel_scope.cancel()
+
+
+async def test_a_freeze_is_known_before_the_next_tick_and_remembered_after_it(mock_clock):
+    ticker = RaftTicker(0.02, lambda: None, stall_s=0.1, stalled=lambda: None)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(Supervisor("test", (Child("ticker", lambda: ticker),)).serve)
+        mock_clock.jump(0.5)
+        await trio.testing.wait_all_tasks_blocked()
+        assert ticker.frozen_until < 0
+
+        mock_clock.jump(2)
+        assert 2.5 == ticker.frozen_until
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(0.02)
+        assert 2.5 == ticker.frozen_until
+        nursery.cancel_scope.cancel()
