@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from dledger_py.client.errors import ConnectionLost
+from dledger_py.client.errors import ConnectionLost, ResponseError
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.state import known_stable_ports
@@ -16,6 +16,7 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import parse_offset_message_id
 from tests.broker.running_brokers import pull, send
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.e2e
 
@@ -42,8 +43,15 @@ async def test_a_client_that_never_refreshes_its_route_survives_a_killed_leader(
             async with open_connection(host, port - 2) as vip_channel:
                 after = await send(vip_channel, "Orders", properties=second)
             successor = await cluster.kill_leader()
-            async with open_connection(host, port) as connection:  # This reaches the last member.
-                pulled = await pull(connection, "Orders")
+
+            async def pull_from_last_member():
+                async with open_connection(host, port) as connection:
+                    return await pull(connection, "Orders")
+
+            # An isolated member sends its clients away at about the time that it starts to accept.
+            pulled = await wait_until(
+                pull_from_last_member, retry_on=(ResponseError, ConnectionLost)
+            )
 
     assert [{0: f"{host}:{port}"}] == [group.broker_addrs for group in route.broker_datas]
     assert (0, 1) == (before.header.queue_offset, after.header.queue_offset)
