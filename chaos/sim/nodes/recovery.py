@@ -23,7 +23,7 @@ from dledger_py.client import ClientError
 from dledger_py.ledger.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import DeleteTopic
-from dledger_py.storage.backup import back_up, read_manifest
+from dledger_py.storage.backup import BackupError, back_up, read_manifest
 from dledger_py.storage.directory_id import read_directory_id
 
 BACKUP = "/backup"
@@ -36,7 +36,7 @@ COPY_DELETION_PROBABILITY = 0.1
 async def restore(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Take a backup, let the group continue for a while, and then restore all members."""
     async with world.recovering:
-        backup = _back_up(await _healthy_member(world, member))
+        backup = await _back_up(world, member)
         await trio.sleep(fault.for_s)
         await _stop_all(world)
     for restored in world.members.values():
@@ -64,7 +64,7 @@ async def rescue(world: World, fault: Fault, member: Member, other: Member) -> N
 
 async def drill(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Restore a backup on a spare machine, and use that copy with the same bucket from then on."""
-    backup = _back_up(await _healthy_member(world, member))
+    backup = await _back_up(world, member)
     original = member.config
     settings = evolve(original.ledger, peers={COPY: peer_address_of(COPY)}, listen="", join=False)
     own = config_of(COPY, (COPY,), world.folders.root, settings)
@@ -116,11 +116,20 @@ def _is_healthy(world: World, member: Member) -> bool:
     )
 
 
-def _back_up(member: Member) -> FaultyFiles:
-    """Return a disk with a backup of the member's files as they are now."""
-    disk = member.machine.disk.copy(seed=0)
-    back_up(disk, str(member.config.data_dir), BACKUP, taken="", members_of=members_of)
-    return disk
+async def _back_up(world: World, preferred: Member) -> FaultyFiles:
+    """Return a disk with a backup of a healthy member's files."""
+    while True:
+        member = await _healthy_member(world, preferred)
+        disk = member.machine.disk.copy(seed=0)
+        try:
+            back_up(disk, str(member.config.data_dir), BACKUP, taken="", members_of=members_of)
+        except BackupError as error:
+            # The real command waits for a running member's first commit, but this disk is a copy.
+            if "no entry is known to be committed" not in str(error):
+                raise
+            await trio.sleep(POLL_INTERVAL_S)
+        else:
+            return disk
 
 
 def _restore(world: World, backup: FaultyFiles, member: Member, names: tuple[str, ...]) -> None:
