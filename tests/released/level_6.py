@@ -85,7 +85,7 @@ async def check_work_queues(mq, admin, leader):
     assert [b"s0", b"s2", b"s4"] == await _first(alice, 3)
     # `a1` was acknowledged. `b1` is redelivered, and blocks only `b2`.
     popped = [(await pop_one(admin, leader, "kept-keyed"))[0] for _ in range(3)]
-    assert ({b"a2", b"b1"}, None) == (set(popped[:2]), popped[2])
+    assert ({b"a2", b"b1"}, None) == (set(popped[:2]), popped[2]), popped
     committed = (await mq.pull("KeptCommitted", 0, 0)).messages
     assert [b"committed"] == [message.body for message in committed]
     assert QUOTAS == [
