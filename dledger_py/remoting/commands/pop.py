@@ -43,6 +43,15 @@ Java clients before 5.2 do not support `RETRY_V2`. They lose the origin field wh
 handle after changing the invisible time.
 """
 
+HOLD_INTERVAL_FRACTION: Final = 0.2
+"""See `PopMessage.hold_time`."""
+
+SUSPECT_DEATHS: Final = 2
+"""A message is a *suspect* once this many consumers have died while it was in flight.
+
+The broker delivers a suspect alone, and only its further deaths count as attempts.
+"""
+
 FROM_FIRST, FROM_LAST = 0, 1
 """The values of `init_mode`, which sets a consumer group's initial position in a queue."""
 
@@ -284,6 +293,12 @@ class PopMessage(Request[PopReply]):
     is absent, the consumer group's attribute `order.scope` decides. Together with `one_queue`, it
     limits the response to a single message group.
     """
+    hold_time: int | None = None  # ms
+    """How long the broker renews the consumer's leases while the consumer is connected but silent.
+    This field is an extension.
+
+    The consumer must send a pop or a renewal every `HOLD_INTERVAL_FRACTION` of its invisible time.
+    """
 
 
 @define(kw_only=True)
@@ -401,6 +416,11 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     If that was the last attempt, the response says so, and the message stays invisible long enough
     for the consumer to send it back as a dead letter with a reason.
     """
+    retry: bool | None = None
+    """True if the consumer has finished with a failed message, so the time is a retry delay. False
+    if the consumer renews the lease of a message that it keeps. This field is an extension.
+    """
+    hold_time: int | None = None  # as in `PopMessage`
 
 
 @frozen(kw_only=True)

@@ -29,6 +29,8 @@ RETRY_TOPIC: Final = "RETRY_TOPIC"
 ORIGIN_MESSAGE_ID: Final = "ORIGIN_MESSAGE_ID"
 RESEND_KEYS: Final = "RESEND_KEYS"
 """The keys that link a resent copy to its dead letter. This property is an extension.
+CONSUMER_DEATHS: Final = "CONSUMER_DEATHS"
+"""How many consumers in a row have died while they held the message. This is an extension."""
 
 The name must end in `KEYS`, because that makes the key index include the property's words.
 """
