@@ -8,9 +8,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
+from attrs import evolve
+
 from dledger_py.client import Sql, connect
 from dledger_py.worker.handlers import Handler, check_compatible
-from dledger_py.worker.hooks import Hook, HookKind
+from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, surround
 from dledger_py.worker.options import checked_count, checked_name, checked_seconds, parse_tags
 from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX
 from dledger_py.worker.running import RunningWorker, open_worker
@@ -18,6 +20,7 @@ from dledger_py.worker.signatures import Function, UnresolvedAnnotation, is_asyn
 
 F = TypeVar("F", bound=Callable[..., object])
 L = TypeVar("L", bound=Callable[..., AsyncIterator[None]])
+R = TypeVar("R", Handler, Hook)
 
 ATTEMPTS: Final = 17
 """The first delivery, and the 16 retries that a consumer group allows by default."""
@@ -39,6 +42,7 @@ class Worker:
         self.drain_timeout_s = checked_seconds("drain_timeout_s", drain_timeout_s)
         self._handlers: list[Handler] = []
         self._hooks: list[Hook] = []
+        self._around: list[Function] = []
 
     @property
     def handlers(self) -> tuple[Handler, ...]:
@@ -136,6 +140,18 @@ class Worker:
         self._add_hook("lifespan", function)
         return function
 
+    def around_calls(self, function: F) -> F:
+        """Register a generator that yields once. Each call of a handler runs during the `yield`.
+
+        A plain generator surrounds the plain handlers, in their threads, and an async generator
+        surrounds the async handlers. This includes the `on_startup` and `on_shutdown` hooks. An
+        exception of the call is raised at the `yield`. Registering a generator again has no effect.
+        """
+        check_surrounds(function)
+        if function not in self._around:
+            self._around.append(function)
+        return function
+
     def running(
         self,
         name_servers: str | Sequence[str] = "127.0.0.1:9876",
@@ -168,13 +184,18 @@ class Worker:
             _ = item.signature  # Report the annotations that are still unresolved.
         create_worker = partial(
             RunningWorker,
-            self.handlers,
-            self._hooks.copy(),
+            [self._surrounded(handler) for handler in self._handlers],
+            [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in self._hooks],
             invisible_s=self.invisible_s,
             drain_timeout_s=self.drain_timeout_s,
         )
         options.setdefault("startup_wait_s", 0)  # The worker waits, and warns only once.
         return open_worker(create_worker, partial(connect, name_servers, **options), connect_wait_s)
+
+    def _surrounded(self, item: R) -> R:
+        if not self._around:
+            return item
+        return evolve(item, function=surround(item.function, self._around))
 
     def _add(self, handler: Handler) -> None:
         if handler.ordered and handler.timeout_s is not None and not is_async(handler.function):

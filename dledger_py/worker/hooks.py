@@ -1,15 +1,22 @@
-"""Runs a worker's start-up and shutdown hooks."""
+"""Runs a worker's start-up and shutdown hooks, and the hooks around each call."""
 
 import inspect
-from collections.abc import Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import cached_property
 from typing import Any, Literal
 
 from attrs import evolve, frozen
 
 from dledger_py.worker.calls import Caller
-from dledger_py.worker.signatures import Argument, Function, Signature, name_of, read_signature
+from dledger_py.worker.signatures import (
+    Argument,
+    Function,
+    Signature,
+    is_async,
+    name_of,
+    read_signature,
+)
 
 HookKind = Literal["on_startup", "on_shutdown", "lifespan"]
 
@@ -55,3 +62,24 @@ async def start_hooks(hooks: list[Hook], caller: Caller, stack: AsyncExitStack) 
     for hook in reversed(hooks):
         if hook.kind == "on_shutdown":
             stack.push_async_callback(caller.call, hook.signature, None, None)
+
+
+def check_surrounds(function: Function) -> None:
+    """Raise TypeError unless `surround` can use *function*."""
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if is_generator:
+        with suppress(TypeError):
+            inspect.signature(function).bind()
+            return
+    raise TypeError(
+        f"{name_of(function)}() must yield once and need no arguments, without @contextmanager"
+    )
+
+
+def surround(function: Function, generators: Sequence[Function]) -> Function:
+    """Wrap *function* in the *generators* of its own kind, of which the first is the outermost."""
+    for generator in reversed(generators):
+        if is_async(generator) == is_async(function):
+            as_context = asynccontextmanager if is_async(function) else contextmanager
+            function = as_context(generator)()(function)
+    return function
