@@ -36,6 +36,7 @@ SECTIONS = {
         "docs/grpc",
         "docs/integrations",
         "docs/celery",
+        "docs/django",
         "docs/testing",
         "docs/embedded",
     ],

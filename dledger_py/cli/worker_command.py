@@ -1,5 +1,6 @@
 """The `dledger worker` command."""
 
+from functools import partial
 from typing import Any, Final
 
 import click
@@ -68,10 +69,16 @@ def worker(**options: Any) -> None:
 
     On SIGTERM or Ctrl-C, the worker finishes the messages in progress and exits. A second signal
     stops it immediately.
+
+    In a Django project, set DJANGO_SETTINGS_MODULE. The worker then sets Django up, and imports the
+    `handlers` module of every installed app.
     """
+    from dledger_py.cli.worker_loading import load
     from dledger_py.worker.process.options import Options, ProgramFailed
     from dledger_py.worker.process.program import run
 
+    source = click.get_current_context().get_parameter_source("name_servers")
+    options["load"] = partial(load, has_address=source is click.core.ParameterSource.COMMANDLINE)
     try:
         run(Options(**options, **security_options()))
     except ProgramFailed as failure:

@@ -42,14 +42,14 @@ def bill(order: str):
 class Program:
     """A running `dledger worker`, whose output a test can wait for."""
 
-    def __init__(self, folder, *arguments):
+    def __init__(self, folder, *arguments, **variables):
         self.process = subprocess.Popen(
             [sys.executable, "-m", "dledger_py.cli", "worker", *arguments],
             cwd=folder,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env={**os.environ, "PYTHONUNBUFFERED": ""},
+            env={**os.environ, "PYTHONUNBUFFERED": "", **variables},
             process_group=0,
         )
         self.output = ""

@@ -7,14 +7,13 @@ blocks the event loop or leaves a thread behind.
 import threading
 import time
 from collections.abc import Callable
-from typing import Final
+from typing import Any, Final
 
 import anyio
 from attrs import define, field
 
 from dledger_py.client import ClientError, InvalidAddress, Unreachable
 from dledger_py.worker import RunningWorker, Worker
-from dledger_py.worker.process.loading import load_application
 from dledger_py.worker.process.logs import configure_logging, format_traceback, logger
 from dledger_py.worker.process.options import FAILED, UNREACHABLE, USAGE, Options, ProgramFailed
 from dledger_py.worker.process.reports import Report
@@ -41,6 +40,7 @@ class Application:
     _stop: StopRequest
     _process_name: str | None = None
     _worker: Worker | None = field(default=None, init=False)
+    _connection: dict[str, Any] = field(factory=dict, init=False)
     _running: RunningWorker | None = field(default=None, init=False)
     _heartbeat_s: float | None = field(default=None, init=False)
 
@@ -51,7 +51,7 @@ class Application:
     def load(self) -> None:
         """Import the application and configure logging. **Raises** ProgramFailed."""
         threading.Thread(target=self._limit_stop, name="stop limit", daemon=True).start()
-        self._worker = load_application(self._options.application)
+        self._worker, self._connection = self._options.load(self._options)
         configure_logging(self._options.log_level, self._process_name)
 
     def run(self, on_started: Callable[[], None] = lambda: None) -> None:
@@ -90,9 +90,7 @@ class Application:
         assert self._worker is not None, "`load` precedes `run`"
         options = self._options
         try:
-            context = self._worker.running(
-                options.name_servers, credentials_file=options.credentials_file, tls=options.tls
-            )
+            context = self._worker.running(**self._connection)
         except (TypeError, ValueError) as error:
             raise ProgramFailed(f"{options.application}: {error}") from None
         async with anyio.create_task_group() as tasks:

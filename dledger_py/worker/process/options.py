@@ -1,8 +1,11 @@
 """The options of a worker program, and the error that ends it."""
 
-from typing import Final, Literal
+from collections.abc import Callable
+from typing import Any, Final, Literal
 
 from attrs import frozen
+
+from dledger_py.worker import Worker
 
 # These are the exit codes of the `dledger` command.
 FAILED: Final = 1
@@ -24,6 +27,8 @@ class Options:
     reload: bool
     listen: tuple[str, int] | None
     log_level: str
+    load: "Callable[[Options], tuple[Worker, dict[str, Any]]]"
+    """Imports the application, and returns it with the arguments for `Worker.running`."""
 
     @property
     def is_supervised(self) -> bool:

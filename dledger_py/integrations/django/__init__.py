@@ -1,0 +1,13 @@
+"""Sends messages from a Django project, and runs its handlers and tasks in a worker.
+
+    with transaction.atomic():
+        order = Order.objects.create(cents=1999)
+        send_on_commit("Orders", json={"id": order.id})
+
+See docs/django.md for the guide.
+"""
+
+from dledger_py.integrations.django.project import handle_tasks, prepare_worker
+from dledger_py.integrations.django.sending import get_client, send_on_commit
+
+__all__ = ["get_client", "handle_tasks", "prepare_worker", "send_on_commit"]

@@ -1,0 +1,70 @@
+"""Prepares a `Worker` to run in a Django project that has been set up."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import django
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import BaseCommand
+from django.core.signals import setting_changed
+from django.db import connections
+from django.utils.module_loading import autodiscover_modules
+
+from dledger_py.integrations.django.connections import manage_connections
+from dledger_py.integrations.django.sending import connect_arguments, read_setting
+from dledger_py.worker import Worker
+
+
+def prepare_worker(app: Worker) -> Worker:
+    """Import the `handlers` module of every installed app, and manage the connections of *app*.
+
+    `dledger worker` does this by itself. Call it before you run the worker in any other way, such
+    as in a test. It returns *app*, and a second call has no effect.
+    """
+    autodiscover_modules("handlers")
+    manage_connections(app)
+    return app
+
+
+def handle_tasks(
+    app: Worker, *queues: str, backend: str = "default", attempts: int = 1, **options: Any
+) -> None:
+    """Add a handler to *app* for each queue of a `django.tasks` backend.
+
+    This imports the `tasks` module of every installed app.
+
+    - *queues*: the names of the queues. The default is all the `QUEUES` of the backend.
+    - *backend*: the alias of the backend in the `TASKS` setting.
+    - *attempts*: how many attempts a task has before it becomes a dead letter.
+    - *options*: `concurrency`, `backoff` and `timeout_s`, as for `Worker.handler`.
+
+    **Raises** ImproperlyConfigured if Django is older than version 6, or if the backend or a queue
+    is unsuitable.
+    """
+    if django.VERSION < (6,):
+        raise ImproperlyConfigured(f"tasks need Django 6 or later, not {django.__version__}")
+    from dledger_py.integrations.django.task_handlers import add_handlers
+
+    add_handlers(app, queues, backend, attempts, options)
+    autodiscover_modules("tasks")
+
+
+def choose_connection(given: Mapping[str, Any], default_name_servers: str) -> dict[str, Any]:
+    """Return the arguments of `connect`. Those *given* on the command line override the setting.
+
+    The result replaces the setting, so that handlers send to the cluster that they receive from.
+    """
+    setting = {"NAME_SERVERS": default_name_servers, **read_setting()}
+    setting |= {name.upper(): value for name, value in given.items() if value is not None}
+    if given.get("credentials_file") is not None:
+        setting |= {"ACCESS_KEY": None, "SECRET_KEY": None}  # They would take precedence.
+    settings.DLEDGER = setting
+    setting_changed.send(type(settings), setting="DLEDGER", value=setting, enter=True)
+    return connect_arguments()
+
+
+def check() -> None:
+    """Run the system checks, as a management command does. **Raises** SystemCheckError."""
+    BaseCommand().check()
+    connections.close_all()  # This thread will run the event loop, which cannot use them.

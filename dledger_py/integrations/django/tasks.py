@@ -1,0 +1,165 @@
+"""A backend for `django.tasks`, which needs Django 6. It sends each task as a message.
+
+Invariants:
+
+* Each queue is a priority topic with one level for each of Django's priorities.
+* A message only names a task. The name is looked up in the modules that are already imported, so
+  a message can neither import a module nor call anything other than a `Task`.
+
+See also: docs/django.md, and `task_handlers` for the worker's side.
+"""
+
+import inspect
+import json
+import re
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import datetime
+from typing import Any, Final
+
+import msgspec
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import Task, TaskResult, TaskResultStatus
+from django.tasks.backends.base import BaseTaskBackend
+from django.tasks.base import TASK_MAX_PRIORITY, TASK_MIN_PRIORITY
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued
+from django.utils import timezone
+from django.utils.crypto import get_random_string
+
+from dledger_py.client import NoRoute
+from dledger_py.client.sync import Client
+from dledger_py.integrations.django.sending import connect_arguments, get_client
+
+LEVELS: Final[int] = TASK_MAX_PRIORITY - TASK_MIN_PRIORITY + 1
+
+_TOPIC: Final = re.compile(r"[\w-]{1,120}", re.ASCII)
+"""A queue's consumer group has the name of its topic, and brokers limit that to 120 characters."""
+
+
+class TaskMessage(msgspec.Struct, frozen=True, kw_only=True):
+    """The body of a task's message, as JSON. Workers of other releases may read it."""
+
+    id: str
+    task: str
+    args: list[Any]
+    kwargs: dict[str, Any]
+    priority: int
+    run_after: datetime | None
+    enqueued_at: datetime
+
+    def encode(self) -> str:
+        """**Raises** ValueError for NaN and infinity, which msgspec would turn into null."""
+        fields = msgspec.structs.asdict(self)
+        return json.dumps(fields, allow_nan=False, ensure_ascii=False, default=datetime.isoformat)
+
+    def as_result(self, task: Task) -> TaskResult:
+        """Return the result of a task that has been enqueued and has not started."""
+        return TaskResult(
+            task=task,
+            id=self.id,
+            status=TaskResultStatus.READY,
+            enqueued_at=self.enqueued_at,
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=self.args,
+            kwargs=self.kwargs,
+            backend=task.backend,
+            errors=[],
+            worker_ids=[],
+        )
+
+
+class DledgerBackend(BaseTaskBackend):
+    """The `BACKEND` for the `TASKS` setting. Its only option is `TOPIC_PREFIX`."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_priority = True
+    supports_get_result = False
+
+    def topic_of(self, queue: str) -> str:
+        """Return the name of a queue's topic and consumer group. **Raises** InvalidTask."""
+        topic = f"{self.options.get('TOPIC_PREFIX', 'tasks-')}{queue}"
+        if not _TOPIC.fullmatch(topic):
+            raise InvalidTask(
+                f"queue {queue!r} would have the invalid topic {topic!r}; use at most 120 ASCII "
+                "letters, digits, hyphens and underscores"
+            )
+        return topic
+
+    def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
+        """Send the task immediately, even inside a transaction. **Raises** ClientError."""
+        self.validate_task(task)
+        topic = self.topic_of(task.queue_name)
+        if (found := find_task(task.module_path)) is None or found.func is not task.func:
+            raise InvalidTask(
+                f"a worker could not find the task as {task.module_path}; apply @task as the "
+                "outermost decorator of a function at the top level of a module"
+            )
+        message = TaskMessage(
+            id=get_random_string(32),
+            task=task.module_path,
+            args=list(args),
+            kwargs=dict(kwargs),
+            priority=int(task.priority),
+            run_after=task.run_after,
+            enqueued_at=timezone.now(),
+        )
+        result = message.as_result(task)  # This converts the arguments to JSON's types.
+        body = msgspec.structs.replace(message, args=result.args, kwargs=result.kwargs).encode()
+        client = get_client()
+        declare_topic(client, topic)
+        client.send(topic, body, tag=message.task, keys=[message.id], **_schedule(message))
+        task_enqueued.send_robust(type(self), task_result=result)
+        return result
+
+    def check(self, **_arguments: object) -> Iterator[checks.Error]:
+        """Report the mistakes in the settings, without connecting."""
+        where = f"TASKS[{self.alias!r}]"
+        try:
+            connect_arguments()
+        except ImproperlyConfigured as error:
+            yield checks.Error(str(error), obj=where, id="dledger.E001")
+        for option in self.options.keys() - {"TOPIC_PREFIX"}:
+            text = f"unknown option {option!r}; the only option is TOPIC_PREFIX"
+            yield checks.Error(text, obj=where, id="dledger.E002")
+        for queue in sorted(self.queues):
+            try:
+                self.topic_of(queue)
+            except InvalidTask as error:
+                yield checks.Error(str(error), obj=where, id="dledger.E003")
+
+
+def find_task(path: str) -> Task | None:
+    """Return the task at *path* in a module that is already imported, without running any code."""
+    module, _, name = path.rpartition(".")
+    found = inspect.getattr_static(sys.modules.get(module), name, None)
+    return found if issubclass(type(found), Task) else None  # `isinstance` evaluates lazy objects.
+
+
+def declare_topic(client: Client, topic: str) -> None:
+    """Create a queue's topic unless the client knows its route. **Raises** ImproperlyConfigured."""
+    try:
+        queues = client.queues(topic)
+    except NoRoute:
+        client.create_topic(topic, queues=LEVELS, message_type="PRIORITY")
+        return
+    if (count := 1 + max((queue.queue_id for queue in queues), default=LEVELS)) < LEVELS:
+        raise ImproperlyConfigured(
+            f"topic {topic!r} has {count} queues, but tasks need one for each priority; run "
+            f"`dledger admin updateTopic -t {topic} -r {LEVELS} -w {LEVELS} "
+            "-a +message.type=PRIORITY`"
+        )
+
+
+def _schedule(message: TaskMessage) -> dict[str, Any]:
+    """Return the arguments of `send` that say when the task runs."""
+    level, due = message.priority - TASK_MIN_PRIORITY, message.run_after
+    if due is None:
+        return {"priority": level}
+    if timezone.is_naive(due):
+        due = timezone.make_aware(due, timezone.get_default_timezone())
+    return {"delay": due, "queue": level}  # A delayed message gets the priority of its queue.

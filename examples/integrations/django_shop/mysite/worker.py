@@ -1,0 +1,3 @@
+from dledger_py.worker import Worker
+
+app = Worker()

@@ -1,0 +1,14 @@
+from django.db import transaction
+from django.http import JsonResponse
+from django.views.decorators.http import require_POST
+
+from dledger_py.integrations.django import send_on_commit
+from orders.models import Order
+
+
+@require_POST
+@transaction.atomic
+def place_order(request, cents):
+    order = Order.objects.create(cents=cents)
+    send_on_commit("Orders", json=order.id)
+    return JsonResponse({"id": order.id})

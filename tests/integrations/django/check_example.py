@@ -1,0 +1,89 @@
+"""`make test-django`: runs the example project as docs/django.md describes it."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.dev.running import fetch, running, wait_line
+from tests.docs.pages import read
+from tests.integrations.django.example import FOLDER
+
+SEND_BEFORE_THE_FORK = """
+from dledger_py.integrations.django import send_on_commit
+send_on_commit("Audit", "started")
+"""
+FAILING_CHECK = """
+from django.core import checks
+checks.register(lambda **_: [checks.Error("the shop is closed")])
+"""
+OWN_SET_UP = """
+import django, os
+os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+django.setup()
+"""
+
+
+def test_orders_pass_from_forked_web_processes_to_several_workers(example):
+    example.append("mysite/wsgi.py", SEND_BEFORE_THE_FORK)
+    example.manage("migrate", "--run-syncdb")
+    worker = example.worker("mysite.worker:app", "--processes", "2")
+    command = "gunicorn mysite.wsgi --preload --workers 2 --bind 127.0.0.1:0 --no-control-socket"
+    options = {"cwd": example.folder, "env": os.environ | example.variables}
+    with running(
+        sys.executable, "-m", *command.split(), stderr=subprocess.STDOUT, **options
+    ) as server:
+        url = re.search(r"http://[\d.]+:\d+", wait_line(server, "Listening at"))[0]
+        worker.expect("handler send_receipt is consuming", times=2)
+        for number in range(1, 5):
+            assert f'{{"id": {number}}}' == fetch(f"{url}/orders/{number}00", "POST")
+            worker.expect(f"order {number} is paid: {number}00 cents")
+    worker.process.terminate()
+    assert 0 == worker.wait()
+
+
+def test_a_task_that_is_enqueued_in_the_shell_runs_in_the_worker(example):
+    example.manage("shell", "-c", "from mail.tasks import remind; remind.enqueue('Ada')")
+    example.worker("mysite.task_worker:app").expect("reminding Ada")
+
+
+def test_an_application_may_set_django_up_itself_and_is_warned_about_trio(example):
+    example.append("mysite/worker.py", OWN_SET_UP)
+    worker = example.worker("mysite.worker:app", "--backend", "trio", DJANGO_SETTINGS_MODULE="")
+    worker.expect("async handlers cannot use Django's ORM under Trio")
+    worker.expect("handler send_receipt is consuming")
+
+
+@pytest.mark.parametrize(
+    ("file", "code", "text"),
+    [
+        ("mail/handlers.py", "import absent", "No module named 'absent'"),
+        ("mysite/settings.py", "import absent", "No module named 'absent'"),
+        ("mysite/settings.py", "DLEDGER = {'HOST': 1}", "unknown key 'HOST'"),
+        ("orders/models.py", FAILING_CHECK, "the shop is closed"),
+    ],
+    ids=["handlers", "settings", "key", "check"],
+)
+def test_a_broken_project_stops_the_worker(example, file, code, text):
+    example.append(file, code)
+    worker = example.worker("mysite.worker:app")
+    assert 1 == worker.wait()
+    assert text in worker.output
+
+
+def test_a_misspelt_settings_module_is_explained(example):
+    worker = example.worker("mysite.worker", "--processes", "2", DJANGO_SETTINGS_MODULE="mysite.x")
+    assert 2 == worker.wait()
+    assert "DJANGO_SETTINGS_MODULE is 'mysite.x', but there is no module" in worker.output
+
+
+def test_the_manual_quotes_the_example_accurately():
+    quotes = [
+        code for code in read("docs/django.md").blocks("python") if re.match(r"# \S+\.py", code)
+    ]
+    assert quotes
+    for quote in quotes:
+        name, _, code = quote.partition("\n")
+        assert code.strip() in (FOLDER / name.removeprefix("# ")).read_text()

@@ -1,0 +1,208 @@
+"""`make test-django`: tests the backend for `django.tasks`, which needs Django 6."""
+
+import sys
+from datetime import UTC, timedelta
+from importlib import import_module
+from zoneinfo import ZoneInfo
+
+import pytest
+from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.tasks import TaskResultStatus, signals
+from django.tasks.exceptions import InvalidTask
+from django.test import override_settings
+
+from dledger_py.integrations.django import handle_tasks, prepare_worker
+from dledger_py.integrations.django.tasks import DledgerBackend
+from dledger_py.worker import Worker
+
+BACKEND = "dledger_py.integrations.django.tasks.DledgerBackend"
+JOBS = "tests.integrations.django.jobs"
+
+
+def backend(**parameters):
+    return override_settings(TASKS={"default": {"BACKEND": BACKEND, **parameters}})
+
+
+@pytest.fixture
+def jobs(project):
+    with backend(QUEUES=["default", "mail"]):
+        module = import_module(JOBS)
+        module.calls.clear()
+        yield module
+
+
+@pytest.fixture
+def work(jobs, rocketmq_worker):
+    """Return a function that starts a worker. Enqueue first, so that the topic has its levels."""
+
+    def start(*queues, loop="asyncio", **options):
+        app = Worker()
+        handle_tasks(app, *(queues or ["default"]), **options)
+        return rocketmq_worker(prepare_worker(app), backend=loop)
+
+    return start
+
+
+@pytest.fixture
+def events():
+    """The signals that have been sent, as `(name, status, attempts)`."""
+    seen, names = [], {}
+
+    def receive(sender, signal, task_result, **_):
+        assert sender is DledgerBackend
+        seen.append((names[signal], task_result.status.value, task_result.attempts))
+        raise RuntimeError("a failing receiver does not affect the task")
+
+    for name in ("enqueued", "started", "finished"):
+        signal = getattr(signals, f"task_{name}")
+        names[signal] = name
+        signal.connect(receive)
+    yield seen
+    for signal in names:
+        signal.disconnect(receive)
+
+
+def test_a_task_receives_its_arguments_and_sends_the_signals(jobs, work, events, rocketmq):
+    result = jobs.record.enqueue((1, "é"), b"x", 2**70, key={1: None})
+    assert (TaskResultStatus.READY, "default") == (result.status, result.backend)
+    with work():
+        rocketmq.assert_delivered(
+            "tasks-default", key=result.id, tag=f"{JOBS}.record", to="tasks-default"
+        )
+    assert [([1, "é"], "x", 2**70, {"key": {"1": None}})] == jobs.calls
+    assert [
+        ("enqueued", "READY", 0),
+        ("started", "RUNNING", 1),
+        ("finished", "SUCCESSFUL", 1),
+    ] == events
+    assert not result.task.get_backend().supports_get_result
+    with pytest.raises(NotImplementedError):
+        result.refresh()
+
+
+def test_every_priority_is_distinct_also_after_a_delay(jobs, work, rocketmq):
+    later = rocketmq.clock.now() + timedelta(hours=1)
+    for priority in (0, -100, 99, 1, -99):
+        jobs.record.using(priority=priority).enqueue(priority)
+    for priority in (-1, 100):
+        jobs.record.using(priority=priority, run_after=later).enqueue(priority)
+    jobs.record.using(priority=50, run_after=later - timedelta(days=1)).enqueue(50)
+    rocketmq.clock.advance(hours=1, seconds=1)
+    with work(concurrency=1) as worker:
+        worker.wait_idle()
+    assert [100, 99, 50, 1, 0, -1, -99, -100] == jobs.calls
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+def test_a_task_does_not_run_before_run_after(jobs, work, rocketmq, use_tz):
+    due = rocketmq.clock.now() + timedelta(hours=2)
+    if not use_tz:
+        due = due.astimezone(ZoneInfo("America/Chicago")).replace(tzinfo=None)  # Django's default
+    with override_settings(USE_TZ=use_tz):
+        jobs.record.using(run_after=due).enqueue("due")
+        with work():
+            rocketmq.clock.advance(hours=1, minutes=59)
+            assert [] == jobs.calls
+            rocketmq.clock.advance(minutes=2)
+    assert ["due"] == jobs.calls
+
+
+def test_a_worker_runs_only_its_queues(jobs, work):
+    jobs.record.enqueue("default")
+    jobs.record.using(queue_name="mail").enqueue("mail")
+    with work("mail") as worker:
+        worker.wait_idle()
+        assert ["tasks-mail"] == list(worker.statistics().handlers)
+    assert ["mail"] == jobs.calls
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "trio"])
+def test_an_async_task_can_use_the_database(jobs, work, loop):
+    result = jobs.query.enqueue()
+    with work(loop=loop) as worker:
+        worker.wait_idle()
+    assert [result.id] == jobs.calls
+
+
+def test_a_failed_task_is_not_retried_by_default(jobs, work, rocketmq):
+    jobs.fail.enqueue(1)
+    with work():
+        letter = rocketmq.assert_dead_letter("tasks-default")
+    assert ("KeyError: 'price'", [1]) == (letter.dead_letter_reason, jobs.calls)
+
+
+def test_a_task_has_failed_only_after_its_last_attempt(jobs, work, events, rocketmq):
+    jobs.fail.enqueue(2)
+    with work(attempts=2, backoff=5):
+        rocketmq.clock.advance(minutes=1)
+        rocketmq.assert_dead_letter("tasks-default")
+    assert [1, 2] == jobs.calls
+    assert [("finished", "READY", 1), ("finished", "FAILED", 2)] == events[2::2]
+
+
+def test_a_rejected_task_fails_immediately(jobs, work, events, rocketmq):
+    jobs.reject.enqueue()
+    with work(attempts=5):
+        assert "unknown customer" == rocketmq.assert_dead_letter("tasks-default").dead_letter_reason
+    assert ("finished", "FAILED", 1) == events[-1]
+
+
+def test_a_message_can_call_only_a_task_and_imports_nothing(jobs, work, rocketmq):
+    jobs.record.enqueue("good")
+    good = rocketmq.assert_delivered("tasks-default").json()
+    names = ("not_a_task", "lazy", "computed", "record.func", "calls.append", "task")
+    paths = [*(f"{JOBS}.{name}" for name in names), "this.s", "builtins.print", "", "."]
+    bad = [*({"task": path} for path in paths), {"priority": 101}, {"args": "x"}]
+    with work() as worker:
+        for change in bad:
+            worker.client.send("tasks-default", json=good | change)
+        worker.wait_idle()
+    reasons = [letter.dead_letter_reason for letter in rocketmq.dead_letters()]
+    assert len(bad) == len(reasons)
+    assert len(paths) == sum("is not a task" in reason for reason in reasons)
+    assert ["good"] == jobs.calls
+    assert "this" not in sys.modules
+
+
+def test_what_a_worker_could_not_run_is_refused_by_enqueue(jobs, rocketmq):
+    with pytest.raises(InvalidTask, match="could not find the task"):
+        jobs.misnamed.enqueue()
+    with pytest.raises(TypeError):
+        jobs.record.enqueue(UTC)
+    for value in (float("nan"), "\ud800"):
+        with pytest.raises(ValueError):
+            jobs.record.enqueue(value)
+    rocketmq.assert_not_delivered("tasks-default")
+
+
+def test_a_topic_with_too_few_levels_is_refused(jobs, rocketmq):
+    rocketmq.create_topic("tasks-default")
+    with pytest.raises(ImproperlyConfigured, match="updateTopic -t tasks-default -r 201 -w 201"):
+        jobs.record.enqueue(1)
+
+
+def test_the_system_checks_find_mistakes_in_the_settings(django_set_up):
+    with backend(QUEUES=["a b", "x" * 120, "fine"], OPTIONS={"PREFIX": "x"}):
+        found = sorted(error.id.removeprefix("dledger.") for error in checks.run_checks())
+    assert ["E001", "E002", "E003", "E003"] == found
+    with (
+        backend(OPTIONS={"TOPIC_PREFIX": "shop-"}),
+        override_settings(DLEDGER={"NAME_SERVERS": "a"}),
+    ):
+        assert [] == checks.run_checks()
+        handle_tasks(app := Worker())
+        assert ["shop-default"] == [handler.topic for handler in app.handlers]
+
+
+@pytest.mark.parametrize(
+    ("parameters", "queues", "text"),
+    [
+        ({}, ["mail"], "has no queue 'mail'"),
+        ({"QUEUES": []}, [], "name the queues"),
+        ({"BACKEND": "django.tasks.backends.dummy.DummyBackend"}, [], "not DummyBackend"),
+    ],
+)
+def test_handle_tasks_explains_an_unsuitable_backend(django_set_up, parameters, queues, text):
+    with backend(**parameters), pytest.raises(ImproperlyConfigured, match=text):
+        handle_tasks(Worker(), *queues)
