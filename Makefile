@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
-.PHONY: release-check freeze base-image test-quotas
+.PHONY: release-check freeze base-image test-quotas test-django
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -90,6 +90,20 @@ test-console: $(READY)  ## Test the console in Chromium and save screenshots in 
 test-integrations: $(READY)  ## Test the examples with the released frameworks, and the worker on imitations of Windows and macOS
 	$(INSTALL) '.[integrations]' --quiet
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/check_*.py
+
+# `make release-check` installs Python 3.12 in build/tools if the machine lacks it.
+DJANGO_PYTHON ?= $(or $(wildcard build/tools/python3.12/bin/python3.12),python3.12)
+DJANGO_BIN    := build/django/bin
+$(DJANGO_BIN)/django-admin: $(BUILD_INPUTS)
+	@$(DJANGO_PYTHON) -c 'import sys; assert sys.version_info >= (3, 12)' || { \
+		echo "Django 6 needs Python 3.12 or later. Install python=3.12 from conda-forge, or set DJANGO_PYTHON."; exit 1; }
+	$(DJANGO_PYTHON) -m venv build/django
+	$(DJANGO_BIN)/python -m pip install --disable-pip-version-check --quiet --no-compile \
+		--editable '.[test,django]' 'django>=6' gunicorn hypothesis
+	@touch $@
+
+test-django: $(DJANGO_BIN)/django-admin  ## Test the Django integration and its task backend with Django 6 (needs Python 3.12). Options: DJANGO_PYTHON, PYTEST_OPTIONS
+	$(DJANGO_BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
 
 test-migration: $(READY)  ## Test migration from Apache's real servers, and our client against them (needs a JDK and mvn). Options: CHECKS, PYTEST_OPTIONS
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) \

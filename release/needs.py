@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 TOOLS: Final = Path("build/tools")
 """Each conda-forge environment is a subdirectory of this one."""
@@ -105,6 +105,11 @@ KUBERNETES: Final = _conda(
 )
 NEWEST_PYTHON: Final = _conda("python3.14", "python=3.14", "python3.14")
 OLDEST_PYTHON: Final = _conda("python3.11", "python=3.11", "python3.11")
+DJANGO_PYTHON: Final = evolve(
+    _conda("python3.12", "python=3.12", "python3.12"),
+    # pyenv has a program of this name for a version that is not selected, and that program fails.
+    probe=f"test -x {TOOLS}/python3.12/bin/python3.12 || python3.12 -c 'import ensurepip'",
+)
 
 SELENIUM: Final = _extra("browser", "selenium")
 FRAMEWORKS: Final = _extra("integrations", "celery, fastapi, flask, gevent, gunicorn, uvicorn")
@@ -113,6 +118,12 @@ SPHINX: Final = Need(
     name="the extra `docs`",
     probe="make --question $BIN/sphinx-build",
     install="make $BIN/sphinx-build",
+)
+DJANGO: Final = Need(
+    name="an environment with Django 6",
+    probe="make --question build/django/bin/django-admin",
+    install="make build/django/bin/django-admin",
+    installer=DJANGO_PYTHON,
 )
 
 BASE_IMAGE: Final = Need(
