@@ -41,6 +41,10 @@ def load(options: Options, *, has_address: bool) -> tuple[Worker, dict[str, Any]
         connection = project.choose_connection(given, options.name_servers)
         prepare_worker(app)
         project.check()
+    # Django gives its loggers a level, so --log-level would not hide the two lines of each task.
+    task_log = logging.getLogger("django.tasks")
+    level = logging.getLevelNamesMapping()[options.log_level.upper()]
+    task_log.setLevel(task_log.level or max(task_log.getEffectiveLevel(), level))
     if options.backend == "trio" and any(is_async(handler.function) for handler in app.handlers):
         logger.warning(
             "async handlers cannot use Django's ORM under Trio; use plain handlers for the "

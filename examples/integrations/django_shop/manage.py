@@ -1,3 +1,4 @@
+#!/usr/bin/env python
 """A Django project that sends messages and handles them. docs/django.md explains how to run it."""
 
 import os

@@ -46,7 +46,9 @@ def test_orders_pass_from_forked_web_processes_to_several_workers(example):
 
 def test_a_task_that_is_enqueued_in_the_shell_runs_in_the_worker(example):
     example.manage("shell", "-c", "from mail.tasks import remind; remind.enqueue('Ada')")
-    example.worker("mysite.task_worker:app").expect("reminding Ada")
+    worker = example.worker("mysite.task_worker:app", "--log-level", "warning")
+    worker.expect("reminding Ada")
+    assert "INFO" not in worker.output
 
 
 def test_an_application_may_set_django_up_itself_and_is_warned_about_trio(example):
