@@ -76,7 +76,7 @@ PAUSE_MS: Final = 100
 reason.
 """
 
-_SLOW_PATH_MARKERS: Final = (props.RETRY_TOPIC.encode(), PACKED_SIZE_PROPERTY.encode())
+_SLOW_PATH_MARKERS: Final = (PACKED_SIZE_PROPERTY.encode(),)
 """The compiled code declines a record if any of these strings appears in its properties."""
 
 Queue = tuple[str, int]
@@ -390,7 +390,8 @@ class _MoveBuilder:
     def add_all(self, records: bytes) -> None:
         """Add copies of these concatenated records, whose bodies must be intact."""
         compiled, rest = native.compiled, memoryview(records)
-        rules = (_SLOW_PATH_MARKERS, self._destination, self.machine.moves.recalled, queue_for_time)
+        deletion, recalled = self.machine.deletions.position, self.machine.moves.recalled
+        rules = (_SLOW_PATH_MARKERS, self._destination, deletion, recalled, queue_for_time)
         while rest:
             if compiled:
                 size, rescheduled = compiled.copy_due_records(

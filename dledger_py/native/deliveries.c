@@ -10,13 +10,17 @@ enum { DIGITS_MAX = 18 /* the most digits that always fit in 63 bits */ };
 
 typedef struct {
     long long now_ms;
-    PyObject *slow_words, *find_destination, *is_recalled, *queue_for_time;
+    PyObject *slow_words, *find_destination, *find_deletion, *is_recalled, *queue_for_time;
     PyObject *messages, *times;
     Py_ssize_t rescheduled;
     /* `destination` is the result of `find_destination` for `topic`. It owns `topic_name`. */
     PyObject *destination, *topic_name;
     Span topic;
     long long queues, first_position;
+    /* The last topic that a retry came from, and the result of `find_deletion` for it. */
+    Span retried_topic;
+    long long retried_first_position;
+    uint64_t prepared_offset; /* of the current record; a retry stores its origin's digest there */
 } Copier;
 
 /* Parse a decimal number. An empty value yields -1. */
@@ -48,6 +52,25 @@ static Outcome look_up_destination(Copier *copier, Span topic) {
     return copier->queues > 0 ? DONE : DECLINED;
 }
 
+/* Decline a record whose destination, or whose original topic, was deleted after it was stored. */
+static Outcome check_is_not_deleted(Copier *copier, Span properties, long long position) {
+    Span topic;
+    if (position < copier->first_position ||
+        !find_property(properties, LITERAL("RETRY_TOPIC\1"), &topic))
+        return DECLINED;
+    if (topic.size && !equals(topic, copier->retried_topic)) {
+        PyObject *found = PyObject_CallFunction(copier->find_deletion, "s#", topic.at, topic.size);
+        if (!found)
+            return FAILED;
+        copier->retried_topic = topic;
+        copier->retried_first_position = PyLong_AsLongLong(found);
+        Py_DECREF(found);
+        if (PyErr_Occurred())
+            return FAILED;
+    }
+    return topic.size && position < copier->retried_first_position ? DECLINED : DONE;
+}
+
 static Outcome check_is_not_recalled(Copier *copier, Span properties, long long deliver_ms) {
     Span id;
     if (!find_property(properties, LITERAL("UNIQ_KEY\1"), &id))
@@ -63,8 +86,10 @@ static Outcome add_copy(Copier *copier, Record *record, PyObject *topic_name, lo
     if (!(record->topic.at = PyUnicode_AsUTF8AndSize(topic_name, &record->topic.size)))
         return FAILED;
     record->stored_ms = copier->now_ms;
-    PyObject *message =
-        Py_BuildValue("OLLN", topic_name, record->queue_id, code, encode_record(record));
+    PyObject *copy = encode_record(record);
+    if (copy)
+        put_number(PyBytes_AsString(copy) + PREPARED_OFFSET_AT, copier->prepared_offset, 8);
+    PyObject *message = Py_BuildValue("OLLN", topic_name, record->queue_id, code, copy);
     return append_new(copier->messages, message) ? DONE : FAILED;
 }
 
@@ -107,16 +132,17 @@ static Outcome copy_next_record(Copier *copier, Span *rest) {
     Span topic;
     long long queue_id, deliver_ms;
     const char *start = rest->at;
-    if (!take_record(rest, &record) || get_number(start + PREPARED_OFFSET_AT, 8) ||
-        contains_any(record.properties, copier->slow_words) ||
+    if (!take_record(rest, &record) || contains_any(record.properties, copier->slow_words) ||
         !find_property(record.properties, LITERAL("REAL_TOPIC\1"), &topic) ||
         topic.size > TOPIC_BYTES_MAX ||
         !find_number(record.properties, LITERAL("REAL_QID\1"), &queue_id) || queue_id < 0 ||
         !find_number(record.properties, LITERAL("TIMER_OUT_MS\1"), &deliver_ms))
         return DECLINED;
+    copier->prepared_offset = get_number(start + PREPARED_OFFSET_AT, 8);
+    long long position = (long long)get_number(start + POSITION_AT, 8);
     Outcome outcome = look_up_destination(copier, topic);
-    if (outcome == DONE && (long long)get_number(start + POSITION_AT, 8) < copier->first_position)
-        return DECLINED;
+    if (outcome == DONE)
+        outcome = check_is_not_deleted(copier, record.properties, position);
     if (outcome == DONE && deliver_ms >= 0)
         outcome = check_is_not_recalled(copier, record.properties, deliver_ms);
     if (outcome != DONE)
@@ -130,9 +156,9 @@ static Outcome copy_next_record(Copier *copier, Span *rest) {
 PyObject *copy_due_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Copier c = {0};
     Py_buffer records;
-    if (!PyArg_ParseTuple(arguments, "y*L(O!OOO)O!O!", &records, &c.now_ms, &PyTuple_Type,
-                          &c.slow_words, &c.find_destination, &c.is_recalled, &c.queue_for_time,
-                          &PyList_Type, &c.messages, &PyList_Type, &c.times))
+    if (!PyArg_ParseTuple(arguments, "y*L(O!OOOO)O!O!", &records, &c.now_ms, &PyTuple_Type,
+                          &c.slow_words, &c.find_destination, &c.find_deletion, &c.is_recalled,
+                          &c.queue_for_time, &PyList_Type, &c.messages, &PyList_Type, &c.times))
         return NULL;
     Span rest = {records.buf, records.len};
     Py_ssize_t used = 0;

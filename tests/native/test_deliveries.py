@@ -31,6 +31,8 @@ COMMON = [
     {"TIMER_OUT_MS": str(NOW_MS + 10**9)},
     {"TAGS": "", "UNIQ_KEY": ""},
     {"REAL_TOPIC": "re-created"},
+    {"RETRY_TOPIC": "orders"},
+    {"RETRY_TOPIC": "re-created", "TIMER_OUT_MS": str(NOW_MS + 1)},
 ]
 SPECIAL = [
     {"UNIQ_KEY": "RECALLED"},
@@ -41,6 +43,7 @@ SPECIAL = [
     {"REAL_QID": ""},
     {"REAL_QID": "-1"},
     {"RETRY_TOPIC": "deleted later"},
+    {"MY_RETRY_TOPIC": "orders"},
     {"MYTAGS": "a"},
     {"k": "v" * 32_650},
 ]
@@ -98,16 +101,13 @@ def left_to_python(both, monkeypatch):
 
 def test_common_records_are_copied_in_c(left_to_python) -> None:
     unterminated = record({}, properties=props.encode(TIMED).encode()[:-1])
+    retries = [record(changed, prepared_offset=n) for changed in COMMON for n in (5, -(2**63))]
 
-    assert 0 == left_to_python([*map(record, COMMON), unterminated])
+    assert 0 == left_to_python([*map(record, COMMON), unterminated, *retries])
 
 
 def test_special_records_are_left_to_python_without_changing_the_order(left_to_python) -> None:
-    special = [
-        *map(record, SPECIAL),
-        record({}, prepared_offset=5),
-        record({}, born_host=bytes(20)),
-    ]
+    special = [*map(record, SPECIAL), record({}, born_host=bytes(20))]
 
     assert len(special) == left_to_python([one for odd in special for one in (record({}), odd)])
 
