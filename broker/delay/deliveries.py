@@ -92,7 +92,7 @@ class DeliveryStatistics:
     waiting_queues: int
 
 
-@frozen
+@frozen(kw_only=True)
 class _DueRange:
     """The messages of a delay queue that are due."""
 
@@ -102,6 +102,8 @@ class _DueRange:
     count: int
     """The number of leading units that are due."""
     next_offset: int
+    due_ms: int
+    """The due time of the first message, or 0 if the range is only a gap."""
     chunk_id: ChunkId | None
     recalls_seen: int
     """The count when the read started, at which time it was the same for all moves in flight."""
@@ -125,6 +127,8 @@ class Deliveries(Scheduler[Queue]):
     delivered: int = field(default=0, init=False)
     rescheduled: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
+    _moving: dict[Queue, _DueRange] = field(factory=dict, init=False)
+    """The messages that are being read or moved."""
     _unproposed_offsets: dict[Queue, int] = field(factory=dict, init=False)
     """For each queue with a move in flight, the first offset that has not been proposed yet."""
     _unapplied: dict[Queue, Move] = field(factory=dict, init=False)
@@ -299,8 +303,16 @@ class Deliveries(Scheduler[Queue]):
         else:  # The move only passes a gap.
             next_offset = min(stretch.next_offset, units.next_offset)
         assert first < next_offset
-        recalls = broker.state.moves.recalls_count
-        due_range = _DueRange(queue, first, units, count, next_offset, stretch.chunk_id, recalls)
+        self._moving[queue] = due_range = _DueRange(
+            queue=queue,
+            first_offset=first,
+            units=units,
+            count=count,
+            next_offset=next_offset,
+            due_ms=UNIT.unpack_from(units.data)[2] if count else 0,
+            chunk_id=stretch.chunk_id,
+            recalls_seen=broker.state.moves.recalls_count,
+        )
         self._unproposed_offsets[queue] = first
         broker.cold_reads.read(
             partial(self._read, due_range),
@@ -345,7 +357,7 @@ class Deliveries(Scheduler[Queue]):
             queue_id=queue_id,
             first_offset=due_range.first_offset,
             next_offset=due_range.next_offset,
-            soonest_ms=min(copies.times_ms, default=0),
+            soonest_ms=min(*copies.times_ms, self._earliest_due_ms()) if copies.times_ms else 0,
             latest_ms=max(copies.times_ms, default=0),
             recalls_seen=due_range.recalls_seen,
         )
@@ -368,7 +380,13 @@ class Deliveries(Scheduler[Queue]):
             self._unapplied[due_range.queue] = move
         broker.proposer.submit_with_round(encode_move(move, copies.messages), complete, failed)
 
+    def _earliest_due_ms(self) -> int:
+        """Return the earliest due time in all queues. At least one move must be in flight."""
+        moving_ms = min(due_range.due_ms for due_range in self._moving.values())
+        return min(moving_ms, self.due.first()[0]) if self.due else moving_ms
+
     def _finish(self, queue: Queue, *, pause: bool = False) -> None:
+        self._moving.pop(queue, None)
         self._unproposed_offsets.pop(queue, None)
         self._unapplied.pop(queue, None)
         if pause:

@@ -46,7 +46,9 @@ class Move:
     next_offset: int
     """The offset after the last message that is moved."""
     soonest_ms: int
-    """The earliest delivery time of the messages."""
+    """A time that is not after the delivery time of any of the messages. From feature level 7, this
+    also covers the readable messages that remain in the delay queues, to keep their recalls.
+    """
     latest_ms: int
     """The latest delivery time of the messages, or 0 if they move to another delay queue."""
     recalls_seen: int

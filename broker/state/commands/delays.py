@@ -49,7 +49,7 @@ class MoveMessages:
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
         if tables.moves.advance(self.move):
-            tables.moves.recall_hashes_by_minute.forget(_all_delivered_up_to_ms(tables))
+            tables.moves.recall_hashes_by_minute.forget(_all_delivered_up_to_ms(tables, self.move))
         return applied
 
     def _error(self, tables: Tables) -> str | None:
@@ -68,13 +68,15 @@ class MoveMessages:
         return None
 
 
-def _all_delivered_up_to_ms(tables: Tables) -> int:
+def _all_delivered_up_to_ms(tables: Tables, move: Move) -> int:
     """Return a delivery time before which no message is waiting.
 
-    A message in an unreadable chunk can be late by any amount, and its recall must outlast it.
+    A message can be late by any amount if it is in an unreadable chunk, or in the backlog after an
+    outage. Its recall must outlast it.
     """
     times_ms = [tables.moves.delivered_up_to_ms]
     if tables.feature_level.has(LOST_CHUNKS):
+        times_ms.append(move.soonest_ms)
         for queue_id in tables.queues.queue_ids(TIMER_TOPIC):
             cursor = tables.moves.cursor(TIMER_TOPIC, queue_id)
             if placed := tables.archive.find(TIMER_TOPIC, queue_id, cursor):

@@ -800,6 +800,24 @@ def test_a_move_that_a_recall_invalidates_is_not_overtaken_by_the_next_slot(
     assert [b"1", b"2"] == bodies(harness)
 
 
+@pytest.mark.parametrize("delay_s", [1, 60, 7200], ids=["ring 0", "ring 1", "ring 2"])
+def test_a_recall_outlasts_a_backlog_after_a_long_outage(harness, delay_s) -> None:
+    """The recalled message needs a third move, and a much later message is delivered before it."""
+    create(harness, "bills")
+    for body in (b"1" * BYTES_MAX, b"2" * BYTES_MAX):
+        send(harness, body, TIMER_DELAY_SEC=str(delay_s))
+    assert 0 == recall(harness, handle_of(send(harness, b"3", TIMER_DELAY_SEC=str(delay_s)))).code
+    send(harness, b"4", "bills", TIMER_DELAY_SEC=str(5 * 3600))
+    harness.now_ms += 6 * HOUR_MS
+    advance_clock(harness)
+    send(harness, b"5", "bills", TIMER_DELAY_SEC="1")
+    advance_clock(harness, 1000)
+
+    assert 2 == harness.machine.queues.next_offset("orders", 1)
+    assert [b"4", b"5"] == bodies(harness, "bills")
+    assert 0 == harness.machine.moves.recall_hashes_by_minute.count
+
+
 def test_a_message_that_was_delivered_cannot_be_recalled(harness) -> None:
     handle = handle_of(send(harness, TIMER_DELAY_MS="50"))
     advance_clock(harness, 50)
