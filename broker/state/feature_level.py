@@ -75,6 +75,9 @@ CLAIMS: Final = 7
 TRIMMED_ATTEMPTS: Final = 7
 """If a trim deletes the failed message of an ordered pop, the next one uses up no attempt."""
 
+TIMER_LANES: Final = 7
+"""The timers of different topics wait in separate lanes (see `timer_wheel`)."""
+
 HIGHEST: Final = 7
 """The highest level that this build supports."""
 
