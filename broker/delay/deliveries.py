@@ -19,9 +19,10 @@ Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
   If a move is declined or its outcome is unknown, the task computes a new move instead of repeating
   the old one.
-- Messages with explicit delivery times are delivered in time order, even if the log or the disk is
-  slow. A queue is not processed while another queue still has earlier messages to read or move.
-  It also waits while a recall could decline an earlier move without declining its own.
+- A topic's messages in ring 0 are delivered in time order, even if the log or the disk is slow. A
+  slot is not processed while another slot that may hold the same topics still has earlier messages
+  to read or move. It also waits while a recall could decline an earlier move without declining its
+  own. It never waits for the other lanes (see `lanes`).
 
 See also: `state.moves` explains why no message is moved twice. `retention` calls
 `first_needed_position` to keep delayed messages in the log.
@@ -36,9 +37,10 @@ from attrs import define, field, frozen
 
 from dledger_py import native
 from dledger_py.broker.delay.delayed_records import PACKED_SIZE_PROPERTY, unpack_record
+from dledger_py.broker.delay.lanes import DueLanes, Queue, may_share_topics, timer_lane
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.leadership.scheduler import Scheduler
+from dledger_py.broker.leadership.scheduler import SLEEP_MAX_S, Scheduler
 from dledger_py.broker.record_copies import copy_record
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.delays import encode_move
@@ -79,8 +81,6 @@ reason.
 _SLOW_PATH_MARKERS: Final = (PACKED_SIZE_PROPERTY.encode(),)
 """The compiled code declines a record if any of these strings appears in its properties."""
 
-Queue = tuple[str, int]
-
 
 @frozen(kw_only=True)
 class DeliveryStatistics:
@@ -101,6 +101,8 @@ class _DueRange:
     units: Units
     count: int
     """The number of leading units that are due."""
+    is_full: bool
+    """Whether the move may have no room for all the due messages of its queue."""
     next_offset: int
     due_ms: int
     """The due time of the first message, or 0 if the range is only a gap."""
@@ -124,6 +126,7 @@ class _Stretch:
 class Deliveries(Scheduler[Queue]):
     """Schedules each delay queue to be processed when its first message is due."""
 
+    due: DueLanes = field(factory=DueLanes, init=False)
     delivered: int = field(default=0, init=False)
     rescheduled: int = field(default=0, init=False)
     dropped: int = field(default=0, init=False)
@@ -137,8 +140,6 @@ class Deliveries(Scheduler[Queue]):
     _paused_until_ms: int = field(default=0, init=False)
     _has_moved: bool = field(default=False, init=False)
     """Whether the last call of `start_due` started a move."""
-    _has_backlog: bool = field(default=False, init=False)
-    """Whether one of those moves had no room for all the due messages of its queue."""
 
     def all_keys(self) -> Iterable[Queue]:
         queue_ids = self.broker.state.queues.queue_ids
@@ -184,25 +185,34 @@ class Deliveries(Scheduler[Queue]):
         )
 
     def may_start(self) -> bool:
-        """Check whether the next queue may be processed.
+        return super().may_start() and not self._pause_left_ms()
 
-        The queue must wait during a pause. It must also wait if another queue has a move in flight
-        and contains an earlier message, or if that move may have to be repeated.
-        """
-        if not super().may_start() or self._pause_left_ms():
+    def pop_next(self, now_ms: int) -> Queue | None:
+        """Choose among the lanes in turn, so that one with a backlog does not starve the others."""
+        for due_ms, queue in self.due.heads():
+            if due_ms <= now_ms and not self._must_wait(queue, due_ms):
+                return self.due.pop_head(queue)
+        return None
+
+    def _must_wait(self, queue: Queue, due_ms: int) -> bool:
+        """Check whether a lane's first queue could overtake earlier messages of the same topic."""
+        if not is_exact_slot(*queue):
             return False
-        due_ms, queue = self.due.first()
-        others_ms = (
+        unproposed_ms = (
             self._due_ms_at(other, offset)
             for other, offset in self._unproposed_offsets.items()
-            if is_exact_slot(*other)
+            if is_exact_slot(*other) and may_share_topics(queue, other)
         )
-        return not is_exact_slot(*queue) or (
-            all(other_ms is None or other_ms >= due_ms for other_ms in others_ms)
-            and not self._could_overtake(due_ms)
+        return (
+            any(other_ms is not None and other_ms < due_ms for other_ms in unproposed_ms)
+            or any(
+                head < (due_ms, queue) and may_share_topics(queue, head[1])
+                for head in self.due.heads()
+            )
+            or self._could_overtake(queue, due_ms)
         )
 
-    def _could_overtake(self, due_ms: int) -> bool:
+    def _could_overtake(self, queue: Queue, due_ms: int) -> bool:
         """Check whether a new move for this time could be accepted after one in flight is declined.
 
         A recall declines all the moves for its minute that have not seen it.
@@ -210,22 +220,28 @@ class Deliveries(Scheduler[Queue]):
         recalls_count = self.broker.state.moves.recalls_count
         return any(
             move.recalls_seen < recalls_count or move.soonest_ms // MINUTE_MS < due_ms // MINUTE_MS
-            for move in self._unapplied.values()
+            for other, move in self._unapplied.items()
+            if may_share_topics(queue, other)
         )
 
     def start_due(self) -> None:
-        self._has_moved = self._has_backlog = False
+        self._has_moved = False
         super().start_due()
 
     def rest_s(self) -> float:
         """Rest after a move, unless there are more messages that are already due."""
-        if not self._has_moved or self._has_backlog:
+        if not self._has_moved or any(due_range.is_full for due_range in self._moving.values()):
             return 0
         is_behind = self.due and self.due.first()[0] <= self.broker.now_ms()
         return 0 if is_behind else REST_MS / 1000
 
     def sleep_s(self) -> float:
-        return self._pause_left_ms() / 1000 or super().sleep_s()
+        if not self.may_start():
+            return self._pause_left_ms() / 1000 or SLEEP_MAX_S
+        for due_ms, queue in sorted(self.due.heads()):
+            if not self._must_wait(queue, due_ms):
+                return min(max(due_ms - self.broker.now_ms(), 0) / 1000, SLEEP_MAX_S)
+        return SLEEP_MAX_S
 
     def _pause_left_ms(self) -> int:
         left_ms = self._paused_until_ms - self.broker.now_ms()
@@ -296,7 +312,6 @@ class Deliveries(Scheduler[Queue]):
             self.finish(queue)
             return
         self._has_moved = True
-        self._has_backlog |= count == MESSAGES_MAX or size > BYTES_MAX
         first = stretch.first_offset
         if count:
             next_offset = units.offsets[count - 1] + 1
@@ -308,6 +323,7 @@ class Deliveries(Scheduler[Queue]):
             first_offset=first,
             units=units,
             count=count,
+            is_full=count == MESSAGES_MAX or size > BYTES_MAX,
             next_offset=next_offset,
             due_ms=UNIT.unpack_from(units.data)[2] if count else 0,
             chunk_id=stretch.chunk_id,
@@ -422,12 +438,13 @@ class _MoveBuilder:
                 self.add(record)
                 rest = rest[record.size :]
 
-    def _destination(self, name: str) -> tuple[str, int, int] | None:
-        """Return a topic's name, its queue count and the log position of its last deletion."""
+    def _destination(self, name: str) -> tuple[str, int, int, int] | None:
+        """Return a topic's name, queue count, log position of its last deletion, and lane."""
         topic = self.machine.topics.get(name)
         if topic is None:
             return None
-        return topic.name, topic.queues, self.machine.deletions.position(name)
+        lane = timer_lane(self.machine, name)
+        return topic.name, topic.queues, self.machine.deletions.position(name), lane
 
     def add(self, record: Record) -> None:
         """Add a copy of the message, unless the message has to be dropped."""
@@ -454,7 +471,8 @@ class _MoveBuilder:
         ):
             return
         if deliver_ms is not None and int(deliver_ms) > self.now_ms:
-            delay_queue = queue_for_time(int(deliver_ms), self.now_ms)
+            lane = timer_lane(self.machine, topic.name)
+            delay_queue = queue_for_time(int(deliver_ms), self.now_ms, lane)
             self.rescheduled += 1
             self._put(
                 record,

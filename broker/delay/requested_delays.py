@@ -25,6 +25,7 @@ from msgspec import Struct
 from dledger_py.broker.errors import IllegalMessage, IllegalOperation
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import (
+    COMMON_LANE,
     DELAY_MAX_MS,
     LEVELS_MS,
     DelayQueue,
@@ -58,11 +59,15 @@ class Delay(Struct, frozen=True, kw_only=True):
 
 
 def parse_delay(
-    properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
+    properties: Mapping[str, str],
+    now_ms: int,
+    levels_ms: Sequence[int] = LEVELS_MS,
+    lane: int = COMMON_LANE,
 ) -> Delay | None:
     """Return the delay that the properties request, or None for immediate delivery.
 
-    `levels_ms` contains the duration of each delay level.
+    `levels_ms` contains the duration of each delay level, and `lane` is the destination topic's
+    lane of the timing wheel.
 
     **Raises** `IllegalMessage` if a timer property is not an integer or is too far in the future.
     """
@@ -78,7 +83,7 @@ def parse_delay(
         deliver_ms = now_ms + custom_ms
         added_properties[props.TIMER_OUT_MS] = str(deliver_ms)
         return Delay(
-            waiting=queue_for_time(deliver_ms, now_ms),
+            waiting=queue_for_time(deliver_ms, now_ms, lane),
             added=added_properties,
             deliver_ms=deliver_ms,
         )
@@ -97,7 +102,7 @@ def parse_delay(
         if deliver_ms <= now_ms:
             return None
         return Delay(
-            waiting=queue_for_time(deliver_ms, now_ms),
+            waiting=queue_for_time(deliver_ms, now_ms, lane),
             added={props.TIMER_OUT_MS: str(deliver_ms)},
             deliver_ms=deliver_ms,
         )
@@ -115,7 +120,7 @@ def custom_level_delay_ms(level: int, levels_ms: Sequence[int]) -> int:
 
 
 def parse_delay_for_topic(
-    topic: str, properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int] = LEVELS_MS
+    topic: str, properties: Mapping[str, str], now_ms: int, levels_ms: Sequence[int], lane: int
 ) -> Delay | None:
     """Like `parse_delay`, but take the destination topic into account.
 
@@ -128,7 +133,7 @@ def parse_delay_for_topic(
     if names.is_retry_topic(topic):
         # A retry is already past its original delivery time, so only the delay level applies.
         properties = {k: v for k, v in properties.items() if not k.startswith("TIMER_")}
-    return parse_delay(properties, now_ms, levels_ms)
+    return parse_delay(properties, now_ms, levels_ms, lane)
 
 
 def convert_start_deliver_time(properties: dict[str, str]) -> bool:

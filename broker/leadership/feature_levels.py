@@ -16,6 +16,7 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST
 from dledger_py.broker.state.retention_rules import without_ignored_rules
@@ -84,6 +85,8 @@ class FeatureLevelUpgrader(SupervisedTask):
             log.debug("feature_level.not_raised", to_level=level, reason=str(error))
         else:
             log.info("feature_level.raised", to_level=level)
+            if self.broker.leadership.leads:
+                create_standard_tables(self.broker)
             if ignored_rules:
                 log.warning(
                     "feature_level.ignored_rules_removed",

@@ -136,9 +136,13 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
     def start_due(self) -> None:
         """Start all work that is due, up to the limit on work in flight."""
         now_ms = self.broker.now_ms()
-        while self.may_start() and (key := self.due.pop_due(now_ms)) is not None:
+        while self.may_start() and (key := self.pop_next(now_ms)) is not None:
             self._in_flight.add(key)
             self.begin(key, now_ms)
+
+    def pop_next(self, now_ms: int) -> KeyT | None:
+        """Remove and return the key to start next, or return None if no key can start now."""
+        return self.due.pop_due(now_ms)
 
     def may_start(self) -> bool:
         """Check whether a key is scheduled and could be started as soon as it is due."""

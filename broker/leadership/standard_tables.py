@@ -4,9 +4,10 @@ from attrs import evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.commands.topics_and_groups import Initialise, PutTopic
+from dledger_py.broker.state.feature_level import TIMER_LANES
 from dledger_py.broker.state.groups import standard_groups
 from dledger_py.broker.state.names import TEMPLATE_TOPIC, TIMER_TOPIC
-from dledger_py.broker.state.timer_wheel import WHEEL_QUEUES
+from dledger_py.broker.state.timer_wheel import QUEUES_WITH_LANES, WHEEL_QUEUES
 from dledger_py.broker.state.topics import standard_topics
 
 
@@ -29,15 +30,15 @@ def create_standard_tables(broker: BrokerContext) -> None:
     )
     missing_groups = tuple(group for group in standard_groups() if group.name not in state.groups)
     timer_topic = state.topics.get(TIMER_TOPIC)
-    if (
-        timer_topic is not None and timer_topic.queues < WHEEL_QUEUES
-    ):  # An earlier release created the topic with fewer queues.
+    timer_queues = QUEUES_WITH_LANES if state.feature_level.has(TIMER_LANES) else WHEEL_QUEUES
+    # The topic may come from an earlier release or a lower feature level.
+    if timer_topic is not None and timer_topic.queues < timer_queues:
         broker.proposer.propose(
             PutTopic(
                 stamped_ms=broker.now_ms(),
                 name=TIMER_TOPIC,
-                read_queues=WHEEL_QUEUES,
-                write_queues=WHEEL_QUEUES,
+                read_queues=timer_queues,
+                write_queues=timer_queues,
             )
         )
     if missing_topics or missing_groups:

@@ -19,6 +19,7 @@ from dledger_py.broker.delay.delayed_records import (
     Content,
     delayed_record_content,
 )
+from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import (
     Delay,
     RecallHandle,
@@ -228,12 +229,10 @@ class MessageEncoder:
             check_key(topic, properties, self.broker.state.feature_level)
         is_retry = is_retry or (reconsume_times > 0 and parse_delay_level(properties) > 0)
         is_half = self._is_half(sys_flag, properties, is_retry=is_retry)
-        if is_returned:
-            delay = parse_delay_for_topic(name, properties, now_ms, config.delay_levels_ms)
-        elif DELAY_PROPERTIES.isdisjoint(properties):
-            delay = None
-        else:
-            delay = parse_delay(properties, now_ms, config.delay_levels_ms)
+        delay = None
+        if not DELAY_PROPERTIES.isdisjoint(properties):
+            lane = timer_lane(self.broker.state, name)
+            delay = parse_delay_for_topic(name, properties, now_ms, config.delay_levels_ms, lane)
         spare_bytes = LITE_BYTES_MAX if is_lite else 0
         if is_half:
             if delay is not None:  # The delay is valid, but it does not start until the commit.

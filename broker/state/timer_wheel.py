@@ -12,16 +12,24 @@ wheel's slots are the queues of `TIMER_TOPIC`:
 When a message in ring 1 or 2 is due, it moves to the ring and slot for its remaining delay. A
 long-delayed message is therefore rewritten once or twice, plus once for every 12 hours of delay.
 
+The topic has 13 such wheels, called *lanes*, so that a flood of timers delays only its own lane. A
+hash of the destination topic selects the lane:
+
+    lane 0          the common lane, for all timers below feature level 7, and imported ones
+    lanes 1 to 8    ordinary topics
+    lanes 9 to 12   retry topics
+
 Invariants: No message stays in one slot for more than 12 hours, so a delayed message never blocks
 log trimming for longer than that. Some slots of each ring are left unused. Without this gap, a new
 leader with a slow clock could put a message behind others that are not due until the ring's next
-revolution.
+revolution. The order of a topic's timers depends on `lane_of_topic`, which must never change.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
 docs/development/protocol/transactions-delays-pop.md.
 """
 
 from typing import Final, NamedTuple
+from zlib import crc32
 
 from attrs import frozen
 
@@ -57,6 +65,12 @@ _RINGS: Final = (
     _Ring(768, 32, 30 * 60_000, 12 * 3_600_000),
 )
 WHEEL_QUEUES: Final = sum(ring.slots for ring in _RINGS)
+"""The number of queues in one lane."""
+
+COMMON_LANE: Final = 0
+_TOPIC_LANES: Final = range(1, 9)
+_RETRY_LANES: Final = range(9, 13)
+QUEUES_WITH_LANES: Final = _RETRY_LANES.stop * WHEEL_QUEUES
 
 DELAY_MAX_MS: Final = 100 * 366 * 86_400_000
 """The maximum delay, which is one century. Anything longer suggests a wrong time unit."""
@@ -70,9 +84,20 @@ class DelayQueue(NamedTuple):
     due_ms: int
 
 
+def lane_of_topic(topic: str) -> int:
+    """Return a destination topic's own lane. `delay.lanes` decides whether it may be used."""
+    lanes = _RETRY_LANES if names.is_retry_topic(topic) else _TOPIC_LANES
+    return lanes[crc32(topic.encode()) % len(lanes)]
+
+
+def lane_of_queue(topic: str, queue_id: int) -> int | None:
+    """Return the lane of a delay queue, or None for the queue of a delay level."""
+    return queue_id // WHEEL_QUEUES if topic == names.TIMER_TOPIC else None
+
+
 def is_exact_slot(topic: str, queue_id: int) -> bool:
     """Check whether the queue is a slot of ring 0, whose messages are due at their exact times."""
-    return topic == names.TIMER_TOPIC and queue_id < _RINGS[0].slots
+    return topic == names.TIMER_TOPIC and queue_id % WHEEL_QUEUES < _RINGS[0].slots
 
 
 def longest_wait_ms(topic: str, queue_id: int) -> int:
@@ -86,11 +111,11 @@ def earliest_delivery_ms(queue_id: int, stored_ms: int) -> int:
     """Return the earliest delivery time of a message that entered this slot after `stored_ms`."""
     ring = _ring_of(queue_id)
     slot = stored_ms // ring.slot_ms
-    return (slot + (queue_id - ring.first_queue - slot) % ring.slots) * ring.slot_ms
+    return (slot + (queue_id % WHEEL_QUEUES - ring.first_queue - slot) % ring.slots) * ring.slot_ms
 
 
 def _ring_of(queue_id: int) -> _Ring:
-    return next(ring for ring in reversed(_RINGS) if queue_id >= ring.first_queue)
+    return next(ring for ring in reversed(_RINGS) if queue_id % WHEEL_QUEUES >= ring.first_queue)
 
 
 def queue_for_level(level: int, now_ms: int) -> DelayQueue:
@@ -102,7 +127,7 @@ def queue_for_level(level: int, now_ms: int) -> DelayQueue:
     return DelayQueue(names.SCHEDULE_TOPIC, level - 1, now_ms + LEVELS_MS[level - 1])
 
 
-def queue_for_time(deliver_ms: int, now_ms: int) -> DelayQueue:
+def queue_for_time(deliver_ms: int, now_ms: int, lane: int = COMMON_LANE) -> DelayQueue:
     """Return the delay queue for a delivery time. In ring 1 or 2, the due time may have passed."""
     for ring in _RINGS:
         if deliver_ms - now_ms < ring.ahead_ms:
@@ -112,4 +137,5 @@ def queue_for_time(deliver_ms: int, now_ms: int) -> DelayQueue:
         deliver_ms = now_ms + ring.ahead_ms
     slot = deliver_ms // ring.slot_ms
     due_ms = deliver_ms if ring is _RINGS[0] else slot * ring.slot_ms - LEAD_TIME_MS
-    return DelayQueue(names.TIMER_TOPIC, ring.first_queue + slot % ring.slots, due_ms)
+    queue_id = lane * WHEEL_QUEUES + ring.first_queue + slot % ring.slots
+    return DelayQueue(names.TIMER_TOPIC, queue_id, due_ms)

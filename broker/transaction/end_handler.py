@@ -16,6 +16,7 @@ from attrs import define
 from dledger_py.access.permissions import PUB, on_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.delayed_records import DESTINATION_PROPERTIES
+from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import parse_delay_for_topic
 from dledger_py.broker.errors import (
     InvalidParameter,
@@ -261,7 +262,8 @@ class EndTransactionHandler:
         The delay starts at the commit.
         """
         properties = props.decode(text)
-        delay = parse_delay_for_topic(topic, properties, now_ms, self.broker.config.delay_levels_ms)
+        levels_ms, lane = self.broker.config.delay_levels_ms, timer_lane(self.broker.state, topic)
+        delay = parse_delay_for_topic(topic, properties, now_ms, levels_ms, lane)
         if delay is None:
             return None
         destination = {props.REAL_TOPIC: topic, props.REAL_QUEUE_ID: str(queue_id)}

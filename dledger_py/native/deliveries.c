@@ -16,7 +16,7 @@ typedef struct {
     /* `destination` is the result of `find_destination` for `topic`. It owns `topic_name`. */
     PyObject *destination, *topic_name;
     Span topic;
-    long long queues, first_position;
+    long long queues, first_position, lane;
     /* The last topic that a retry came from, and the result of `find_deletion` for it. */
     Span retried_topic;
     long long retried_first_position;
@@ -46,8 +46,9 @@ static Outcome look_up_destination(Copier *copier, Span topic) {
         PyObject_CallFunction(copier->find_destination, "s#", topic.at, topic.size);
     if (copier->destination == Py_None)
         return DECLINED;
-    if (!copier->destination || !PyArg_ParseTuple(copier->destination, "ULL", &copier->topic_name,
-                                                  &copier->queues, &copier->first_position))
+    if (!copier->destination ||
+        !PyArg_ParseTuple(copier->destination, "ULLL", &copier->topic_name, &copier->queues,
+                          &copier->first_position, &copier->lane))
         return FAILED;
     return copier->queues > 0 ? DONE : DECLINED;
 }
@@ -96,8 +97,8 @@ static Outcome add_copy(Copier *copier, Record *record, PyObject *topic_name, lo
 /* Copy a message to the delay queue for its remaining delay. */
 static Outcome reschedule(Copier *copier, Record *record, long long deliver_ms) {
     PyObject *topic_name;
-    PyObject *queue =
-        PyObject_CallFunction(copier->queue_for_time, "LL", deliver_ms, copier->now_ms);
+    PyObject *queue = PyObject_CallFunction(copier->queue_for_time, "LLL", deliver_ms,
+                                            copier->now_ms, copier->lane);
     long long due_ms;
     Outcome outcome =
         queue && PyArg_ParseTuple(queue, "ULL", &topic_name, &record->queue_id, &due_ms)

@@ -16,6 +16,7 @@ from dledger_py.broker.app import Broker
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
@@ -367,6 +368,8 @@ class BrokerHarness:
         )
         level = RaiseFeatureLevel(stamped_ms=self.now_ms, level=HIGHEST)
         ledger.apply(encode_command(level))
+        create_standard_tables(self.context)
+        ledger.complete()
         self.client = self.connect()
 
     def _config(self) -> BrokerConfig:

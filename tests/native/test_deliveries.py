@@ -8,8 +8,10 @@ import pytest
 
 from dledger_py.broker.delay.deliveries import _MoveBuilder
 from dledger_py.broker.state.deletions import Deletion
+from dledger_py.broker.state.feature_level import TIMER_LANES
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import TIMER_TOPIC
+from dledger_py.broker.state.timer_wheel import QUEUES_WITH_LANES
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, encode_record, is_intact
@@ -54,6 +56,9 @@ def state() -> ReplicatedState:
     names = ("orders", "re-created", "deleted later", "t" * 128)
     machine.topics.put([TopicConfig(name=name, read_queues=4, write_queues=4) for name in names], 0)
     machine.topics.put([TopicConfig(name="empty", read_queues=0, write_queues=0)], 0)
+    wheel = TopicConfig(name=TIMER_TOPIC, read_queues=1, write_queues=QUEUES_WITH_LANES)
+    machine.topics.put([wheel], 0)
+    machine.feature_level.number = TIMER_LANES
     machine.deletions.put("re-created", Deletion(1000, {}))
     machine.deletions.put("deleted later", Deletion(1001, {}))
     machine.moves.recall("orders", "RECALLED", NOW_MS)

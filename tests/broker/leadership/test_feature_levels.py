@@ -9,10 +9,12 @@ from attrs import define, field
 
 from dledger_py.broker.admin.members import MemberHandler
 from dledger_py.broker.admin.unsupported import with_unsupported_routes
+from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership import feature_levels as level_keeper
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST, FeatureLevel
+from dledger_py.broker.state.timer_wheel import COMMON_LANE
 from dledger_py.remoting.router import routes
 from dledger_py.remoting.server import Server
 from tests.broker.running_brokers import brokers
@@ -68,6 +70,7 @@ async def test_the_feature_level_rises_once_all_members_support_it(
         "new": Server(with_unsupported_routes(routes((consensus(),))), (("127.0.0.1", 0),)),
         "old": Server(with_unsupported_routes(routes(())), (("127.0.0.1", 0),)),
     }
+    monkeypatch.setattr(level_keeper, "create_standard_tables", lambda _broker: None)
     addresses: dict[str, str | None] = {"unknown": None}
     # This listener never accepts connections.
     (silent,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -94,3 +97,5 @@ async def test_a_new_group_uses_the_highest_feature_level(tmp_path) -> None:
                 member.broker.context.state.feature_level.has(HIGHEST) for member in members
             )
         )
+        state = members[0].broker.context.state
+        await wait_until(lambda: timer_lane(state, "orders") != COMMON_LANE)
