@@ -24,6 +24,7 @@ from dledger_py.access.permissions import SUB, on_consumed_topic
 from dledger_py.broker.consume.retry_policies import stored_policy_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.delayed_records import delayed_record_content
+from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
 from dledger_py.broker.message_access import require_original_topics
@@ -61,10 +62,10 @@ class _RetryDelay:
     level: int = 0
     custom_ms: int = 0
 
-    def queue(self, now_ms: int) -> DelayQueue | None:
+    def queue(self, now_ms: int, lane: int) -> DelayQueue | None:
         """Return the queue in which the retry waits, or None if it is not delayed."""
         if self.custom_ms:
-            return queue_for_time(now_ms + self.custom_ms, now_ms)
+            return queue_for_time(now_ms + self.custom_ms, now_ms, lane)
         return queue_for_level(self.level, now_ms) if self.level else None
 
 
@@ -217,7 +218,7 @@ class SendBackHandler:
         property_map[props.DELAY] = str(delay.level)
         tag = property_map.get(props.TAGS)
         queue, code = (topic.name, queue_id), tags_code(tag) if tag else 0
-        delay_queue, content = delay.queue(now_ms), None
+        delay_queue, content = delay.queue(now_ms, timer_lane(self.broker.state, topic.name)), None
         if delay_queue is not None:
             property_map[props.REAL_TOPIC], property_map[props.REAL_QUEUE_ID] = (
                 topic.name,
