@@ -222,6 +222,9 @@ bench-worker: $(READY)  ## Compare the worker with a plain consumer loop, Celery
 bench-quotas: $(READY)  ## Measure how a producer at ten times its quota affects a neighbour's latency (about a minute)
 	$(BIN)/python -m bench.quotas
 
+bench-timers: $(READY)  ## Measure how a flood of timers delays the timers of other topics (about five minutes)
+	$(BIN)/python -m bench.timers
+
 bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower forwards (needs cc)
 	$(BIN)/python -m bench.forwarding
 
