@@ -188,6 +188,7 @@ class Broker:
             Child("deliveries", lambda: self.deliveries),
             Child("redelivery", lambda: self.redelivery),
             Child("future pops", lambda: self.future_pops),
+            Child("held leases", lambda: self.pop_owners),
             Child("clock", lambda: Ticker(context, self.heartbeats)),
             Child("server", lambda: self._client_listener),
             Child("registrar", lambda: context.registrar),
@@ -287,6 +288,7 @@ class Broker:
         self.deliveries.role_changed()
         self.redelivery.role_changed()
         self.future_pops.role_changed()
+        self.pop_owners.role_changed()
 
     def _role_changed(self) -> None:
         """Notify the components that depend on this member's role, if the role has changed."""

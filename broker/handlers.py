@@ -93,7 +93,7 @@ def request_handlers(
                 PopHandler(broker, pop_queues, lite_queues, pop_owners),
                 PeekHandler(broker, pop_queues, lite_queues),
                 LiteSubscriptionHandler(broker, lite_clients),
-                AckHandler(broker),
+                AckHandler(broker, pop_owners),
                 heartbeats,
                 heartbeats.sharing,
                 ReplyHandler(broker, calls),

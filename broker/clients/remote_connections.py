@@ -112,6 +112,9 @@ class RemoteConnection:
     def on_close(self, callback: Callable[[], None]) -> None:
         self._close_callbacks.append(callback)
 
+    def watch_peer(self) -> None:
+        """Do nothing, because the socket belongs to another member."""
+
     def mark_authenticated(self) -> None:
         """Do nothing. The member that holds the real connection enforces authentication limits."""
 

@@ -21,16 +21,16 @@ from typing import Any, Final
 from attrs import define, evolve, frozen
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
+from dledger_py.broker.consume.retry_messages import retry_message
 from dledger_py.broker.consume.retry_policies import stored_policy_of
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.delayed_records import delayed_record_content
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
 from dledger_py.broker.errors import GroupNotFound, NotPermitted
 from dledger_py.broker.message_access import require_original_topics
-from dledger_py.broker.original_topics import origin_digest, retried_topic
+from dledger_py.broker.original_topics import retried_topic
 from dledger_py.broker.produce.topic_checks import TopicChecks, max_retries, rejected_put_error
-from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
+from dledger_py.broker.record_copies import DELAY_PROPERTIES
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
@@ -45,7 +45,6 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
     decode_record,
-    tags_code,
 )
 
 FIRST_LEVEL: Final = 3
@@ -216,30 +215,8 @@ class SendBackHandler:
         property_map[props.RETRY_TOPIC] = retried_topic(record)
         property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
         property_map[props.DELAY] = str(delay.level)
-        tag = property_map.get(props.TAGS)
-        queue, code = (topic.name, queue_id), tags_code(tag) if tag else 0
-        delay_queue, content = delay.queue(now_ms, timer_lane(self.broker.state, topic.name)), None
-        if delay_queue is not None:
-            property_map[props.REAL_TOPIC], property_map[props.REAL_QUEUE_ID] = (
-                topic.name,
-                str(queue_id),
-            )
-            if delay.custom_ms:
-                property_map[props.TIMER_OUT_MS] = str(now_ms + delay.custom_ms)
-            content = delayed_record_content(
-                property_map, record.body, self.broker.state.feature_level
-            )
-        if delay_queue is not None and content is not None:
-            queue, code = (delay_queue.topic, delay_queue.queue_id), delay_queue.due_ms
-            properties, record = content.properties, evolve(record, body=content.body)
-        else:  # It is better to retry without the delay than to lose the retry.
-            properties = fit_stored_properties(property_map)
-        copy = copy_for_retry(
-            record,
-            *queue,
-            properties,
-            now_ms=now_ms,
-            store_host=self.broker.store_host,
-            origin_digest=origin_digest(record),
-        )
-        return (*queue, code, copy)
+        property_map.pop(props.CONSUMER_DEATHS, None)
+        if delay.custom_ms:
+            property_map[props.TIMER_OUT_MS] = str(now_ms + delay.custom_ms)
+        delay_queue = delay.queue(now_ms, timer_lane(self.broker.state, topic.name))
+        return retry_message(self.broker, record, (topic.name, queue_id), property_map, delay_queue)

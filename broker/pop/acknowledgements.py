@@ -27,10 +27,11 @@ from dledger_py.broker.errors import (
     NothingFound,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
+from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
-from dledger_py.broker.state.commands.pops import Ack, HandleChange
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
+from dledger_py.broker.state.commands.pops import Ack, FailMessages, HandleChange, SuspendMessages
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, WORK_QUEUES
 from dledger_py.broker.state.pops import MESSAGES_MAX, count_offsets, offsets_to_runs
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -50,7 +51,14 @@ from dledger_py.remoting.commands.pop import (
     decode_handle,
     real_topic,
 )
-from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
+from dledger_py.remoting.router import (
+    Connection,
+    DeferredResponse,
+    Refused,
+    RequestContext,
+    Response,
+    handles,
+)
 from dledger_py.remoting.wire.schema import Malformed
 
 BATCH_MAX: Final = 16_384
@@ -78,6 +86,7 @@ class AckHandler:
     """Handles acknowledgements and invisible time changes (codes 200051, 200053 and 200151)."""
 
     broker: BrokerContext
+    owners: PopOwners
 
     @handles(AckMessage)
     def ack(self, request: AckMessage, context: RequestContext) -> DeferredResponse[Any]:
@@ -147,7 +156,8 @@ class AckHandler:
         request, handle = self._resolve(request)
         check_invisible_time(request.invisible_time, least_ms=0)
         deferred = context.deferred()
-        self._propose_change(request, self._renewed_handle(request, handle) or handle, deferred)
+        handle = self._renewed_handle(request, handle) or handle
+        self._propose_change(request, handle, context.connection, deferred)
         return deferred
 
     def _is_exhausted(self, request: ChangeInvisibleTime, handle: Handle) -> bool:
@@ -161,6 +171,7 @@ class AckHandler:
         self,
         request: ChangeInvisibleTime,
         handle: Handle,
+        connection: Connection,
         deferred: DeferredResponse[InvisibleTimeReply],
     ) -> None:
         is_exhausted = self._is_exhausted(request, handle)
@@ -170,10 +181,12 @@ class AckHandler:
         def on_changed(outcome: Reason | int) -> None:
             if isinstance(outcome, Reason):
                 if renewed_handle := self._renewed_handle(request, handle):
-                    self._propose_change(request, renewed_handle, deferred)
+                    self._propose_change(request, renewed_handle, connection, deferred)
                 else:
                     deferred.refuse(_change_error(outcome, request))
                 return
+            if request.retry is False and not request.suspend:
+                self.owners.record_renewal(connection, request, outcome)
             header = InvisibleTimeReply(
                 pop_time=outcome,
                 invisible_time=request.invisible_time,
@@ -191,10 +204,23 @@ class AckHandler:
             request.offset,
             request.invisible_time,
         )
-        if request.suspend and self.broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.broker.pop_batch.suspend(change, on_changed, deferred.refuse)
+        batch, level = self.broker.pop_batch, self.broker.state.feature_level
+        if request.suspend and level.has(EXACT_ATTEMPTS):
+            batch.give_back(SuspendMessages, change, on_changed, deferred.refuse)
+        elif level.has(WORK_QUEUES) and not is_exhausted and self._is_retry(request, connection):
+            batch.give_back(FailMessages, change, on_changed, deferred.refuse)
         else:
-            self.broker.pop_batch.change(change, on_changed, deferred.refuse)
+            batch.change(change, on_changed, deferred.refuse)
+
+    def _is_retry(self, request: ChangeInvisibleTime, connection: Connection) -> bool:
+        """Check whether the consumer has finished with the message, and waits for its retry."""
+        if request.retry is not None or request.failed_attempt is not None:
+            return request.retry is not False
+        # Java's push consumer changes the time only after a failure. Proxies send no heartbeats.
+        group = self.broker.client_table.consumer_group(request.consumer_group)
+        client_id = group.consumer_id_on(connection) if group is not None else None
+        client = group.clients.get(client_id) if group is not None and client_id else None
+        return client is not None and client.language == "JAVA"
 
     def _renewed_handle(
         self, request: AckMessage | ChangeInvisibleTime, handle: Handle

@@ -15,9 +15,11 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
+    DeferringPop,
+    FailMessages,
     HandleChange,
-    KeyedPop,
     Pop,
+    PopDeferringMessages,
     PopKeyedMessages,
     PopMessages,
     SuspendMessages,
@@ -38,6 +40,8 @@ PopCallback = Callable[[int, Outcomes], None]
 ChangeCallback = Callable[[Reason | int], None]
 """A callback that receives the pop time for the new handle, or the reason why the change failed."""
 
+ReturnCommand = type[SuspendMessages] | type[FailMessages]
+
 AckCallback = Callable[[], None]
 ErrorCallback = Callable[[Exception], None]
 
@@ -56,22 +60,27 @@ class PopBatch:
     _changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
         factory=list, init=False
     )
-    _suspensions: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
-        factory=list, init=False
+    _returns: dict[ReturnCommand, list[tuple[HandleChange, ChangeCallback, ErrorCallback]]] = field(
+        factory=dict, init=False
     )
 
     @property
     def waiting(self) -> int:
         """The number of requests in the batch."""
-        changes = len(self._changes) + len(self._suspensions)
+        changes = len(self._changes)
+        if self._returns:
+            changes += sum(map(len, self._returns.values()))
         return len(self._pops) + len(self._ack_callbacks) + changes
 
     def pop(self, pop: Pop, on_popped: PopCallback, on_error: ErrorCallback) -> None:
         """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
         self._pops.append((pop, on_popped, on_error))
         self._claims += len(pop.claims)
-        if isinstance(pop, KeyedPop):
-            self._claims += sum(len(claim.admitted) for claim in pop.claims)
+        if isinstance(pop, DeferringPop):
+            self._claims += sum(
+                len(claim.admitted) + sum(1 + len(refill.offsets) for refill in claim.refills)
+                for claim in pop.claims
+            )
         if len(self._pops) >= POPS_MAX or self._claims >= CLAIMS_MAX:
             self._propose_pops()
 
@@ -91,23 +100,25 @@ class PopBatch:
         self._changes.append((change, on_changed, on_error))
         self._propose_acks_if_full()
 
-    def suspend(
-        self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
+    def give_back(
+        self,
+        command: ReturnCommand,
+        change: HandleChange,
+        on_changed: ChangeCallback,
+        on_error: ErrorCallback,
     ) -> None:
-        """Like `change`, but the delivery does not count as an attempt.
-
-        This requires feature level 3.
-        """
-        self._suspensions.append((change, on_changed, on_error))
-        if len(self._suspensions) >= ACKS_MAX:
-            self._propose_suspensions()
+        """Like `change`, but for a message that the consumer has suspended or that has failed."""
+        changes = self._returns.setdefault(command, [])
+        changes.append((change, on_changed, on_error))
+        if len(changes) >= ACKS_MAX:
+            self._propose_returns()
 
     def propose(self) -> None:
         """Propose the batched requests, if there are any."""
         if self._ack_callbacks or self._changes:
             self._propose_acks()
-        if self._suspensions:
-            self._propose_suspensions()
+        if self._returns:
+            self._propose_returns()
         if self._pops:
             self._propose_pops()
 
@@ -118,14 +129,16 @@ class PopBatch:
     def _propose_pops(self) -> None:
         pops, self._pops, self._claims = self._pops, [], 0
         stamped_ms = self._now_ms()
-        if plain := [item for item in pops if not isinstance(item[0], KeyedPop)]:
+        if plain := [item for item in pops if not isinstance(item[0], DeferringPop)]:
             command = PopMessages(stamped_ms=stamped_ms, pops=tuple(pop for pop, *_ in plain))
             self._propose_pop_command(command, plain)
-        if keyed := [item for item in pops if isinstance(item[0], KeyedPop)]:
-            keyed_pops = tuple(pop for pop, *_ in keyed if isinstance(pop, KeyedPop))
-            self._propose_pop_command(
-                PopKeyedMessages(stamped_ms=stamped_ms, pops=keyed_pops), keyed
+        if keyed := [item for item in pops if isinstance(item[0], DeferringPop)]:
+            keyed_pops = tuple(pop for pop, *_ in keyed if isinstance(pop, DeferringPop))
+            defers = any(
+                claim.passed or claim.refills for pop in keyed_pops for claim in pop.claims
             )
+            command_type = PopDeferringMessages if defers else PopKeyedMessages
+            self._propose_pop_command(command_type(stamped_ms=stamped_ms, pops=keyed_pops), keyed)
 
     def _propose_pop_command(
         self, command: PopMessages, pops: list[tuple[Pop, PopCallback, ErrorCallback]]
@@ -151,16 +164,15 @@ class PopBatch:
         )
         self._propose_changes(command, ack_callbacks, changes)
 
-    def _propose_suspensions(self) -> None:
-        changes, self._suspensions = self._suspensions, []
-        command = SuspendMessages(
-            stamped_ms=self._now_ms(), changes=tuple(change for change, *_ in changes)
-        )
-        self._propose_changes(command, [], changes)
+    def _propose_returns(self) -> None:
+        returns, self._returns = self._returns, {}
+        for command, changes in returns.items():
+            rows = tuple(change for change, *_ in changes)
+            self._propose_changes(command(stamped_ms=self._now_ms(), changes=rows), [], changes)
 
     def _propose_changes(
         self,
-        command: AcknowledgeMessages | SuspendMessages,
+        command: AcknowledgeMessages | SuspendMessages | FailMessages,
         ack_callbacks: list[tuple[AckCallback, ErrorCallback]],
         changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]],
     ) -> None:

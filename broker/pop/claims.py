@@ -7,8 +7,8 @@ from attrs import asdict
 from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
 from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.pop.selection import PopSelection
-from dledger_py.broker.state.commands.pops import KeyedPop, Pop
-from dledger_py.broker.state.pops import Claim, KeyedClaim
+from dledger_py.broker.state.commands.pops import DeferringPop, Pop
+from dledger_py.broker.state.pops import Claim, DeferringClaim
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.pop import PopMessage
 
@@ -46,8 +46,8 @@ def _command(request: PopMessage, parts: Sequence[SelectedMessages]) -> Pop:
     group, invisible_ms = request.consumer_group, request.invisible_time
     attempt_id = (request.attempt_id or "") if request.order else ""
     claims = tuple(part.claim for part in parts)
-    if any(isinstance(claim, KeyedClaim) for claim in claims):
-        return KeyedPop(
+    if any(isinstance(claim, DeferringClaim) for claim in claims):
+        return DeferringPop(
             group=group,
             invisible_ms=invisible_ms,
             ordered=True,
@@ -63,10 +63,10 @@ def _command(request: PopMessage, parts: Sequence[SelectedMessages]) -> Pop:
     )
 
 
-def _as_keyed(claim: Claim) -> KeyedClaim:
+def _as_keyed(claim: Claim) -> DeferringClaim:
     """Convert a claim for messages that were popped in order per queue, which admits nothing."""
     return (
         claim
-        if isinstance(claim, KeyedClaim)
-        else KeyedClaim(**asdict(claim, recurse=False), admitted=())
+        if isinstance(claim, DeferringClaim)
+        else DeferringClaim(**asdict(claim, recurse=False), admitted=())
     )

@@ -11,7 +11,7 @@ from typing import Final
 from attrs import define
 
 from dledger_py.broker.leadership.scheduler import Scheduler
-from dledger_py.broker.state.commands.pops import ExpiredPop, ExpirePops
+from dledger_py.broker.state.commands.pops import ExpirePops, PopHandle
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.pops import Handle, PopKey, PopQueue
 
@@ -51,7 +51,7 @@ class FuturePops(Scheduler[Pop]):
         if self.due_ms(key) is None:  # The pop has since been acknowledged or changed.
             self.finish(key)
             return
-        command = ExpirePops(stamped_ms=now_ms, pops=(ExpiredPop(*key[0], *key[1]),))
+        command = ExpirePops(stamped_ms=now_ms, pops=(PopHandle(*key[0], *key[1]),))
 
         def finish(_outcome: object) -> None:
             self.finish(key, not_before_ms=now_ms + PAUSE_MS)

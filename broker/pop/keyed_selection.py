@@ -5,23 +5,28 @@ has room for more keys, it *looks ahead*: it reads the message group of each fol
 admits the messages until it has enough free keys. The pop then receives the first message of each
 free key, followed by later messages of the same keys if there is room.
 
-Invariants: The look-ahead never passes a message without admitting it, unless the filter excludes
-the message. At the limits below, a queue delivers only the messages that it has already admitted.
+A key that already has its share of admitted messages is deferred, so that a long backlog cannot
+fill the queue's places. When such a key has no admitted messages left, the selection refills it.
+
+Invariants: The look-ahead never passes a message unless the filter excludes the message or its key
+is deferred. At the limits below, a queue delivers only the keys that it has already admitted.
 
 See also: `state.ordered_pops` defines the terms and checks the claims, and
 docs/decisions/order-per-message-group.md explains the design.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from hashlib import blake2b
-from itertools import islice, zip_longest
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from itertools import chain, islice, takewhile, zip_longest
 from typing import Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import matches
+from dledger_py.broker.pop.key_scan import KeyScan
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
     QueueBlocked,
@@ -30,9 +35,10 @@ from dledger_py.broker.pop.selected import (
     leading_offsets,
     spans_of,
 )
-from dledger_py.broker.state.ordered_pops import OrderedQueue
-from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX, KeyedClaim, offsets_to_runs
-from dledger_py.remoting.wire.properties import SHARDING_KEY
+from dledger_py.broker.state.feature_level import WORK_QUEUES
+from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState, Refill
+from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX, DeferringClaim, offsets_to_runs
+from dledger_py.broker.store.message_reader import MessageReader
 
 KEYED_MESSAGES_TOTAL_MAX: Final = 100_000
 """The number of admitted messages in all queues at which the look-ahead shrinks.
@@ -45,24 +51,21 @@ KEYED_MESSAGES_MIN: Final = 32
 cannot stop the others.
 """
 
-LOOK_AHEAD_STEP: Final = 512
-"""The maximum number of messages that one selection examines. Examining them takes about 3 ms."""
-
-
-def key_of(properties: Mapping[str, str]) -> int:
-    """Return the 63-bit hash of a message's group. All messages without a group share one key.
-
-    If two groups have the same hash, their messages wait for each other, but remain in order.
-    """
-    digest = blake2b(properties.get(SHARDING_KEY, "").encode(), digest_size=8).digest()
-    return int.from_bytes(digest, "big") >> 1
+KEY_SHARE: Final = 128
+"""How many admitted messages a key may have. The share is one if half of the places are taken."""
 
 
 def admission_room(broker: BrokerContext, order: OrderedQueue) -> int:
     """Return how many more messages a queue may admit."""
     total_room = KEYED_MESSAGES_TOTAL_MAX - broker.state.pops.keyed_messages
-    held = len(order.held)
+    held = order.places if order.deferred else len(order.held)
     return min(KEYED_MESSAGES_MAX - held, max(total_room, KEYED_MESSAGES_MIN - held))
+
+
+def deliverable_prefix(sequence: OrderedState, offsets: Sequence[int]) -> list[int]:
+    """Return the leading offsets that one pop may receive. A suspect is delivered alone."""
+    prefix = list(takewhile(lambda offset: not sequence.held[offset].is_suspect, offsets))
+    return prefix or [offsets[0]]
 
 
 @define(eq=False, kw_only=True)
@@ -82,35 +85,65 @@ class KeyedSelection:
     _free: dict[int, list[int]] = field(factory=dict, init=False)
     """The leading offsets of each key that the pop may receive."""
     _admitted: list[tuple[int, int]] = field(factory=list, init=False)
+    _passed: dict[int, int] = field(factory=dict, init=False)
+    """The first offset that the look-ahead has passed, for each key."""
+    _refills: tuple[Refill, ...] = field(default=(), init=False)
+    _suspect: OrderedMessage | None = field(default=None, init=False)
     _blocked_ms: list[int] = field(factory=list, init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._next_offset = self.first_offset
+        if self.proposed:
+            self._reserved = self._reserved.union(*(part.keys for part in self.proposed))
+            self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
 
     def select(self, bytes_max: int) -> SelectedMessages | QueueBlocked | None:
         """Return the messages to claim. The claim may only admit or skip messages.
 
         **Raises** `BlockingIOError` if records must be read from disk first.
         """
-        self._next_offset = self.first_offset
-        if self.proposed:
-            self._reserved = self._reserved.union(*(part.keys for part in self.proposed))
-            self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
         self._find_free_keys()
-        try:
-            self._look_ahead()
-        except (BlockingIOError, ArchiveUnavailable):
-            if not self._has_result():
-                raise
-        if self._has_result():
+        if self._suspect is not None:
             return self._selected(bytes_max)
+        miss = self._attempt(self._refill) if self.order.deferred else None
+        if type(miss) is BlockingIOError and self.query.reader is None:
+            raise miss  # Otherwise, busy keys could starve the deferred ones.
+        miss = self._attempt(self._look_ahead) or miss
+        if self._free or self._refills or self._next_offset > self.first_offset:
+            return self._selected(bytes_max)
+        if miss is not None:
+            raise miss
         if self._next_offset < self.broker.queues.next_offset(*self.query.key[1:]):
             self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)  # A limit was reached.
         return QueueBlocked(min(self._blocked_ms)) if self._blocked_ms else None
 
+    def select_refill(self) -> SelectedMessages:
+        """Return a claim that only refills keys, for a pop that is not keyed."""
+        self._refill()
+        self._free.clear()
+        return evolve(self._selected(0), follows_failure=True)  # It cannot share a log entry.
+
+    def loader(self, reader: MessageReader) -> Callable[[], object]:
+        """Return a function that reads the records that `select` needs into `reader`."""
+        # The first `limit` messages are enough, unless their keys are blocked or repeated.
+        count = None if self.query.reader or self.order.deferred else self.limit
+        starts = (self._refill_offset(), self.first_offset)
+        units = [self._scan(start).window() for start in starts if start is not None]
+        windows = [reader.read_properties(window, expected=self.limit) for window in units]
+        return lambda: [list(islice(window, count)) for window in windows]
+
+    @staticmethod
+    def _attempt(step: Callable[[], None]) -> Exception | None:
+        """Run a step, and return the error if it stopped at records that are not available."""
+        try:
+            step()
+        except (BlockingIOError, ArchiveUnavailable) as error:
+            return error
+        return None
+
     @property
     def _keys_max(self) -> int:
         return 1 if self.query.one_key else self.limit
-
-    def _has_result(self) -> bool:
-        return bool(self._free) or self._next_offset > self.first_offset
 
     def _find_free_keys(self) -> None:
         """Take the keys of a repeated pop first, and then those with the oldest messages."""
@@ -123,49 +156,111 @@ class KeyedSelection:
             is_retry = sequence.is_retry(attempt_id)
             # Most blocked keys are blocked by their first message, which is quicker to check.
             until_ms = first.until_ms if first.until_ms > now_ms else sequence.blocked_until_ms()
-            if is_retry or until_ms <= now_ms:
-                candidates.append((not is_retry, offset, key))
-            else:
+            if not is_retry and until_ms > now_ms:
                 self._blocked_ms.append(until_ms)
+            elif not first.deaths or not first.is_suspect:
+                candidates.append((not is_retry, offset, key))
+            elif self.query.skips_suspects:
+                self._blocked_ms.append(now_ms + RECHECK_MS)
+            else:
+                self._free[key], self._suspect = [offset], first
+                return
         for _is_new, _offset, key in sorted(candidates)[: self._keys_max]:
-            self._free[key] = list(islice(self.order.by_key[key].held, self.limit))
+            sequence = self.order.by_key[key]
+            self._free[key] = deliverable_prefix(sequence, list(islice(sequence.held, self.limit)))
+
+    def _room(self) -> int:
+        """Return how many more messages the queue may admit, after the claims in flight."""
+        claims = [part.claim for part in self.proposed if isinstance(part.claim, DeferringClaim)]
+        refills = chain(self._refills, *(claim.refills for claim in claims))
+        pending = sum(len(claim.admitted) for claim in claims)
+        pending += sum(len(refill.offsets) for refill in refills)
+        return admission_room(self.broker, self.order) - pending
+
+    def _share(self, room: int) -> float:
+        """Return how many admitted messages one key may have."""
+        if not self.broker.state.feature_level.has(WORK_QUEUES):
+            return math.inf
+        return KEY_SHARE if room > KEYED_MESSAGES_MAX // 2 else 1
+
+    def _refill_offset(self) -> int | None:
+        """Return the lowest offset at which a key that needs a refill is deferred."""
+        keys = self.order.drained_keys() - self._reserved
+        return min(map(self.order.deferred.__getitem__, keys), default=None)
+
+    def _refill(self) -> None:
+        """Read the queue again for the oldest drained key, and for others that are nearby."""
+        if (first := self._refill_offset()) is None:
+            return
+        queue = self.broker.state.pops.get(self.query.key)
+        assert queue is not None
+        deferred, by_key = self.order.deferred, self.order.by_key
+        found: dict[int, list[int]] = {
+            key: []
+            for key, offset in deferred.items()
+            if offset >= first and key not in self._reserved
+        }
+        stopped_at: dict[int, int] = {}
+        room, scan = self._room(), self._scan(first, queue.next_offset)
+        for offset, key, properties in scan:
+            if key not in found or key in stopped_at:
+                scan.pass_over(properties)
+            elif offset >= deferred[key] and matches(self.query.message_filter, properties):
+                count = len(found[key]) + (len(by_key[key].held) if key in by_key else 0)
+                if count >= self._share(room):
+                    stopped_at[key] = offset
+                    if deferred[key] == first:
+                        break
+                else:
+                    found[key].append(offset)
+                    room -= 1
+        self._refills = tuple(
+            Refill(key, deferred[key], next_offset, tuple(offsets))
+            for key, offsets in found.items()
+            if (next_offset := stopped_at.get(key, scan.next_offset)) > deferred[key]
+        )
+        for refill in self._refills:
+            if refill.offsets and refill.key not in by_key and len(self._free) < self._keys_max:
+                self._free[refill.key] = list(refill.offsets[: self.limit])
 
     def _look_ahead(self) -> None:
         """Admit the following messages until the pop has enough."""
-        claims = (part.claim for part in self.proposed)
-        pending = sum(len(claim.admitted) for claim in claims if isinstance(claim, KeyedClaim))
-        room = admission_room(self.broker, self.order) - pending
-        if self._is_satisfied() or room <= 0:
+        if self._is_satisfied() or (room := self._room()) <= 0:
             return
-        for offset, properties in self._following_messages():
-            self._next_offset = offset  # The offsets may have gaps.
-            if matches(self.query.message_filter, properties):
-                key = key_of(properties)
+        by_key, deferred, counts = self.order.by_key, set(self.order.deferred), Counter[int]()
+        for part in self.proposed:
+            if isinstance(part.claim, DeferringClaim):
+                deferred.update(key for _offset, key in part.claim.passed)
+                counts.update(key for _offset, key in part.claim.admitted)
+        share, scan = self._share(room), self._scan(self.first_offset)
+        for offset, key, properties in scan:
+            is_known = key in by_key
+            if key in deferred or counts[key] + (len(by_key[key].held) if is_known else 0) >= share:
+                self._passed.setdefault(key, offset)
+                scan.pass_over(properties)
+            elif matches(self.query.message_filter, properties):
                 if key not in self._free and len(self._free) >= self._keys_max:
-                    return
-                self._admitted.append((self._next_offset, key))
-                if key in self._free:
-                    self._free[key].append(self._next_offset)
-                elif key not in self.order.by_key and key not in self._reserved:
-                    self._free[key] = [self._next_offset]
-            self._next_offset += 1
+                    break
+                self._admitted.append((offset, key))
+                counts[key] += 1
+                if key not in self._free:
+                    if not is_known and key not in self._reserved:
+                        self._free[key] = [offset]
+                elif not is_known or self._free[key][-1] >= next(reversed(by_key[key].held)):
+                    self._free[key].append(offset)
+            self._next_offset = offset + 1
             if self._is_satisfied() or len(self._admitted) >= room:
                 return
+        self._next_offset = scan.next_offset
 
     def _is_satisfied(self) -> bool:
         if self.query.one_key:
             return any(len(offsets) >= self.limit for offsets in self._free.values())
         return len(self._free) >= self.limit
 
-    def _following_messages(self) -> Iterator[tuple[int, Mapping[str, str]]]:
-        """Return the offsets and properties of the messages from `first_offset` on, lazily."""
-        (_group, topic, queue_id), first = self.query.key, self.first_offset
-        units = self.broker.queues.range(topic, queue_id, first, LOOK_AHEAD_STEP)
-        if not units:
-            self._next_offset = units.next_offset
+    def _scan(self, first: int, end: float = math.inf) -> KeyScan:
         reader = self.query.reader or self.broker.reader
-        messages = reader.read_properties(units, expected=self.limit, nowait=True)
-        return zip(units.offsets, messages, strict=False)
+        return KeyScan(self.broker, self.query.key, reader, first, end, expected=self.limit)
 
     def _selected(self, bytes_max: int) -> SelectedMessages:
         query, index = self.query, self.broker.queues
@@ -176,13 +271,15 @@ class KeyedSelection:
         )
         offsets = sorted(leading)
         _group, topic, queue_id = query.key
-        claim = KeyedClaim(
+        claim = DeferringClaim(
             topic=topic,
             queue_id=queue_id,
             first_offset=self.first_offset,
             next_offset=self._next_offset,
             runs=offsets_to_runs(offsets),
             admitted=tuple(self._admitted),
+            passed=tuple((offset, key) for key, offset in self._passed.items()),
+            refills=self._refills,
         )
         spans = spans_of(index, query.key, claim.runs)
         return SelectedMessages(
@@ -193,5 +290,9 @@ class KeyedSelection:
             count=0 if are_missing else len(offsets),
             are_missing=are_missing,
             size=sum(span.size for span in spans),
-            keys=frozenset(self._free).union(key for _offset, key in self._admitted),
+            is_suspect=self._suspect is not None and not are_missing,
+            deaths=0 if self._suspect is None else self._suspect.deaths,
+            keys=frozenset(self._free).union(
+                (key for _offset, key in self._admitted), (refill.key for refill in self._refills)
+            ),
         )

@@ -30,6 +30,7 @@ from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, GroupNotFound, MessagesTrimmed
 from dledger_py.broker.message_access import check_popped_access, filter_for_pop
+from dledger_py.broker.pop import suspects
 from dledger_py.broker.pop.batch import Outcomes
 from dledger_py.broker.pop.claims import propose_claims
 from dledger_py.broker.pop.lite_requests import LitePop
@@ -38,6 +39,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
+from dledger_py.broker.pop.suspects import Allowed, SuspectGate
 from dledger_py.broker.state.commands.pops import Ack
 from dledger_py.broker.state.pops import PopKey
 from dledger_py.broker.state.replies import Reason
@@ -78,6 +80,7 @@ class PopOperation:
     broker: BrokerContext
     queues: PopQueues
     owners: PopOwners
+    gate: SuspectGate
     request: PopMessage
     context: RequestContext
     message_filter: MessageFilter
@@ -119,23 +122,28 @@ class PopOperation:
         ):
             self.state = PopState.SUBSCRIBING
             return True
-        if self.state is not PopState.PAUSED:
+        allowed = self.gate.allowed(request)
+        if self.state is not PopState.PAUSED or allowed is not Allowed.ALL:
             self._allowance = self.broker.quotas.reads.allowance(
                 self.request.consumer_group, self._user, max(1, self.request.max_msg_nums)
             )
             self._search = Search(
                 selection=self.queues.selection,
-                queries=self._queries(),
+                queries=self._queries(allowed),
                 messages_max=max(1, self._allowance),
                 one_queue=bool(self.request.one_queue),
                 changes=self._count_changes(),
             )
         self.state = PopState.SEARCHING
+        if allowed is Allowed.NONE:
+            return self._withhold()
         match self._search.run():
             case SearchResult.FOUND if not self._allowance and any(
                 part.count for part in self._search.parts
             ):
                 self._throttle()
+            case SearchResult.FOUND if self._search.has_suspect and not self.gate.take(request):
+                return self._withhold()
             case SearchResult.FOUND:
                 self._claim()
             case SearchResult.NOT_CACHED:
@@ -149,15 +157,23 @@ class PopOperation:
                 return False
         return True
 
+    def _withhold(self) -> bool:
+        """Wait without messages, because of a suspect. Return True, as `_run_search` does."""
+        self.broker.held_pops.release(self._held_pulls)
+        self.wait(self.broker.now_ms() + suspects.RECHECK_MS)
+        return True
+
     def _on_subscribed(self, error: Exception | None) -> None:
         if error is None:
             self._on_resumed()
         else:
             self._fail(error)
 
-    def _queries(self) -> Iterator[QueueQuery]:
+    def _queries(self, allowed: Allowed) -> Iterator[QueueQuery]:
         """Return the queues to search. A queue whose records have just been loaded comes first."""
         queries = self.queues.queries(self.request, self.message_filter)
+        if allowed is Allowed.NO_SUSPECTS:
+            queries = (query._replace(skips_suspects=True) for query in queries)
         if self._loaded is None:
             return queries
         (key, reader), self._loaded = self._loaded, None
@@ -174,7 +190,7 @@ class PopOperation:
         if self._search.changes != self._count_changes():
             # A message may have become available in a queue that the search has already checked.
             self._search.blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
-        elif self.message_filter is None and not (self.request.order or self._search.unavailable):
+        elif self.message_filter is None and not (self.request.order or self._search.blocked_ms):
             self.broker.held_pops.record_empty_search(self.request)
 
     def _skip_unmatched(self) -> None:
@@ -236,7 +252,7 @@ class PopOperation:
 
     def _on_resumed(self) -> None:
         """Search again after an interruption, during which anything may have changed."""
-        if not self._readmit():
+        if not self._revalidate():
             return
         if self.broker.leadership.leads:
             self.search()
@@ -275,10 +291,11 @@ class PopOperation:
             return True
         if broker.held_pops.is_known_empty(self.request):
             return False
+        held_pulls = self._held_pulls
         if not self._run_search():
             self.state = PopState.WAITING
             return False
-        broker.held_pops.release(self._held_pulls)
+        broker.held_pops.release(held_pulls)
         return True
 
     def _on_wait_ended(self) -> None:
@@ -291,7 +308,7 @@ class PopOperation:
             self.may_wait = False
         if not broker.leadership.leads:
             self._respond_empty("no message was found")
-        elif self._readmit():
+        elif self._revalidate():
             self.search()
 
     def _is_waiting(self) -> bool:
@@ -328,9 +345,15 @@ class PopOperation:
         selection, parts = self.queues.selection, self._search.parts
         for part in parts:
             self._charge(part, +1)
-        propose_claims(selection, self.request, parts, self._on_claimed, self._fail)
+        self.gate.claims += 1
+        propose_claims(selection, self.request, parts, self._on_claimed, self._on_claim_lost)
+
+    def _on_claim_lost(self, error: Exception) -> None:
+        self.gate.claims -= 1
+        self._fail(error)
 
     def _on_claimed(self, stamped_ms: int, outcomes: Outcomes) -> None:
+        self.gate.claims -= 1
         self._stamped_ms = stamped_ms
         self._results = [
             PopResponse(part=part, counts=outcome)
@@ -372,7 +395,9 @@ class PopOperation:
             self.owners.release_undelivered(pops)
             self._respond_empty("the consumer has left")
             return
-        self.owners.record_pops(self.context.connection, self.request.consumer_group, pops)
+        self.owners.record_pops(self.context.connection, self.request, pops)
+        if self._search.has_suspect:
+            self.gate.record_suspect(pops[0])
         self.broker.cold_reads.read(self._read_records, self._on_read, self._on_read_failed)
 
     def _on_read_failed(self, error: Exception) -> None:
@@ -439,10 +464,10 @@ class PopOperation:
 
     # --- checks that several states use ----------------------------------------------------------
 
-    def _readmit(self) -> bool:
+    def _revalidate(self) -> bool:
         """Validate the request again. If it has become invalid, fail the pop and return False."""
         try:
-            requested_filter = self.queues.admit(self.request)
+            requested_filter = self.queues.validate(self.request)
             self.message_filter = filter_for_pop(
                 self.broker, self.context, self.request, requested_filter
             )

@@ -3,12 +3,19 @@
 - If the consumer unregisters, its messages are released immediately, because a consumer finishes or
   abandons its work before it unregisters.
 - If its connection closes, its messages are released after `RECONNECT_GRACE_MS`, unless the client
-  has reconnected by then.
+  has reconnected by then. The consumer may have died, so the deliveries are marked as interrupted
+  (see `suspects`).
+- If it is connected but silent, for example because a handler holds the GIL, its leases are renewed
+  for as long as it has requested (`hold_time`).
+
+A message that the consumer has renewed stays invisible until its lease expires, even if the
+consumer leaves.
 
 Only the leader tracks owners. A consumer is tracked only if its heartbeats and pop requests use the
 same connection. A proxy pops on behalf of many consumers and sends no heartbeats for them. Those
 consumers may still be running when the proxy's connection closes, so their messages stay hidden
-until the invisible time expires. The same is true of all messages after a leader change.
+until the invisible time expires. After a leader change, the same is true of each message until its
+consumer renews it.
 
 If the connection closes or the consumer leaves before the pop's response is sent, the messages are
 released immediately, and the delivery does not count as an attempt.
@@ -19,22 +26,26 @@ Invariants:
 - Ownership is local to the leader, but releases are replicated through `ExpirePops`.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from attrs import define, field, frozen
 
 from dledger_py.broker.clients.client_table import CLOSE_CALLBACK_KEY, RECONNECT_GRACE_MS
-from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
+from dledger_py.broker.leadership.scheduler import Scheduler
+from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.state.commands.pops import (
-    ExpiredPop,
     ExpirePops,
+    ExtendPops,
     HandleChange,
+    InterruptPops,
+    PopHandle,
     SuspendMessages,
 )
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
 from dledger_py.broker.state.pops import Handle, PopKey
+from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
 from dledger_py.remoting.router import Connection
 
 POPS_PER_ENTRY_MAX: Final = 1_000
@@ -42,7 +53,16 @@ POPS_PER_ENTRY_MAX: Final = 1_000
 
 PRUNE_THRESHOLD: Final = 64  # Finished pops are pruned once a consumer owns this many pops.
 
+HELD_INVISIBLE_MS_MIN: Final = 1_000
+"""The shortest renewal, which limits how often a silent consumer causes a log entry."""
+
+SILENCE_FRACTION: Final = 1.5 * HOLD_INTERVAL_FRACTION
+"""The fraction of its invisible time after which a consumer without requests counts as silent."""
+
 OwnedPop = tuple[PopKey, Handle]
+
+Owner = tuple[int, str]
+"""(connection id, consumer group)."""
 
 
 @define(eq=False)
@@ -50,7 +70,13 @@ class _OwnedPops:
     """The pops that one connection has made for one consumer group."""
 
     prune_threshold: int
-    pops: list[OwnedPop] = field(factory=list)
+    pops: dict[OwnedPop, bool] = field(factory=dict)
+    """Whether the consumer has renewed each pop."""
+    invisible_ms: int = 0
+    """The invisible time of the consumer's last request that had a `hold_time`."""
+    silent_at_ms: int = 0
+    """When the leases are next renewed, unless the consumer sends a request."""
+    held_until_ms: int = 0
 
 
 @frozen
@@ -64,32 +90,99 @@ class _OrphanedPops:
 
 
 @define(eq=False)
-class PopOwners:
-    """Tracks the owners of popped messages. Each member has a single instance."""
+class PopOwners(Scheduler[Owner]):
+    """Tracks the owners of popped messages, and schedules the renewals for silent consumers."""
 
-    broker: BrokerContext
-    _owned_pops: IndexedDict[tuple[int, str], _OwnedPops] = field(factory=IndexedDict, init=False)
-    """The pops, keyed by connection id and consumer group."""
+    _owned_pops: IndexedDict[Owner, _OwnedPops] = field(factory=IndexedDict, init=False)
     _orphaned_pops: list[_OrphanedPops] = field(factory=list, init=False)
     """The pops of disconnected clients, ordered by `due_ms`."""
 
-    def record_pops(self, connection: Connection, group: str, pops: Iterable[OwnedPop]) -> None:
+    def record_pops(
+        self, connection: Connection, request: PopMessage, pops: Iterable[OwnedPop]
+    ) -> None:
         """Record that a connection has popped messages."""
-        if CLOSE_CALLBACK_KEY not in connection.attributes:  # The client sends no heartbeats.
+        self._record(connection, request, dict.fromkeys(pops, False))
+
+    def record_renewal(
+        self, connection: Connection, request: ChangeInvisibleTime, pop_ms: int
+    ) -> None:
+        """Record that a consumer keeps a message, whose handle now has this timestamp."""
+        key = (request.consumer_group, request.topic, request.queue_id)
+        queue, first_offset = self.broker.state.pops.get(key), request.offset
+        if queue is not None and (message := queue.order.held.get(request.offset)) is not None:
+            first_offset = message.first_offset or 0
+        self._record(connection, request, {(key, (first_offset, pop_ms)): True})
+
+    def _record(
+        self,
+        connection: Connection,
+        request: PopMessage | ChangeInvisibleTime,
+        pops: dict[OwnedPop, bool],
+    ) -> None:
+        if not is_tracked(connection) or connection.closed:
             return
         owned_pops = self._owned_pops.setdefault(
-            (connection.id, group), _OwnedPops(PRUNE_THRESHOLD)
+            (connection.id, request.consumer_group), _OwnedPops(PRUNE_THRESHOLD)
         )
-        owned_pops.pops += pops
+        for pop, is_renewed in pops.items():
+            owned_pops.pops.setdefault(pop, is_renewed)
         if len(owned_pops.pops) >= owned_pops.prune_threshold:
-            owned_pops.pops = [pop for pop in owned_pops.pops if self._in_flight(pop)]
-            owned_pops.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned_pops.pops))
+            self._prune(owned_pops)
+        if request.hold_time:
+            self.heard_from(connection, request)
+
+    def heard_from(self, connection: Connection, request: PopMessage | ChangeInvisibleTime) -> None:
+        """Record a request with a `hold_time`, which shows that its consumer is not silent."""
+        owner, now_ms = (connection.id, request.consumer_group), self.broker.now_ms()
+        if (owned_pops := self._owned_pops.get(owner)) is None:
+            return
+        if not owned_pops.invisible_ms:
+            connection.watch_peer()
+        if isinstance(request, PopMessage) or not owned_pops.invisible_ms:
+            owned_pops.invisible_ms = max(HELD_INVISIBLE_MS_MIN, request.invisible_time)
+        owned_pops.silent_at_ms = now_ms + int(owned_pops.invisible_ms * SILENCE_FRACTION)
+        owned_pops.held_until_ms = now_ms + min(request.hold_time or 0, INVISIBLE_MS_MAX)
+        if owner not in self.due:
+            self.schedule(owner)
+
+    def has_leases(self, connection: Connection) -> bool:
+        """Check whether a connection has messages that it may still be processing."""
+        owners = self._owned_pops.keys_with(0, connection.id)
+        return any(self.is_leased(pop) for owner in owners for pop in self._owned_pops[owner].pops)
+
+    def is_leased(self, pop: OwnedPop) -> bool:
+        """Check whether a pop has messages that have neither been returned nor expired."""
+        queue, now_ms = self.broker.state.pops.get(pop[0]), self.broker.now_ms()
+        return queue is not None and any(lease.until_ms > now_ms for lease in queue.leases(pop[1]))
+
+    def all_keys(self) -> Iterable[Owner]:
+        return list(self._owned_pops)
+
+    def due_ms(self, key: Owner) -> int | None:
+        owned_pops = self._owned_pops.get(key)
+        if owned_pops is None or not owned_pops.pops:
+            return None
+        is_held = owned_pops.silent_at_ms < owned_pops.held_until_ms
+        return owned_pops.silent_at_ms if is_held else None
+
+    def begin(self, key: Owner, now_ms: int) -> None:
+        """Renew the leases of a consumer if it is still silent."""
+        due_ms = self.due_ms(key)
+        if due_ms is not None and due_ms <= now_ms:
+            owned_pops = self._owned_pops[key]
+            self._prune(owned_pops)
+            invisible_ms = owned_pops.invisible_ms
+            owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
+            for rows in self._rows(owned_pops.pops, WORK_QUEUES):
+                command = ExtendPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
+                self.broker.proposer.propose(command)
+        self.finish(key)
 
     def left(self, connection: Connection, group: str) -> None:
         """Release the messages of a consumer that is leaving its group."""
         owned_pops = self._owned_pops.pop((connection.id, group), None)
         if owned_pops is not None:
-            self.release(owned_pops.pops)
+            self.release(pop for pop, is_renewed in owned_pops.pops.items() if not is_renewed)
 
     def closed(self, connection: Connection) -> None:
         """Schedule a closed connection's messages for release.
@@ -98,7 +191,12 @@ class PopOwners:
         """
         due_ms = self.broker.monotonic_ms() + RECONNECT_GRACE_MS
         for key in self._owned_pops.keys_with(0, connection.id):
-            pops = self._owned_pops.pop(key).pops
+            owned_pops = self._owned_pops.pop(key).pops
+            for rows in self._rows(filter(self.is_leased, owned_pops), WORK_QUEUES):
+                self.broker.proposer.propose(
+                    InterruptPops(stamped_ms=self.broker.now_ms(), pops=rows)
+                )
+            pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
             group = self.broker.client_table.consumer_group(key[1])
             client_id = group.consumer_id_on(connection) if group is not None else None
             if client_id is not None:
@@ -115,13 +213,8 @@ class PopOwners:
 
     def release(self, pops: Iterable[OwnedPop]) -> None:
         """Expire the invisible time of these messages, if they are still in flight."""
-        broker = self.broker
-        if not broker.leadership.leads or not broker.state.feature_level.has(LIFECYCLES):
-            return
-        rows = [ExpiredPop(*key, *handle) for key, handle in pops if self._in_flight((key, handle))]
-        for start in range(0, len(rows), POPS_PER_ENTRY_MAX):
-            chunk = tuple(rows[start : start + POPS_PER_ENTRY_MAX])
-            broker.proposer.propose(ExpirePops(stamped_ms=broker.now_ms(), pops=chunk))
+        for rows in self._rows(filter(self._is_in_flight, pops), LIFECYCLES):
+            self.broker.proposer.propose(ExpirePops(stamped_ms=self.broker.now_ms(), pops=rows))
 
     def release_undelivered(self, pops: Iterable[OwnedPop]) -> None:
         """Release popped messages that never reached a consumer, without counting an attempt."""
@@ -137,7 +230,27 @@ class PopOwners:
         )
         broker.proposer.propose(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
 
-    def _in_flight(self, pop: OwnedPop) -> bool:
+    def _rows(self, pops: Iterable[OwnedPop], level: int) -> Iterator[tuple[PopHandle, ...]]:
+        """Yield the rows for each log entry, if this member can propose commands of this level."""
+        if self.broker.leadership.leads and self.broker.state.feature_level.has(level):
+            rows = [PopHandle(*key, *handle) for key, handle in pops]
+            for start in range(0, len(rows), POPS_PER_ENTRY_MAX):
+                yield tuple(rows[start : start + POPS_PER_ENTRY_MAX])
+
+    def _prune(self, owned_pops: _OwnedPops) -> None:
+        owned_pops.pops = {
+            pop: is_renewed
+            for pop, is_renewed in owned_pops.pops.items()
+            if self._is_in_flight(pop)
+        }
+        owned_pops.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned_pops.pops))
+
+    def _is_in_flight(self, pop: OwnedPop) -> bool:
         key, handle = pop
         queue = self.broker.state.pops.get(key)
         return queue is not None and queue.has(handle)
+
+
+def is_tracked(connection: Connection) -> bool:
+    """Check whether a connection sends heartbeats, so that its end is that of a consumer."""
+    return CLOSE_CALLBACK_KEY in connection.attributes

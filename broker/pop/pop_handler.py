@@ -25,6 +25,7 @@ from dledger_py.broker.pop.lite_requests import as_lite_pop
 from dledger_py.broker.pop.operation import PopOperation
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
+from dledger_py.broker.pop.suspects import gate_of
 from dledger_py.remoting.commands.lite import PopLiteMessage
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
@@ -68,15 +69,18 @@ class PopHandler:
             broker=broker,
             queues=queues,
             owners=self.owners,
+            gate=gate_of(self.owners, context.connection),
             request=request,
             context=context,
             deferred=context.deferred(),
-            message_filter=filter_for_pop(broker, context, request, queues.admit(request)),
+            message_filter=filter_for_pop(broker, context, request, queues.validate(request)),
             until_ms=broker.monotonic_ms() + wait_ms,
             may_wait=wait_ms > 0 and FORWARDED_BY not in context.frame.fields,
             departures=broker.held_pops.departures,
         )
         if is_leader:
+            if request.hold_time:
+                self.owners.heard_from(context.connection, request)
             operation.search()
         elif operation.may_wait and not queues.available(request):
             operation.wait()

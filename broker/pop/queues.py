@@ -23,6 +23,7 @@ from dledger_py.broker.errors import (
     InvalidParameter,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
+from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, SUSPECTS
 from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.produce.message_types import PRIORITY, is_fifo, topic_type
@@ -80,7 +81,7 @@ class PopQueues:
     selection: PopSelection
     _warned_pairs: set[tuple[str, str]] = field(factory=set, init=False)
 
-    def admit(self, request: PopMessage) -> MessageFilter:
+    def validate(self, request: PopMessage) -> MessageFilter:
         """Validate the request, in the same order as RocketMQ, and return its filter.
 
         **Raises** `Refused` if the request is invalid.
@@ -155,6 +156,12 @@ class PopQueues:
                 message_filter=own_retries_filter(state, group, topic) or message_filter,
             )
         by_priority = not template.ordered and self._draws_priority(group, topic)
+        if retries and (suspects := [query for query in retries if query.has_suspects]):
+            yield from suspects
+            retries = [query for query in retries if not query.has_suspects]
+        if by_priority and retries and request.queue_id < 0:
+            yield from self._queries_by_priority(template, retries)
+            return
         retries_first = (
             bool(retries) and not by_priority and not random.randrange(RETRIES_FIRST_RATIO)
         )
@@ -168,6 +175,15 @@ class PopQueues:
                 yield QueueQuery((group, topic, queue_id), *shared_fields)
         if not retries_first:
             yield from retries
+
+    def _queries_by_priority(
+        self, template: QueueQuery, retries: list[QueueQuery]
+    ) -> list[QueueQuery]:
+        """Return the queries from the highest priority down. Retries precede their equals."""
+        group, topic, _queue_id = template.key
+        queue_ids = self._unconsumed_queue_ids(group, topic)
+        originals = [template._replace(key=(group, topic, queue_id)) for queue_id in queue_ids]
+        return sorted(retries + originals, key=_priority, reverse=True)
 
     def _template(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
@@ -217,6 +233,7 @@ class PopQueues:
                 origin=origin,
                 message_filter=own_retries_filter(state, group, stored_topic),
                 init_mode=FROM_FIRST,
+                has_suspects=queue_id == SUSPECTS and not template.ordered,
             )
             for stored_topic, origin in ((legacy_name, Origin.RETRY), (name, Origin.RETRY_V2))
             if stored_topic in state.topics
@@ -272,3 +289,8 @@ class PopQueues:
         for queue_id in chain(islice(queue_ids, first, None), islice(queue_ids, first)):
             if queue_id < config.read_queues:
                 yield queue_id
+
+
+def _priority(query: QueueQuery) -> int:
+    """Return the priority of a queue's messages. It is negative for retries that have none."""
+    return query.key[2] - (0 if query.origin is Origin.TOPIC else FIRST_PRIORITY)

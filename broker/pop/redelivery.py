@@ -6,6 +6,9 @@ dead-letter topic instead. Messages from one queue share a log entry if they are
 time. Each queue has at most one entry in flight. Messages in a chunk that cannot be read stay in
 flight, and the other messages of the queue overtake them.
 
+If many failed messages wait for their retry, they move early and wait in the timer wheel, so that
+they leave room for other messages in flight.
+
 Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
 - If a message is acknowledged while its redelivery is in flight, the state machine declines the
@@ -18,7 +21,7 @@ Source: PopReviveService.java.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -28,18 +31,17 @@ from attrs import define, evolve, field, frozen
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.leadership.scheduler import Scheduler
-from dledger_py.broker.original_topics import origin_digest, retried_topic, with_retried_topic
+from dledger_py.broker.original_topics import with_retried_topic
+from dledger_py.broker.pop.redelivered_copies import Delivery, RedeliveredCopies
+from dledger_py.broker.pop.retry_queues import retry_queue_count
 from dledger_py.broker.pop.selected import Span, read_spans, spans_of
 from dledger_py.broker.produce.message_types import is_fifo
-from dledger_py.broker.record_copies import DELAY_PROPERTIES, copy_for_retry, fit_stored_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
-from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
+from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
-from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.pops import Handle, PopKey, offsets_to_runs
-from dledger_py.broker.state.put_messages import Message
+from dledger_py.broker.state.pops import Checkpoint, Handle, PopKey, PopQueue, offsets_to_runs
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (
     PERM_READ,
@@ -47,7 +49,6 @@ from dledger_py.broker.state.topics import (
     TOPICS_MAX,
     TopicConfig,
     dead_letter_topic,
-    pop_retry_topic,
 )
 from dledger_py.broker.store.cold_reads import BucketReadNeeded
 from dledger_py.broker.store.passed_over import PassedOver
@@ -56,7 +57,6 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
     decode_records,
-    tags_code,
 )
 
 log = structlog.get_logger()
@@ -89,14 +89,6 @@ class RedeliveryStatistics:
 
 
 @frozen(kw_only=True)
-class _Delivery:
-    """Describes the last delivery of a message that is due for redelivery."""
-
-    pop_ms: int
-    was_attempted: bool
-
-
-@frozen(kw_only=True)
 class _DueBatch:
     """The messages of one queue that are due for redelivery."""
 
@@ -105,7 +97,7 @@ class _DueBatch:
     """The chunks that each of the checkpoints needs, so that a failed read identifies them."""
     checkpoints: tuple[DueCheckpoint, ...]
     spans: Sequence[Span]
-    deliveries: Sequence[_Delivery]
+    deliveries: Sequence[Delivery]
     """The last delivery of each message in `spans`."""
 
 
@@ -122,7 +114,11 @@ class Redelivery(Scheduler[PopKey]):
 
     def due_ms(self, key: PopKey) -> int | None:
         queue = self.broker.state.pops.get(key)
-        return queue.due_ms if queue is not None else None
+        if queue is None:
+            return None
+        if self.broker.state.pops.has_too_many_failed(queue):
+            return min(self.broker.now_ms(), queue.due_ms or 0)
+        return queue.due_ms
 
     def role_changed(self) -> None:
         self._unreadable.clear()
@@ -177,12 +173,12 @@ class Redelivery(Scheduler[PopKey]):
         stops_at_failure = is_fifo(self.broker.state.topics.get(names.popped_topic(group, topic)))
         checkpoints: list[DueCheckpoint] = []
         spans: list[Span] = []
-        deliveries: list[_Delivery] = []
+        deliveries: list[Delivery] = []
         size = 0
         batch_chunk_ids = frozenset[ChunkId]()
         parts = (
             (handle, checkpoint, *part)
-            for handle, checkpoint in queue.due(now_ms)
+            for handle, checkpoint in self._movable(queue, now_ms)
             for part in self._split_by_chunk(key, checkpoint.in_flight())
         )
         for handle, checkpoint, chunk_ids, offsets in parts:
@@ -203,7 +199,13 @@ class Redelivery(Scheduler[PopKey]):
                 break
             checkpoints.append((*handle, sum(map(checkpoint.bit, offsets))))
             spans += pop_spans
-            delivery = _Delivery(pop_ms=_popped_ms(handle), was_attempted=not checkpoint.suspended)
+            delivery = Delivery(
+                pop_ms=handle[1],
+                until_ms=checkpoint.until_ms if handle in queue.failed else 0,
+                was_attempted=not checkpoint.suspended,
+                has_failed=handle in queue.failed,
+                was_interrupted=checkpoint.deaths > 0,
+            )
             later_delivery = evolve(delivery, was_attempted=False) if stops_at_failure else delivery
             deliveries += [delivery, *[later_delivery] * count][:count]
         if not checkpoints:
@@ -215,6 +217,14 @@ class Redelivery(Scheduler[PopKey]):
             spans=spans,
             deliveries=deliveries,
         )
+
+    def _movable(self, queue: PopQueue, now_ms: int) -> Iterator[tuple[Handle, Checkpoint]]:
+        """Yield the checkpoints that are due, and then those that should move early."""
+        yield from queue.due(now_ms)
+        if self.broker.state.pops.has_too_many_failed(queue):
+            for handle in sorted(queue.failed):
+                if queue.checkpoints[handle].until_ms > now_ms:
+                    yield handle, queue.checkpoints[handle]
 
     def _split_by_chunk(
         self, key: PopKey, offsets: Sequence[int]
@@ -253,38 +263,16 @@ class Redelivery(Scheduler[PopKey]):
             return
         group, topic, queue_id = batch.key
         now_ms = broker.now_ms()
-        settings = broker.state.groups.get(group) or GroupConfig(name=group)
-        original_topic = names.popped_topic(group, topic)
-        retry_topic = pop_retry_topic(group, original_topic, broker.state.feature_level).name
-        if names.is_retry_topic(original_topic):  # The group pops a retry topic directly.
-            retry_topic = original_topic
+        copies = RedeliveredCopies(broker, batch.key)
         retry_filter = own_retries_filter(broker.state, group, topic)
-        messages: list[Message] = []
-        dead_letter_count = 0
-        records = [with_retried_topic(record, original_topic) for record in records]
-        for record, delivery in zip(records, batch.deliveries, strict=True):
-            if retry_filter is not None and not retry_filter.matches(
-                props.decode(record.properties)
-            ):
-                # An older release popped this retry for the wrong group. The group that owns the
-                # retry will still receive it.
-                continue
-            pop_ms = delivery.pop_ms
-            if not delivery.was_attempted:
-                decremented_record = evolve(
-                    record, reconsume_times=max(0, record.reconsume_times) - 1
-                )
-                # `_copy` increments the count again.
-                messages.append(self._copy(decremented_record, retry_topic, pop_ms, now_ms))
-            elif record.reconsume_times >= settings.retry_max_times:
-                dead_letter_topic_name = names.dead_letter_topic_name(group)
-                dead_letter_count += 1
-                messages.append(
-                    self._copy(record, dead_letter_topic_name, pop_ms, now_ms, is_dead_letter=True)
-                )
-            else:
-                messages.append(self._copy(record, retry_topic, pop_ms, now_ms))
-        if not self._ensure_topics({target for target, *_ in messages}, group, now_ms):
+        records = [with_retried_topic(record, copies.original_topic) for record in records]
+        messages = [
+            copies.copy(record, delivery)
+            for record, delivery in zip(records, batch.deliveries, strict=True)
+            # An older release may have popped another group's retry, which that group still gets.
+            if retry_filter is None or retry_filter.matches(props.decode(record.properties))
+        ]
+        if not self._ensure_topics(copies.queue_counts, group, now_ms):
             self._finish(batch.key, pause_ms=LONG_PAUSE_MS)
             return
         due_messages = DueMessages(
@@ -300,12 +288,12 @@ class Redelivery(Scheduler[PopKey]):
                 log.debug("redelivery.declined", queue=batch.key, reason=outcome.detail)
                 self._finish(batch.key, pause_ms=PAUSE_MS)
             else:
-                self.dead_lettered += dead_letter_count
-                if dead_letter_count:
+                self.dead_lettered += copies.dead_letters
+                if copies.dead_letters:
                     broker.rates.dead_letters_by_group.of(
-                        (original_topic, group)
-                    ).total += dead_letter_count
-                self.retried += len(messages) - dead_letter_count
+                        (copies.original_topic, group)
+                    ).total += copies.dead_letters
+                self.retried += len(messages) - copies.dead_letters
                 self._finish(batch.key)
 
         def on_error(_error: Exception) -> None:
@@ -313,8 +301,8 @@ class Redelivery(Scheduler[PopKey]):
 
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
 
-    def _ensure_topics(self, topics: set[str], group: str, now_ms: int) -> bool:
-        """Propose the creation of any missing topics before the messages are stored.
+    def _ensure_topics(self, topics: Mapping[str, int], group: str, now_ms: int) -> bool:
+        """Propose the creation of any missing topics and queues before the messages are stored.
 
         Return False if a topic cannot be created or has no queues.
         """
@@ -336,40 +324,24 @@ class Redelivery(Scheduler[PopKey]):
         )
         if missing_topics:
             broker.proposer.propose(EnsureTopics(stamped_ms=now_ms, topics=missing_topics))
+        for name, count in topics.items():
+            config = broker.state.topics.get(name)
+            if count > (1 if config is None else config.read_queues):
+                broker.proposer.propose(self._add_queues(name, config, now_ms))
         return True
 
     def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
         """Finish this queue's turn, and reschedule it behind the queues that are already due."""
         self.finish(key, not_before_ms=self.broker.now_ms() + pause_ms)
 
-    def _copy(
-        self, record: Record, topic: str, pop_ms: int, now_ms: int, *, is_dead_letter: bool = False
-    ) -> Message:
-        """Return the copy of the message to store in `topic`."""
-        property_map = props.decode(record.properties)
-        tag = property_map.get(props.TAGS)
-        if is_dead_letter:
-            for key in DELAY_PROPERTIES:
-                property_map.pop(key, None)
-            property_map.pop(props.DEAD_LETTER_REASON, None)  # It describes an earlier failure.
-            property_map[props.DELAY] = "0"
-            property_map.setdefault(props.REAL_TOPIC, record.topic)
-            property_map.setdefault(props.REAL_QUEUE_ID, str(record.queue_id))
-        property_map.setdefault(props.FIRST_POP_TIME, str(pop_ms))
-        property_map[props.RETRY_TOPIC] = retried_topic(record)
-        property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
-        properties = fit_stored_properties(property_map)
-        copy = copy_for_retry(
-            record,
-            topic,
-            0,
-            properties,
-            now_ms=now_ms,
-            store_host=self.broker.store_host,
-            origin_digest=origin_digest(record),
+    def _add_queues(self, name: str, config: TopicConfig | None, now_ms: int) -> PutTopic:
+        """Return the command that gives a retry topic all its queues.
+
+        Redeliveries that are in flight together therefore propose the same number.
+        """
+        owner = names.split_pop_retry_topic(name)
+        count = retry_queue_count(self.broker.state.topics.get(owner[1]) if owner else None)
+        perm = PERM_READ | PERM_WRITE if config is None else config.perm
+        return PutTopic(
+            stamped_ms=now_ms, name=name, read_queues=count, write_queues=count, perm=perm
         )
-        return (topic, 0, tags_code(tag) if tag else 0, copy)
-
-
-def _popped_ms(handle: Handle) -> int:
-    return handle[1]

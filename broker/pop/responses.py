@@ -59,6 +59,8 @@ def build_response(
     remaining_count: int,
 ) -> Response[PopReply]:
     """Build the response from the claimed messages and their encoded records."""
+    if results[0].part.is_suspect and results[0].part.deaths:
+        bodies = [_with_deaths(bodies[0], results[0].part.deaths)]
     if isinstance(request, LitePop):
         return _lite_response(request, stamped_ms, results, bodies)
     revive_qid = IN_ORDER if request.order else 0
@@ -109,6 +111,14 @@ def build_response(
         body=b"".join(starmap(client_records, zip(results, bodies, strict=True))),
         remark="FOUND",
     )
+
+
+def _with_deaths(body: bytes, deaths: int) -> bytes:
+    """Add the number of its consumers' deaths to an ordered suspect, if there is room."""
+    (record,) = decode_records(body)
+    text = props.append(record.properties, props.CONSUMER_DEATHS, str(deaths))
+    fits = len(text.encode()) <= props.PROPERTIES_SIZE_MAX
+    return encode_for_client(evolve(record, properties=text)) if fits else body
 
 
 def _lite_response(

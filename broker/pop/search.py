@@ -74,6 +74,11 @@ class Search:
     _messages: int = field(default=0, init=False)
     _bytes: int = field(default=0, init=False)
 
+    @property
+    def has_suspect(self) -> bool:
+        """Whether the search has found a suspect, which is then its only message."""
+        return bool(self.parts) and self.parts[0].is_suspect
+
     def run(self) -> SearchResult:
         """Examine queues until the response is full, the time slice ends or no queue is left."""
         monotonic_ms = self.selection.broker.monotonic_ms
@@ -113,6 +118,9 @@ class Search:
         if isinstance(part, QueueBlocked):
             self.blocked_ms.append(part.until_ms)
             return False
+        if part is not None and part.is_suspect:  # Nothing has been claimed yet.
+            self.parts.clear()
+            self._messages = self._bytes = 0
         # Previously failed messages get a separate response. Otherwise, a second failure would stop
         # the consumer before it reached the other queues' messages.
         if part is None or (part.follows_failure and self._messages):
@@ -126,6 +134,7 @@ class Search:
         self._bytes += part.size
         return (
             part.follows_failure
+            or part.is_suspect
             or (self.one_queue and self._messages > 0)
             or self._messages >= self.messages_max
             or self._bytes >= BYTES_MAX

@@ -46,6 +46,10 @@ class QueueQuery(NamedTuple):
     """Whether a keyed pop must return the messages of a single message group."""
     reader: MessageReader | None = None
     """A reader that has already loaded the records, if they were not cached."""
+    has_suspects: bool = False
+    """Whether this is the retry queue of the suspects."""
+    skips_suspects: bool = False
+    """Whether the consumer already has a suspect, and must not receive another one."""
 
 
 class Span(NamedTuple):
@@ -75,6 +79,10 @@ class SelectedMessages:
     """The records, if the filter had to read them."""
     follows_failure: bool = False
     """Whether these are ordered messages that were popped before but not acknowledged."""
+    is_suspect: bool = False
+    """Whether this is a single message that the consumer must receive alone (see `suspects`)."""
+    deaths: int = 0
+    """The deaths of an ordered suspect's consumers. Other suspects store this in their record."""
     keys: frozenset[int] = frozenset()
     """The keys of the messages that a keyed pop claims or admits."""
     are_missing: bool = False

@@ -17,14 +17,14 @@ messages and sends the response.
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
-from itertools import accumulate, islice
+from itertools import accumulate, islice, takewhile
 from typing import Final
 
 from attrs import define, evolve, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
-from dledger_py.broker.pop.keyed_selection import LOOK_AHEAD_STEP, KeyedSelection, admission_room
+from dledger_py.broker.pop.keyed_selection import KeyedSelection, admission_room, deliverable_prefix
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
     Cursor,
@@ -101,7 +101,7 @@ class PopSelection:
             return self._select_keyed(query, queue, limit, bytes_max)
         if _is_lite(query.key) and (skip := self._skip_trimmed_lite(query)):
             return skip
-        if queue is not None and queue.order.held:
+        if queue is not None and queue.order.is_active:
             return self._select_released(query, queue, limit, bytes_max)
         offset, end = self._next_offset(query), self._end_offset(query)
         if offset > end:
@@ -110,7 +110,12 @@ class PopSelection:
             return None
         if self._must_wait_for_proposals(query):
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
-        return self._select_next(query, offset, end, limit, bytes_max)
+        if not query.has_suspects:
+            return self._select_next(query, offset, end, limit, bytes_max)
+        if query.skips_suspects:
+            return QueueBlocked(broker.now_ms() + RECHECK_MS)
+        part = self._select_next(query, offset, end, 1, bytes_max)
+        return part and evolve(part, is_suspect=part.count > 0)
 
     def peek(
         self, query: QueueQuery, limit: int, bytes_max: int
@@ -144,7 +149,7 @@ class PopSelection:
         if queue is not None and query.ordered and queue.checkpoints:
             return math.inf
         until_ms = math.inf
-        if queue is not None and queue.order.held:
+        if queue is not None and queue.order.is_active:
             until_ms = self.blocked_until_ms(query)
             if until_ms <= broker.now_ms():
                 return 0
@@ -159,12 +164,14 @@ class PopSelection:
         messages.
         """
         queue = self.broker.state.pops.get(query.key)
-        if queue is None or not queue.order.held:
+        if queue is None or not queue.order.is_active:
             return math.inf
         order = queue.order
         if not self._is_keyed(query, queue):
             is_retry = query.ordered and order.is_retry(query.attempt_id)
             return 0 if is_retry else order.blocked_until_ms()
+        if order.drained_keys():
+            return 0
         return min(
             0 if sequence.is_retry(query.attempt_id) else sequence.blocked_until_ms()
             for sequence in order.by_key.values()
@@ -179,11 +186,9 @@ class PopSelection:
         """
         _group, topic, queue_id = query.key
         offset = self._next_offset(query)
-        if query.keyed:
-            following = self.broker.queues.range(topic, queue_id, offset, LOOK_AHEAD_STEP)
-            properties = reader.read_properties(following, expected=limit)
-            # The first `limit` messages are enough, unless their keys are blocked or repeated.
-            return lambda: list(islice(properties, None if query.reader else limit))
+        queue = self.broker.state.pops.get(query.key)
+        if query.keyed or (queue is not None and queue.order.deferred):
+            return self._keyed_selection(query, queue, limit).loader(reader)
         cursor = self._cursors.get(query.key)
         if cursor is not None and cursor.message_filter == query.message_filter:
             offset = max(offset, cursor.scanned_to)
@@ -314,16 +319,23 @@ class PopSelection:
         offset, end = self._next_offset(query), self._end_offset(query)
         if offset > end:
             return self._skip_to(query, end, end)
+        return self._keyed_selection(query, queue, limit).select(bytes_max)
+
+    def _keyed_selection(
+        self, query: QueueQuery, queue: PopQueue | None, limit: int
+    ) -> KeyedSelection:
         cursor = self._cursors.get(query.key)
-        selection = KeyedSelection(
+        is_refill_only = queue is not None and not self._is_keyed(query, queue)
+        return KeyedSelection(
             broker=self.broker,
             query=query,
             order=OrderedQueue() if queue is None else queue.order,
             proposed=() if cursor is None else cursor.proposed,
-            first_offset=offset,
+            first_offset=queue.next_offset
+            if queue and is_refill_only
+            else self._next_offset(query),
             limit=limit,
         )
-        return selection.select(bytes_max)
 
     def _select_next(
         self, query: QueueQuery, offset: int, end: int, limit: int, bytes_max: int
@@ -416,7 +428,16 @@ class PopSelection:
             return QueueBlocked(until_ms)
         _group, topic, queue_id = query.key
         index = self._index(query.key)
-        held = list(islice(queue.order.held, limit))
+        order = queue.order
+        held = list(takewhile(order.precedes_deferred, islice(order.held, limit)))
+        if not held:  # The next message is one that keyed pops have deferred.
+            if queue.checkpoints:
+                return QueueBlocked(broker.now_ms() + RECHECK_MS)
+            return self._keyed_selection(query, queue, limit).select_refill()
+        first = order.held[held[0]]
+        if first.is_suspect and query.skips_suspects:
+            return QueueBlocked(broker.now_ms() + RECHECK_MS)
+        held = deliverable_prefix(order, held)
         offsets, are_missing = leading_offsets(index, query.key, held, bytes_max)
         claim = Claim(
             topic=topic,
@@ -435,6 +456,8 @@ class PopSelection:
             are_missing=are_missing,
             size=sum(span.size for span in spans),
             follows_failure=until_ms > 0,  # `until_ms` is 0 if the pop reuses the attempt id.
+            is_suspect=first.is_suspect and not are_missing,
+            deaths=first.deaths,
         )
 
 

@@ -115,7 +115,9 @@ class UnreadLosses:
         if popped is None:
             return union([(max(start, state.offsets.get(group, topic, queue_id) or 0), end)])
         held = ((offset, offset + 1) for offset in popped.order.held if start <= offset < end)
-        return union([*held, (max(start, popped.next_offset), end)])
+        # Only the records show which of the passed messages belong to deferred keys.
+        unread = min(popped.order.deferred.values(), default=popped.next_offset)
+        return union([*held, (max(start, unread), end)])
 
     async def count_lite(self, position: int) -> Losses:
         """Count the messages that lite groups would lose if the log started at `position`."""

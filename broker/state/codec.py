@@ -47,6 +47,10 @@ from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
     AcknowledgeMessages,
     ExpirePops,
+    ExtendPops,
+    FailMessages,
+    InterruptPops,
+    PopDeferringMessages,
     PopKeyedMessages,
     PopMessages,
     RedeliverMessages,
@@ -130,6 +134,10 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     47: StartQueue,
     48: RecordWriters,
     49: GiveUpChunk,
+    50: FailMessages,
+    51: ExtendPops,
+    52: InterruptPops,
+    53: PopDeferringMessages,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -20,6 +20,7 @@ _TEXT: Final = Attribute(default="", length_max=TOPIC_LENGTH_MAX)
 GROUP_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
     keys.ORDER_SCOPE: Attribute(default="queue", values=frozenset({"queue", "message_group"})),
     keys.PRIORITY_FACTOR: Attribute(default="100", minimum=0, maximum=100),
+    keys.PRIORITY_RETRIES: Attribute(default="keep", values=frozenset({"keep", "last"})),
     keys.LITE_PARENT: _TEXT,
     keys.LITE_MODEL: Attribute(default="Shared", values=frozenset({"Shared", "Exclusive"})),
     keys.LITE_RESET_ON_EVICTION: _FLAG,
@@ -39,6 +40,7 @@ class GroupOptions:
     by_message_group: bool
     """Whether ordered pops keep only the messages of each message group in order."""
     priority_percent: int
+    retries_keep_priority: bool
     lite_parent: str
     """The topic whose lite topics the group consumes, or "" for an ordinary group."""
     is_exclusive: bool
@@ -61,6 +63,7 @@ def group_options(attributes: Attributes) -> GroupOptions:
     return GroupOptions(
         by_message_group=values[keys.ORDER_SCOPE] == "message_group",
         priority_percent=int(values[keys.PRIORITY_FACTOR]),
+        retries_keep_priority=values[keys.PRIORITY_RETRIES] == "keep",
         lite_parent=values[keys.LITE_PARENT],
         is_exclusive=values[keys.LITE_MODEL] == "Exclusive",
         resets_on_eviction=values[keys.LITE_RESET_ON_EVICTION] == "true",

@@ -9,8 +9,11 @@ A *keyed* pop applies the same rules to each message group separately. To reach 
 group, the pop must get past the messages of blocked groups. It *admits* these messages: they are
 recorded here, and wait until their group is free. A *key* is the hash of a message group.
 
+A key with a long backlog is *deferred*: pops pass its later messages, and only the offset of the
+first one is recorded. A *refill* reads the queue again from that offset, and admits more of them.
+
 Invariants: Messages are kept in offset order. Each pop takes a prefix of a sequence, so the popped
-messages of a key precede its waiting messages.
+messages of a key precede its waiting messages, and those precede its deferred messages.
 
 See also: `pops` contains the table of all queues, and `pop.keyed_selection` chooses the messages.
 """
@@ -18,14 +21,27 @@ See also: `pops` contains the table of all queues, and `pop.keyed_selection` cho
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain, islice, takewhile
 from operator import attrgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define, field
+
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
 
 NEVER_POPPED: Final = -1
 """The `pop_ms` of a message that has been admitted but not delivered."""
 
 _UNTIL_MS: Final = attrgetter("until_ms")
+
+
+class Refill(NamedTuple):
+    """The messages of a deferred key that a pop has found by reading the queue again."""
+
+    key: int
+    first_offset: int
+    """The offset at which the key was deferred."""
+    next_offset: int
+    """The offset at which the key is deferred afterwards, unless it has caught up."""
+    offsets: tuple[int, ...]
 
 
 @define
@@ -42,12 +58,21 @@ class OrderedMessage:
     """True if the consumer did not try to process the message. Either the consumer suspended it, or
     the latest pop did not include it.
     """
+    failed: bool = field(default=False, kw_only=True)
+    """Whether the consumer has reported a failure, so that `until_ms` ends a retry delay."""
+    deaths: int = field(default=0, kw_only=True)
+    """How many consumers in a row have died while they held the message."""
     key: int | None = field(default=None, kw_only=True)
     """The hash of the message group, if a keyed pop admitted the message."""
     first_offset: int | None = field(default=None, kw_only=True)
     """The first offset of the handle, if a keyed pop delivered the message. It distinguishes pops
     that have the same timestamp.
     """
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the message may be the cause of its consumers' deaths."""
+        return self.deaths >= SUSPECT_DEATHS
 
     def has_handle(self, handle: tuple[int, int]) -> bool:
         """Check whether the pop with this (first offset, timestamp) delivered the message."""
@@ -57,6 +82,7 @@ class OrderedMessage:
         """Record that a pop has returned the message."""
         self.pop_ms, self.until_ms = stamped_ms, stamped_ms + invisible_ms
         self.first_offset, self.changed, self.suspended = first_offset, False, False
+        self.failed = False
 
 
 @define
@@ -97,6 +123,31 @@ class OrderedQueue(OrderedState):
 
     by_key: dict[int, OrderedState] = field(factory=dict)
     """The same messages, grouped by key. This is empty unless keyed pops admitted the messages."""
+    deferred: dict[int, int] = field(factory=dict)
+    """For each deferred key, the offset from which its messages have not been admitted."""
+
+    @property
+    def is_active(self) -> bool:
+        """Whether any message is unacknowledged or deferred."""
+        return bool(self.held or self.deferred)
+
+    @property
+    def places(self) -> int:
+        """The number of messages, plus one for each key that needs room for its refill."""
+        return len(self.held) + len(self.drained_keys())
+
+    def drained_keys(self) -> set[int]:
+        """Return the deferred keys that have no admitted messages left."""
+        return self.deferred.keys() - self.by_key.keys()
+
+    def first_offset(self, default: int) -> int:
+        """Return the offset of the first unacknowledged or deferred message."""
+        first_held = next(iter(self.held), default)
+        return min(first_held, *self.deferred.values()) if self.deferred else first_held
+
+    def precedes_deferred(self, offset: int) -> bool:
+        """Check whether no deferred message can come before this offset."""
+        return not self.deferred or offset < min(self.deferred.values())
 
     @property
     def allows_keyed_pops(self) -> bool:
@@ -117,6 +168,24 @@ class OrderedQueue(OrderedState):
         """Add a message to the end of its key's sequence."""
         self.held[offset] = OrderedMessage(NEVER_POPPED, 0, 0, suspended=True)
         self.assign_key(offset, key)
+
+    def refill(self, refills: Sequence[Refill], end: int) -> None:
+        """Admit deferred messages. `end` is the offset that the look-ahead has reached."""
+        for refill in refills:
+            for offset in refill.offsets:
+                self.admit(offset, refill.key)
+            self.deferred[refill.key] = refill.next_offset
+            if refill.next_offset >= end:
+                del self.deferred[refill.key]
+        self.held = dict(sorted(self.held.items()))
+
+    def may_refill(self, refill: Refill, end: int) -> bool:
+        """Check that a refill continues where its key was deferred."""
+        return (
+            self.deferred.get(refill.key) == refill.first_offset
+            and refill.next_offset <= end
+            and self.held.keys().isdisjoint(refill.offsets)
+        )
 
     def assign_key(self, offset: int, key: int) -> None:
         """Record the key of a message. Call this in offset order."""

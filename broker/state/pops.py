@@ -5,6 +5,9 @@
     ack         The consumer has finished processing a message.
     change      The consumer changes a message's invisible time, and gets a new handle.
     suspend     This is like a change, but the delivery does not count as an attempt.
+    fail        This is like a change, but the new time is a retry delay.
+    extend      The leader renews the lease of a busy consumer, without changing the handle.
+    interrupt   The consumer's connection has closed, so it may have died.
     expire      The consumer has left, so its messages become due immediately.
     redeliver   The invisible time of a message has expired, so it moves to a retry topic.
 
@@ -35,14 +38,14 @@ for a pop, and `pop.redelivery` handles the messages that are due.
 
 import heapq
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from enum import Enum, auto
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final
 
 from attrs import define, field, frozen
 
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
+from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue, Refill
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
@@ -59,6 +62,12 @@ results of commands, so raising either requires a coordinated upgrade.
 KEYED_MESSAGES_MAX: Final = 8_192
 """The maximum number of messages that keyed pops may admit per queue and group. It is below
 `IN_FLIGHT_MAX`, so that other kinds of pops can still take over these messages.
+"""
+
+FAILED_KEPT_MAX: Final = 256
+"""When this many messages of a queue wait for their retry, they move to the timer wheel.
+
+Fewer messages stay in this table, which saves writing them to the log a second time.
 """
 
 MESSAGES_MAX: Final = 63
@@ -79,15 +88,12 @@ Run = tuple[int, int]
 """(first offset, number of offsets)."""
 
 
-class Suspension(NamedTuple):
-    """A message whose latest delivery does not count as an attempt."""
+class Change(Enum):
+    """Why a consumer changes the invisible time of a message."""
 
-    group: str
-    topic: str
-    queue_id: int
-    offset: int
-    pop_ms: int
-    """The timestamp of the handle."""
+    UNSPECIFIED = auto()
+    SUSPENSION = auto()
+    FAILURE = auto()
 
 
 def offsets_to_runs(offsets: Iterable[int]) -> tuple[Run, ...]:
@@ -144,16 +150,13 @@ class KeyedClaim(Claim):
     """The (offset, key) of each examined message that matches the filter, in offset order."""
 
 
-class KeyRow(NamedTuple):
-    """The admitted messages of one key, as stored in a snapshot."""
+@frozen(kw_only=True)
+class DeferringClaim(KeyedClaim):
+    """A keyed claim that can also defer and refill keys."""
 
-    group: str
-    topic: str
-    queue_id: int
-    key: int
-    attempt_id: str
-    messages: tuple[tuple[int, int | None], ...]
-    """The offset of each message, and the first offset of its handle."""
+    passed: tuple[tuple[int, int], ...] = ()
+    """The first (offset, key) of each key whose examined messages were not all admitted."""
+    refills: tuple[Refill, ...] = ()
 
 
 @define
@@ -170,6 +173,8 @@ class Checkpoint:
     """
     suspended: bool = field(default=False, kw_only=True)
     """Whether the consumer returned the message without attempting to process it."""
+    deaths: int = field(default=0, kw_only=True)
+    """1 if the consumer's connection has closed. The records count the earlier deaths."""
 
     @property
     def lowest(self) -> int:
@@ -198,6 +203,8 @@ class PopQueue:
     """The offset of the group's next pop."""
     checkpoints: dict[Handle, Checkpoint] = field(factory=dict)
     order: OrderedQueue = field(factory=OrderedQueue)
+    failed: set[Handle] = field(factory=set)
+    """The checkpoints whose invisible time is a retry delay."""
     in_flight: int = 0
     """The number of unacknowledged messages, including those that wait for their key."""
     counted_keyed: int = field(default=0, eq=False)
@@ -209,7 +216,7 @@ class PopQueue:
     @property
     def progress(self) -> int:
         """The first offset that is in flight, or `next_offset` if there is none."""
-        lowest = next(iter(self.order.held), self.next_offset)
+        lowest = self.order.first_offset(self.next_offset)
         heap = self._by_lowest
         while heap:
             cached_lowest, handle = heap[0]
@@ -269,6 +276,33 @@ class PopQueue:
             return self.checkpoints[handle].in_flight()
         return [offset for offset, message in self.order.held.items() if message.has_handle(handle)]
 
+    def leases(self, handle: Handle) -> Sequence[Checkpoint | OrderedMessage]:
+        """Return the deliveries under this handle that their consumer has not returned."""
+        if (checkpoint := self.checkpoints.get(handle)) is not None:
+            return () if checkpoint.suspended or handle in self.failed else (checkpoint,)
+        return [
+            message
+            for message in self.order.popped()
+            if message.has_handle(handle) and not (message.suspended or message.failed)
+        ]
+
+    def extend(self, handle: Handle, until_ms: int) -> None:
+        """Keep the leased messages under this handle invisible until at least `until_ms`."""
+        for lease in self.leases(handle):
+            if lease.until_ms < until_ms:
+                lease.until_ms = until_ms
+                if isinstance(lease, Checkpoint):
+                    heapq.heappush(self._by_time, (until_ms, handle))
+
+    def interrupt(self, handle: Handle) -> None:
+        """Record that the consumer of these messages may have died."""
+        for lease in self.leases(handle):
+            if isinstance(lease, Checkpoint):
+                lease.deaths = 1
+            else:
+                lease.suspended = not lease.is_suspect
+                lease.deaths += 1
+
     def expire(self, handle: Handle, stamped_ms: int) -> None:
         """Mark the messages that are in flight under this handle as due."""
         checkpoint = self.checkpoints.get(handle)
@@ -301,8 +335,13 @@ class PopQueue:
         checkpoint.pending ^= bit
         self.in_flight -= 1
         if not checkpoint.pending:
-            del self.checkpoints[handle]
+            self.delete(handle)
         return True
+
+    def delete(self, handle: Handle) -> None:
+        """Delete a checkpoint that has no messages in flight."""
+        del self.checkpoints[handle]
+        self.failed.discard(handle)
 
 
 @define
@@ -327,6 +366,10 @@ class Pops:
         """Return all queues with messages in flight. Do not keep the result across an await."""
         return self._queues.items()
 
+    def has_too_many_failed(self, queue: PopQueue) -> bool:
+        """Check whether a queue's failed messages should wait in the timer wheel instead."""
+        return len(queue.failed) >= (1 if self.count >= CHECKPOINTS_MAX // 2 else FAILED_KEPT_MAX)
+
     def lite_keys_of_attempt(self, attempt_id: str) -> list[PopKey]:
         """Return the lite topics whose in-flight messages were popped with this attempt id."""
         return sorted(self._lite_attempts.get(attempt_id, ()))
@@ -342,7 +385,7 @@ class Pops:
         if queue is not None:
             if queue.in_flight + count > IN_FLIGHT_MAX:
                 return Reason.TABLE_FULL
-            if queue.order.held:
+            if queue.order.is_active:
                 return self._take_over(key, queue, claim, stamped_ms, invisible_ms)
             queue.next_offset = claim.next_offset
         elif count:
@@ -381,7 +424,7 @@ class Pops:
             queue = self._queues[key] = PopQueue(claim.next_offset)
             self.count += 1
         messages = queue.order.held
-        if messages:
+        if queue.order.is_active:
             is_retry = queue.order.is_retry(attempt_id)
             if not is_retry and not self._may_take_over(queue, offsets, stamped_ms):
                 return Reason.OUTDATED
@@ -406,25 +449,45 @@ class Pops:
         return tuple(messages[offset].count for offset in offsets)
 
     def pop_keyed(
-        self, key: PopKey, claim: KeyedClaim, *, stamped_ms: int, invisible_ms: int, attempt_id: str
+        self,
+        queue_key: PopKey,
+        claim: KeyedClaim,
+        *,
+        stamped_ms: int,
+        invisible_ms: int,
+        attempt_id: str,
     ) -> Reason | tuple[int, ...]:
         """Admit and pop messages in order per key. The result is the same as for `pop_in_order`."""
-        queue = self._queues.get(key) or PopQueue(claim.next_offset)
+        queue = self._queues.get(queue_key) or PopQueue(claim.next_offset)
         order, offsets = queue.order, runs_to_offsets(claim.runs)
         if queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
-        if not order.may_pop_keyed(offsets, dict(claim.admitted), stamped_ms, attempt_id):
+        passed, refills = (
+            (claim.passed, claim.refills) if isinstance(claim, DeferringClaim) else ((), ())
+        )
+        added = {offset: refill.key for refill in refills for offset in refill.offsets}
+        added.update(claim.admitted)
+        if (
+            not all(order.may_refill(refill, queue.next_offset) for refill in refills)
+            or any(key in order.deferred for _offset, key in claim.admitted)
+            or not order.may_pop_keyed(offsets, added, stamped_ms, attempt_id)
+        ):
             return Reason.OUTDATED
-        if len(order.held) + len(claim.admitted) > KEYED_MESSAGES_MAX:
+        if len(order.held) + len(added) > KEYED_MESSAGES_MAX:
             return Reason.TABLE_FULL
-        if claim.admitted and not order.held:
+        was_active = order.is_active
+        if (added or passed) and not was_active:
             if self.count >= CHECKPOINTS_MAX:
                 return Reason.TABLE_FULL
-            self._queues[key] = queue
-            self.count += 1
-        for offset, message_key in claim.admitted:
-            order.admit(offset, message_key)
-        queue.in_flight += len(claim.admitted)
+            self._queues[queue_key] = queue
+        if refills:
+            order.refill(refills, queue.next_offset)
+        for offset, key in claim.admitted:
+            order.admit(offset, key)
+        for offset, key in passed:
+            order.deferred.setdefault(key, offset)
+        self.count += order.is_active - was_active
+        queue.in_flight += len(added)
         queue.next_offset = claim.next_offset
         return order.pop_keyed(
             offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
@@ -441,14 +504,14 @@ class Pops:
             message = held.get(offset)
             if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
                 queue.order.remove(offset)
-                self.count -= not held
+                self.count -= not held and not queue.order.deferred
                 acked += 1
             elif checkpoint is not None and (bit := checkpoint.bit(offset)):
                 checkpoint.pending ^= bit
                 acked += 1
         queue.in_flight -= acked
         if checkpoint is not None and not checkpoint.pending:
-            del queue.checkpoints[handle]
+            queue.delete(handle)
             self.count -= 1
         return acked
 
@@ -460,7 +523,7 @@ class Pops:
         *,
         stamped_ms: int,
         invisible_ms: int,
-        suspended: bool = False,
+        reason: Change = Change.UNSPECIFIED,
     ) -> Reason | int:
         """Give an in-flight message a new invisible time, measured from `stamped_ms`.
 
@@ -468,10 +531,13 @@ class Pops:
         the message's offset as its first offset.
         """
         queue = self._queues.get(key)
+        suspended, failed = reason is Change.SUSPENSION, reason is Change.FAILURE
         message = queue.order.held.get(offset) if queue is not None else None
         if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
-            message.suspended = suspended
+            message.suspended, message.failed = suspended, failed
+            if failed:  # The consumer has survived the message.
+                message.deaths = 0
             return message.pop_ms
         checkpoint = queue.checkpoints.get(handle) if queue is not None else None
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
@@ -485,6 +551,8 @@ class Pops:
             (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
         )
         queue.add((offset, pop_ms), new_checkpoint)
+        if failed:
+            queue.failed.add((offset, pop_ms))
         self.count += needs_split
         return pop_ms
 
@@ -495,7 +563,7 @@ class Pops:
         checkpoint.pending ^= bits
         queue.in_flight -= bits.bit_count()
         if not checkpoint.pending:
-            del queue.checkpoints[handle]
+            queue.delete(handle)
             self.count -= 1
 
     def complete(self, key: PopKey) -> int | None:
@@ -507,7 +575,7 @@ class Pops:
         if queue is None:
             return None
         self.recount_keyed(queue)
-        if not queue.checkpoints and not queue.order.held:
+        if not queue.checkpoints and not queue.order.is_active:
             del self._queues[key]
             self._unindex_attempt(key, queue)
         return queue.progress
@@ -522,7 +590,7 @@ class Pops:
         """Remove all of a queue's in-flight messages. This invalidates their handles."""
         queue = self._queues.pop(key, None)
         if queue is not None:
-            self.count -= len(queue.checkpoints) + bool(queue.order.held)
+            self.count -= len(queue.checkpoints) + queue.order.is_active
             self.keyed_messages -= queue.counted_keyed
             self._unindex_attempt(key, queue)
 
@@ -557,7 +625,7 @@ class Pops:
         `excuses` applies `OrderedQueue.excuse_successors`, which older feature levels lack.
         """
         queue = self._queues[key]
-        self.count -= len(queue.checkpoints) + bool(queue.order.held)
+        self.count -= len(queue.checkpoints) + queue.order.is_active
         for handle, checkpoint in list(queue.checkpoints.items()):
             for offset in checkpoint.in_flight():
                 if offset < first:
@@ -568,7 +636,12 @@ class Pops:
             queue.order.remove(offset)
             queue.in_flight -= 1
         queue.next_offset = max(queue.next_offset, first)
-        self.count += len(queue.checkpoints) + bool(queue.order.held)
+        queue.order.deferred = {
+            deferred_key: max(offset, first)
+            for deferred_key, offset in queue.order.deferred.items()
+            if first < queue.next_offset
+        }
+        self.count += len(queue.checkpoints) + queue.order.is_active
 
     def keys_of_group(self, group: str) -> list[PopKey]:
         """Return the queues from which a consumer group has messages in flight."""
@@ -588,64 +661,11 @@ class Pops:
         for key in self._queues.keys_with(0, group):
             self.drop(key)
 
-    def state(self) -> Primitives:
-        """Return one row of primitives per queue, with its checkpoints and ordered messages."""
-        return [
-            [
-                *key,
-                queue.next_offset,
-                [
-                    [
-                        *handle,
-                        checkpoint.until_ms,
-                        checkpoint.pending,
-                        [list(run) for run in offsets_to_runs(checkpoint.offsets)],
-                    ]
-                    for handle, checkpoint in sorted(queue.checkpoints.items(), key=_handle)
-                ],
-                queue.order.attempt_id,
-                [
-                    [offset, message.pop_ms, message.until_ms, message.count]
-                    for offset, message in queue.order.held.items()
-                ],
-            ]
-            for key, queue in sorted(self._queues.items(), key=_key)
-        ]
-
-    def suspensions(self) -> list[Suspension]:
-        """Return the suspended messages in sorted order."""
-        rows: list[Suspension] = []
-        for key, queue in self._queues.items():
-            rows += [
-                Suspension(*key, *handle)
-                for handle, checkpoint in queue.checkpoints.items()
-                if checkpoint.suspended
-            ]
-            rows += [
-                Suspension(*key, offset, message.pop_ms)
-                for offset, message in queue.order.held.items()
-                if message.suspended and message.pop_ms != NEVER_POPPED
-            ]
-        return sorted(rows)
-
-    def key_rows(self) -> list[Primitives]:
-        """Return the fields of a `KeyRow` for each key that has admitted messages, sorted."""
-        return sorted(
-            (
-                *key,
-                message_key,
-                sequence.attempt_id,
-                [(offset, message.first_offset) for offset, message in sequence.held.items()],
-            )
-            for key, queue in self._queues.items()
-            for message_key, sequence in queue.order.by_key.items()
-        )
-
     def restore(self, key: PopKey, queue: PopQueue) -> None:
         """Restore one queue from a snapshot."""
         self._queues[key] = queue
         self._index_attempt(key, queue)
-        self.count += len(queue.checkpoints) + bool(queue.order.held)
+        self.count += len(queue.checkpoints) + queue.order.is_active
 
     def _take_over(
         self, key: PopKey, queue: PopQueue, claim: Claim, stamped_ms: int, invisible_ms: int
@@ -660,20 +680,16 @@ class Pops:
         for offset in offsets:
             queue.order.remove(offset)
         queue.in_flight -= len(offsets)
-        self.count += bool(messages)
+        self.count += queue.order.is_active
         checkpoint = Checkpoint(offsets, (1 << len(offsets)) - 1, stamped_ms + invisible_ms)
         queue.add((offsets[0], stamped_ms), checkpoint)
         return ()
 
     @staticmethod
     def _may_take_over(queue: PopQueue, offsets: Sequence[int], stamped_ms: int) -> bool:
-        messages = queue.order.held
-        return queue.order.blocked_until_ms() <= stamped_ms and next(iter(messages)) == offsets[0]
-
-
-def _handle(item: tuple[Handle, Checkpoint]) -> Handle:
-    return item[0]
-
-
-def _key(item: tuple[PopKey, PopQueue]) -> PopKey:
-    return item[0]
+        order = queue.order
+        return (
+            order.blocked_until_ms() <= stamped_ms
+            and next(iter(order.held), None) == offsets[0]
+            and order.precedes_deferred(offsets[-1])
+        )

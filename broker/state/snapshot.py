@@ -29,6 +29,7 @@ from attrs import define, field, frozen
 from dledger_py.broker.state.cbor import Primitives, decode, encode
 from dledger_py.broker.state.errors import MalformedCommand, SnapshotRefused
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.snapshot_rows import check_pops
 from dledger_py.broker.state.snapshot_sections import SECTIONS, SectionKind
 
 MAGIC: Final = b"DLEDGMS\0"
@@ -141,6 +142,7 @@ def restore_snapshot(data: bytes | bytearray | memoryview) -> tuple[ReplicatedSt
                 _check_end(decode(body), offset, len(view) - SECTION.size - len(body))
                 if restorer.kind is SectionKind.END:
                     raise MalformedCommand("the snapshot does not start with a COUNTERS section")
+                check_pops(restorer.machine)
                 return restorer.machine, at
             restorer.add(kind, decode(body))
         except MalformedCommand as error:

@@ -18,13 +18,12 @@ from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
+from dledger_py.broker.state.pop_rows import DeferredRow, KeyRow, Mark, Suspension
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Checkpoint,
-    KeyRow,
     PopQueue,
     Run,
-    Suspension,
     count_offsets,
     runs_to_offsets,
 )
@@ -215,18 +214,28 @@ def restore_pops(tables: Tables, row: PopRow) -> None:
     for message in queue.order.held.values():
         message.suspended = message.pop_ms == NEVER_POPPED
     queue.in_flight += len(queue.order.held)
-    if not queue.in_flight or list(queue.order.held) != sorted(queue.order.held):
+    if list(queue.order.held) != sorted(queue.order.held):
         raise MalformedCommand(
             f"the snapshot's list of in-flight messages for topic {row.topic!r}, queue "
-            f"{row.queue_id} is empty or not sorted by offset"
-        )
-    # The offsets in lite topics are restored later.
-    if not split_lite_queue_name(row.topic) and tables.offsets.get(*key) != queue.progress:
-        raise MalformedCommand(
-            f"first in-flight offset {queue.progress} does not match the group's offset (topic "
-            f"{row.topic!r}, queue {row.queue_id})"
+            f"{row.queue_id} is not sorted by offset"
         )
     tables.pops.restore(key, queue)
+
+
+def check_pops(tables: Tables) -> None:
+    """Check the in-flight messages, once all sections have been restored."""
+    for key, queue in tables.pops.queues():
+        _group, topic, queue_id = key
+        if not queue.in_flight and not queue.order.deferred:
+            raise MalformedCommand(
+                f"the snapshot's list of in-flight messages for topic {topic!r}, queue {queue_id} "
+                "is empty"
+            )
+        if not split_lite_queue_name(topic) and tables.offsets.get(*key) != queue.progress:
+            raise MalformedCommand(
+                f"first in-flight offset {queue.progress} does not match the group's offset (topic "
+                f"{topic!r}, queue {queue_id})"
+            )
 
 
 def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
@@ -251,6 +260,29 @@ def restore_suspension(tables: Tables, row: Suspension) -> None:
             f"suspended message is not in flight (topic {row.topic!r}, offset {row.offset})"
         )
     message.suspended = True
+
+
+def restore_mark(tables: Tables, row: Mark) -> None:
+    queue = tables.pops.get((row.group, row.topic, row.queue_id)) or PopQueue(row.offset)
+    handle = (row.offset, row.pop_ms)
+    if (checkpoint := queue.checkpoints.get(handle)) is not None:
+        checkpoint.deaths = row.deaths
+        if row.failed:
+            queue.failed.add(handle)
+    elif (message := queue.order.held.get(row.offset)) is not None:
+        message.failed, message.deaths = row.failed, row.deaths
+    else:
+        raise MalformedCommand(
+            f"marked message is not in flight (topic {row.topic!r}, offset {row.offset})"
+        )
+
+
+def restore_deferred(tables: Tables, row: DeferredRow) -> None:
+    queue = tables.pops.get(row[:3])
+    if queue is None or not row[3]:
+        raise MalformedCommand(f"invalid deferred message groups for topic {row[1]!r}")
+    tables.pops.count += not queue.order.is_active
+    queue.order.deferred = dict(row[3])
 
 
 def restore_key(tables: Tables, row: KeyRow) -> None:

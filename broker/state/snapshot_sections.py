@@ -23,17 +23,13 @@ from typing import Any, Final
 from attrs import frozen
 
 from dledger_py.access.users import User
-from dledger_py.broker.state import snapshot_rows
+from dledger_py.broker.state import pop_rows, snapshot_rows
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.lite_subscriptions import SubscriptionRow, subscription_rows
 from dledger_py.broker.state.lite_topics import ParentRow
 from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
-from dledger_py.broker.state.pops import (
-    KeyRow,
-    Suspension,
-)
 from dledger_py.broker.state.quotas import UserQuotaRow
 from dledger_py.broker.state.recalls import split_into_sections
 from dledger_py.broker.state.subscribers import SubscriberRow
@@ -86,6 +82,8 @@ class SectionKind(IntEnum):
     MOVED_AHEAD = 32
     LOG_LOSSES = 33
     GAPS = 34
+    DEFERRED_KEYS = 35
+    POP_MARKS = 36
 
 
 @frozen(kw_only=True)
@@ -250,7 +248,7 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
     ),
     SectionKind.POPS: _table_section(
         snapshot_rows.PopRow,
-        lambda tables: tables.pops.state(),
+        lambda tables: pop_rows.pop_rows(tables.pops),
         snapshot_rows.restore_pops,
         key=itemgetter(0, 1, 2),
     ),
@@ -282,14 +280,14 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         User, lambda tables: tuple(tables.users), lambda tables, user: tables.users.put(user)
     ),
     SectionKind.SUSPENSIONS: _table_section(
-        Suspension,
-        lambda tables: tables.pops.suspensions(),
+        pop_rows.Suspension,
+        lambda tables: pop_rows.suspensions(tables.pops),
         snapshot_rows.restore_suspension,
         key=tuple,
     ),
     SectionKind.POP_KEYS: _table_section(
-        KeyRow,
-        lambda tables: tables.pops.key_rows(),
+        pop_rows.KeyRow,
+        lambda tables: pop_rows.key_rows(tables.pops),
         snapshot_rows.restore_key,
         key=itemgetter(0, 1, 2, 3),
     ),
@@ -372,6 +370,18 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.queues.gap_rows(),
         snapshot_rows.restore_gaps,
         key=itemgetter(0, 1),
+    ),
+    SectionKind.DEFERRED_KEYS: _table_section(
+        pop_rows.DeferredRow,
+        lambda tables: pop_rows.deferred_rows(tables.pops),
+        snapshot_rows.restore_deferred,
+        key=itemgetter(0, 1, 2),
+    ),
+    SectionKind.POP_MARKS: _table_section(
+        pop_rows.Mark,
+        lambda tables: pop_rows.marks(tables.pops),
+        snapshot_rows.restore_mark,
+        key=tuple,
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

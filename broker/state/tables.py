@@ -11,7 +11,7 @@ import hashlib
 from attrs import define, field, fields
 
 from dledger_py.access.users import User, Users
-from dledger_py.broker.state import names
+from dledger_py.broker.state import names, pop_rows
 from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.config_tables import DataVersion
@@ -171,13 +171,15 @@ class Tables:
             self.declined_puts.state(),
             self.resets.state(),
             self.transactions.state(),
-            self.pops.state(),
+            pop_rows.pop_rows(self.pops),
             self.request_modes.state(),
             self.deletions.state(),
             self.feature_level.number,
             *map(_USER.to_primitives, self.users),
-            *map(list, self.pops.suspensions()),
-            *self.pops.key_rows(),
+            *map(list, pop_rows.suspensions(self.pops)),
+            *pop_rows.key_rows(self.pops),
+            *map(list, pop_rows.marks(self.pops)),
+            *pop_rows.deferred_rows(self.pops),
             *self.lite_topics.state(),
             *self.lite_subscriptions.state(),
             *self.archive.state(),

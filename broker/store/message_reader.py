@@ -13,6 +13,7 @@ import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from collections.abc import Set as AbstractSet
+from contextlib import suppress
 from itertools import accumulate, pairwise
 from typing import Final, Protocol
 
@@ -46,6 +47,8 @@ READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits a single read, including it
 SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response rarely needs more.
 # The maximum number of record bytes that one pull examines. Checking them takes 1 ms.
 SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
+COUNT_BYTES_MAX: Final = 32 * BYTES_MAX  # Reading this much from the page cache takes 3 ms.
+READ_COST_BYTES: Final = 16 * 1024  # A read takes as long as copying this much.
 
 _SIZE = struct.Struct(">i")
 _unpack_location = UNIT_LOCATION.unpack_from  # (log position, size)
@@ -191,6 +194,27 @@ class MessageReader:
         """
         for view, start, _position, size in self._records(units, expected, BYTES_MAX, nowait):
             yield properties.decode(properties_of(view, start, size))
+
+    def count_leading(self, units: Units, name: str, values: set[bytes]) -> int:
+        """Count the leading units whose property `name` has one of these values, without blocking.
+
+        A missing property has the empty value. The count ends early at records that are not in the
+        page cache, and after `COUNT_BYTES_MAX`.
+        """
+        count, batch_size, remaining_bytes = 0, SELECT_UNITS, COUNT_BYTES_MAX
+        with suppress(BlockingIOError):
+            while units.chunks is None and count < len(units.offsets) and remaining_bytes > 0:
+                batch = range(count, min(count + batch_size, len(units.offsets)))
+                for start, length, numbers in _plan_reads(
+                    units.data, batch, len(batch), READ_BYTES_MAX
+                ):
+                    buffer = self.log.read_bytes(start, length, nowait=True)
+                    count += _count_leading(buffer, units.data, numbers, name, values)
+                    remaining_bytes -= length + READ_COST_BYTES
+                    if count <= numbers[-1] or remaining_bytes <= 0:
+                        return count
+                batch_size *= 4
+        return count
 
     def _records(
         self, units: Units, messages_max: int, bytes_max: int, nowait: bool
@@ -441,6 +465,26 @@ def _extract_records(
                 view[total : total + size] = view[buffer_offset : buffer_offset + size]
             total += size
     return total
+
+
+def _count_leading(
+    buffer: bytearray, units: bytes, numbers: Sequence[int], name: str, values: set[bytes]
+) -> int:
+    """Count the leading records in a buffer whose property has one of these values."""
+    if native.compiled and (
+        count := native.compiled.count_leading(buffer, units, numbers, f"{name}\1".encode(), values)
+    ):
+        return count
+    start, _size = _unpack_location(units, numbers[0] * UNIT.size)
+    with memoryview(buffer) as view:
+        for count, number in enumerate(numbers):
+            position, size = _unpack_location(units, number * UNIT.size)
+            if not is_intact(view, position - start, size):
+                raise _corruption_error(position, size, buffer, position - start)
+            value = properties.find(properties_of(view, position - start, size), name)
+            if (value or "").encode() not in values:
+                return count
+    return len(numbers)
 
 
 def _plan_reads(

@@ -1,7 +1,7 @@
 """Determines how far a consumer group has processed the stored messages."""
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.pop.keyed_selection import key_of
+from dledger_py.broker.pop.key_scan import key_of
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedState
 from dledger_py.broker.state.pops import Checkpoint, PopQueue
 from dledger_py.client.messages import Message
@@ -57,7 +57,8 @@ class ConsumerProgress:
         pop_queue, offset = self._locate(copy)
         if pop_queue is not None:
             is_unfinished = offset in pop_queue.order.held or self.in_flight(copy) is not None
-            return offset < pop_queue.next_offset and not is_unfinished
+            end = pop_queue.order.deferred.get(key_of(copy.properties), pop_queue.next_offset)
+            return offset < end and not is_unfinished
         if (position := self._lite_position(copy)) is not None:
             return offset < self._journal.lite_offsets.get((self.group, *position.queue), 0)
         offsets = [activity.positions.get(copy.queue) for activity in self.activities]

@@ -139,6 +139,17 @@ class HotPath(Protocol):
     ) -> int | None:
         """Extract the records from a buffer, like `message_reader._extract_records`. (pulls.c)"""
 
+    def count_leading(
+        self,
+        buffer: bytearray,
+        units: bytes,
+        numbers: Sequence[int],
+        key: bytes,
+        values: set[bytes],
+        /,
+    ) -> int | None:
+        """Count records by a property, like `message_reader._count_leading`. (pulls.c)"""
+
     def copy_records(
         self, buffer: bytearray, start: int, units: bytes, first_offset: int, /
     ) -> bytes | None:

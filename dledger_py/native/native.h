@@ -181,4 +181,4 @@ Function read_sends, render_answers, encode_batch, encode_put_messages, apply_pu
     copy_due_records, parse_half, committed_record, append_units, plan_reads, extract_records,
     encode_received_message, split_call_frames, decode_headers, read_grpc_send, encode_integers,
     decode_integers, walk_entries, add_identities, survey_apache_records, copy_apache_records,
-    copy_records, index_records, sort_numbers;
+    copy_records, index_records, sort_numbers, count_leading;

@@ -127,6 +127,52 @@ PyObject *extract_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     return outcome == DONE ? PyLong_FromSsize_t(total) : result_of(outcome, NULL);
 }
 
+/* Check whether the value is in the set. A run of equal values needs only one lookup. */
+static int is_listed(Span value, PyObject *values, Span *listed) {
+    if (listed->at && equals(value, *listed))
+        return 1;
+    PyObject *bytes = PyBytes_FromStringAndSize(value.at, value.size);
+    int found = bytes ? PySet_Contains(values, bytes) : -1;
+    Py_XDECREF(bytes);
+    *listed = value;
+    return found;
+}
+
+/* The log's own checksums cover the properties, so the CRCs of the bodies are not checked. */
+PyObject *count_leading(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    Py_buffer buffer;
+    Span units, key, listed = {NULL, 0};
+    PyObject *numbers, *values;
+    if (!PyArg_ParseTuple(arguments, "y*y#Oy#O", &buffer, &units.at, &units.size, &numbers, &key.at,
+                          &key.size, &values))
+        return NULL;
+    Wanted *all;
+    Py_ssize_t count, leading = 0;
+    Outcome outcome = read_units(units, numbers, &all, &count);
+    for (; outcome == DONE && leading < count; leading++) {
+        long long start = all[leading].position - all[0].position;
+        if (!key.size || start < 0 || start + all[leading].size > buffer.len) {
+            outcome = DECLINED;
+            break;
+        }
+        Span rest = {(char *)buffer.buf + start, all[leading].size}, value;
+        Record record;
+        if (!take_record(&rest, &record) || rest.size ||
+            !find_property(record.properties, key, &value)) {
+            outcome = DECLINED;
+            break;
+        }
+        int found = is_listed(value, values, &listed);
+        if (found <= 0) {
+            outcome = found ? FAILED : DONE;
+            break;
+        }
+    }
+    PyMem_Free(all);
+    PyBuffer_Release(&buffer);
+    return outcome == DONE ? PyLong_FromSsize_t(leading) : result_of(outcome, NULL);
+}
+
 /* Like `extract_records` for all units, but leave the buffer, which starts at `start`, intact. */
 PyObject *copy_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer buffer;

@@ -10,8 +10,10 @@ every limit. Each byte limit is capped at the connection's share of the free mem
 hold even if one read contains many small requests with large responses.
 """
 
+import socket
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Any, Final, Protocol
 
 import structlog
@@ -23,6 +25,7 @@ from dledger_py.remoting.wire.frame import JSON, Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host, unpack_host
 from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.remoting.wire.schema import Request, encode
+from dledger_py.runtime import system
 from dledger_py.runtime.descriptors import ConnectionSlot
 from dledger_py.runtime.host import Socket
 
@@ -104,6 +107,11 @@ class ConnectionQuota:
         )
         self.outstanding_bytes = min(limits.outstanding_bytes_max, share_bytes)
         self.out_bytes = min(limits.out_bytes_max, share_bytes)
+
+
+PROBE_INTERVAL_S: Final = 5
+PEER_TIMEOUT_S: Final = 20
+"""How long the machine of a watched client may fail to acknowledge data or keepalive probes."""
 
 
 class ServerView(Protocol):
@@ -263,6 +271,19 @@ class InboundConnection:
             callback()
         else:
             self._close_callbacks.append(callback)
+
+    def watch_peer(self) -> None:
+        """Close the connection soon if the client's machine stops responding."""
+        options = (
+            (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+            (socket.IPPROTO_TCP, system.TCP_KEEPIDLE, PROBE_INTERVAL_S),
+            (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S),
+            (socket.IPPROTO_TCP, system.TCP_USER_TIMEOUT, PEER_TIMEOUT_S * 1000),
+        )
+        for level, option, value in options:
+            if option is not None and not self.is_local:
+                with suppress(OSError):  # The connection has closed.
+                    self.socket.setsockopt(level, option, value)
 
     def mark_authenticated(self) -> None:
         """Exempt the connection from the limits on unauthenticated connections."""

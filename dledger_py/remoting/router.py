@@ -124,6 +124,9 @@ class Connection(Protocol):
     def on_close(self, callback: Callable[[], None]) -> None:
         """Call *callback* once when the connection closes, or immediately if it has closed."""
 
+    def watch_peer(self) -> None:
+        """Close the connection soon if the client's machine stops responding."""
+
     def mark_authenticated(self) -> None:
         """Exempt the connection from the limits on unauthenticated connections."""
 

@@ -23,10 +23,13 @@ from dledger_py.broker.state.feature_level import (
     KEYED_POPS,
     LOST_CHUNKS,
     TRIMMED_ATTEMPTS,
+    WORK_QUEUES,
 )
 from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
+    Change,
     Claim,
+    DeferringClaim,
     KeyedClaim,
     PopKey,
     Run,
@@ -94,8 +97,8 @@ class HandleChange(NamedTuple):
     """The new invisible time, measured from the command's timestamp."""
 
 
-class ExpiredPop(NamedTuple):
-    """A handle whose messages become due for redelivery immediately."""
+class PopHandle(NamedTuple):
+    """A handle, with the queue that its messages belong to."""
 
     group: str
     topic: str
@@ -159,6 +162,20 @@ class PopKeyedMessages(PopMessages):
 
 
 @frozen(kw_only=True)
+class DeferringPop(KeyedPop):
+    """A keyed pop that can also defer and refill keys."""
+
+    claims: tuple[DeferringClaim, ...]
+
+
+@frozen(kw_only=True)
+class PopDeferringMessages(PopMessages):
+    """Like `PopKeyedMessages`, but with deferred keys. This requires feature level 7."""
+
+    pops: tuple[DeferringPop, ...]
+
+
+@frozen(kw_only=True)
 class AcknowledgeMessages:
     """Acknowledge in-flight messages, and then change the invisible time of other messages."""
 
@@ -175,7 +192,7 @@ class AcknowledgeMessages:
                 previous_states[key] = _state_before(tables, key)
             acked += tables.pops.ack(key, handle, _acknowledged_offsets(ack.runs))
         changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, suspended=False
+            tables, self.changes, self.stamped_ms, previous_states, Change.UNSPECIFIED
         )
         return Applied(
             Completed(acked=acked, changed=changed), _complete_all(tables, previous_states)
@@ -192,11 +209,68 @@ class SuspendMessages:
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[PopKey, _StateBefore] = {}
         # Older snapshot versions cannot store suspensions.
-        suspended = tables.feature_level.has(EXACT_ATTEMPTS)
+        reason = (
+            Change.SUSPENSION if tables.feature_level.has(EXACT_ATTEMPTS) else Change.UNSPECIFIED
+        )
         changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, suspended=suspended
+            tables, self.changes, self.stamped_ms, previous_states, reason
         )
         return Applied(Completed(acked=0, changed=changed), _complete_all(tables, previous_states))
+
+
+@frozen(kw_only=True)
+class FailMessages:
+    """Start the retry delay of messages that have failed. This requires feature level 7."""
+
+    stamped_ms: int
+    changes: tuple[HandleChange, ...]
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        previous_states: dict[PopKey, _StateBefore] = {}
+        reason = Change.FAILURE if tables.feature_level.has(WORK_QUEUES) else Change.UNSPECIFIED
+        changed = _change_invisible_times(
+            tables, self.changes, self.stamped_ms, previous_states, reason
+        )
+        effects = _complete_all(tables, previous_states)
+        for key in previous_states:
+            if (queue := tables.pops.get(key)) and tables.pops.has_too_many_failed(queue):
+                effects.append(DueTimeAdvanced(*key))
+        return Applied(Completed(acked=0, changed=changed), effects)
+
+
+@frozen(kw_only=True)
+class ExtendPops:
+    """Renew leases without changing their handles. This requires feature level 7.
+
+    The leader proposes this command for a consumer that is connected, but too busy to renew them.
+    """
+
+    stamped_ms: int
+    invisible_ms: int
+    pops: tuple[PopHandle, ...]
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        for pop in self.pops:
+            if (queue := tables.pops.get(pop[:3])) is not None:
+                queue.extend(pop[3:], self.stamped_ms + self.invisible_ms)
+        return Applied(Done(changed=True))
+
+
+@frozen(kw_only=True)
+class InterruptPops:
+    """Record that the consumer of these pops may have died. This requires feature level 7.
+
+    The leases and handles stay valid, in case the consumer has only lost its connection.
+    """
+
+    stamped_ms: int
+    pops: tuple[PopHandle, ...]
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        for pop in self.pops if tables.feature_level.has(WORK_QUEUES) else ():
+            if (queue := tables.pops.get(pop[:3])) is not None:
+                queue.interrupt(pop[3:])
+        return Applied(Done(changed=True))
 
 
 @frozen(kw_only=True)
@@ -207,7 +281,7 @@ class ExpirePops:
     """
 
     stamped_ms: int
-    pops: tuple[ExpiredPop, ...]
+    pops: tuple[PopHandle, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[PopKey, _StateBefore] = {}
@@ -237,6 +311,8 @@ _DUE: Final = converter(DueMessages)
 @frozen(kw_only=True)
 class RedeliverMessages:
     """Move messages that were not acknowledged in time to their retry topic.
+
+    A message that has failed can move before it is due, and then waits in the timer wheel.
 
     A consumer may acknowledge one of the messages or change its invisible time while this command
     is pending. In that case, the command has no effect, and the leader proposes a new one for the
@@ -277,7 +353,8 @@ class RedeliverMessages:
             mask = pending if pending > 0 and tables.feature_level.has(LOST_CHUNKS) else -1
             if checkpoint is None or checkpoint.pending & mask != pending:
                 return "a message was acknowledged or changed after the redelivery was proposed"
-            if checkpoint.until_ms > due.stamped_ms:
+            assert queue is not None
+            if checkpoint.until_ms > due.stamped_ms and (first, pop_ms) not in queue.failed:
                 return "the invisible time of a message has not expired"
         for topic, queue_id in self.messages.queues:
             config = tables.topics.get(topic)
@@ -347,7 +424,7 @@ def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
     queue = tables.pops.get(key)
     if queue is None:
         return tables.progress(key)
-    return next(iter(queue.order.held), queue.next_offset)
+    return queue.order.first_offset(queue.next_offset)
 
 
 def next_admitted_offset(tables: Tables, key: PopKey) -> int | None:
@@ -373,7 +450,7 @@ _StateBefore = tuple[int | None, bool]
 
 def _state_before(tables: Tables, key: PopKey) -> _StateBefore:
     queue = tables.pops.get(key)
-    return (None, False) if queue is None else (queue.due_ms, bool(queue.order.held))
+    return (None, False) if queue is None else (queue.due_ms, queue.order.is_active)
 
 
 def _change_invisible_times(
@@ -381,8 +458,7 @@ def _change_invisible_times(
     changes: Sequence[HandleChange],
     stamped_ms: int,
     previous_states: dict[PopKey, _StateBefore],
-    *,
-    suspended: bool,
+    reason: Change,
 ) -> tuple[Reason | int, ...]:
     """Change invisible times and return the outcomes. Add each queue to `previous_states`."""
     outcomes = []
@@ -396,7 +472,7 @@ def _change_invisible_times(
                 change.offset,
                 stamped_ms=stamped_ms,
                 invisible_ms=change.invisible_ms,
-                suspended=suspended,
+                reason=reason,
             )
         )
     return tuple(outcomes)
@@ -461,6 +537,8 @@ def _pop(
     # A keyed pop first finishes the messages that were popped in order per queue.
     if isinstance(claim, KeyedClaim) and (queue is None or queue.order.allows_keyed_pops):
         if not tables.feature_level.has(KEYED_POPS) or not _is_well_formed_keyed(claim):
+            return Reason.INVALID_SETTING
+        if isinstance(claim, DeferringClaim) and not _is_well_formed_deferring(tables, claim):
             return Reason.INVALID_SETTING
         if not _continues(claim, next_admitted_offset(tables, key), offset_range):
             return Reason.OUTDATED
@@ -540,6 +618,23 @@ def _is_well_formed_keyed(claim: KeyedClaim) -> bool:
     )
     is_sorted = all(earlier < later for earlier, later in pairwise(bounds))
     return is_sorted and claim.first_offset >= 0 and _are_ascending(claim.runs, 0)
+
+
+def _is_well_formed_deferring(tables: Tables, claim: DeferringClaim) -> bool:
+    refilled = [offset for refill in claim.refills for offset in refill.offsets]
+    return (
+        tables.feature_level.has(WORK_QUEUES)
+        and all(claim.first_offset <= offset < claim.next_offset for offset, _key in claim.passed)
+        and len({refill.key for refill in claim.refills}) == len(claim.refills)
+        and len(set(refilled)) == len(refilled)
+        and all(
+            earlier < later
+            for refill in claim.refills
+            for earlier, later in pairwise(
+                (refill.first_offset - 1, *refill.offsets, refill.next_offset)
+            )
+        )
+    )
 
 
 def _acknowledged_offsets(runs: tuple[Run, ...]) -> Sequence[int]:

@@ -17,6 +17,7 @@ RANKING_LENGTH: Final = 20
 ATTRIBUTE_HINTS: Final = {
     keys.ORDER_SCOPE: "queue (default) or message_group",
     keys.PRIORITY_FACTOR: "0 to 100 (default)",
+    keys.PRIORITY_RETRIES: "keep (default) or last",
     keys.LITE_PARENT: "the parent topic, which makes this a lite group",
     keys.LITE_MODEL: "Shared (default) or Exclusive",
     keys.LITE_CLIENT_QUOTA: f"lite topics per client (default {keys.LITE_CLIENT_QUOTA_DEFAULT})",

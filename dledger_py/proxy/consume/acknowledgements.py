@@ -130,12 +130,16 @@ class AckMessageHandler:
         try:
             topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
             invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=0)
+            # A push consumer leaves renewals to the proxy, so it changes the time only to retry.
+            is_retry = self.renewals.has(
+                caller, decode_receipt(request.receipt_handle, group=group, topic=topic)
+            )
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
             # Use the renewable form of the handle, so that the request can be retried. A successful
             # attempt invalidates the original handle, even if the response is lost.
             receipt = await receipt.renewable().change(
-                self.brokers, caller, invisible_ms, suspend=request.suspend
+                self.brokers, caller, invisible_ms, suspend=request.suspend, retry=is_retry
             )
         except Transient as error:  # Clients may store the handle even from an error response.
             return rpc.ChangeInvisibleDurationResponse(

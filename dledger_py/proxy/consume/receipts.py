@@ -125,11 +125,18 @@ class ReceiptHandle:
         return fields
 
     async def change(
-        self, brokers: Brokers, caller: Caller, invisible_ms: int, *, suspend: bool = False
+        self,
+        brokers: Brokers,
+        caller: Caller,
+        invisible_ms: int,
+        *,
+        suspend: bool = False,
+        retry: bool = False,
     ) -> "ReceiptHandle":
         """Keep the message invisible for `invisible_ms` from now, and return its new handle.
 
-        If `suspend` is set, this delivery does not count as an attempt.
+        If `suspend` is set, this delivery does not count as an attempt. If `retry` is set, the
+        consumer has finished with the message, and the time is a retry delay.
         """
         handle = self.handle
         request = ChangeInvisibleTime(
@@ -140,6 +147,7 @@ class ReceiptHandle:
             offset=handle.offset,
             invisible_time=invisible_ms,
             suspend=suspend,
+            retry=True if retry else None,
             lite_topic=self.lite_topic,
         )
         try:

@@ -80,6 +80,11 @@ class Renewals:
             leases[receipt] = _Lease(now + RENEW_AFTER_S, now + LEASE_S_MAX)
         self.count += len(leases) - count_before
 
+    def has(self, caller: Caller, receipt: ReceiptHandle) -> bool:
+        """Check whether the proxy renews this message for the caller."""
+        consumer = self._consumers.get(caller.key)
+        return consumer is not None and receipt in consumer.leases
+
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
         """End a message's lease and return its latest handle, which the broker can find faster."""
         consumer = self._consumers.get(caller.key)

@@ -29,8 +29,6 @@ RETRY_TOPIC: Final = "RETRY_TOPIC"
 ORIGIN_MESSAGE_ID: Final = "ORIGIN_MESSAGE_ID"
 RESEND_KEYS: Final = "RESEND_KEYS"
 """The keys that link a resent copy to its dead letter. This property is an extension.
-CONSUMER_DEATHS: Final = "CONSUMER_DEATHS"
-"""How many consumers in a row have died while they held the message. This is an extension."""
 
 The name must end in `KEYS`, because that makes the key index include the property's words.
 """
@@ -62,6 +60,8 @@ LITE_TOPIC: Final = "__LITE_TOPIC"
 MULTI_DISPATCH: Final = "INNER_MULTI_DISPATCH"
 MULTI_QUEUE_OFFSET: Final = "INNER_MULTI_QUEUE_OFFSET"
 DEAD_LETTER_REASON: Final = "DEAD_LETTER_REASON"  # This property is an extension.
+CONSUMER_DEATHS: Final = "CONSUMER_DEATHS"
+"""How many consumers in a row have died while they held the message. This is an extension."""
 
 # A record stores the length of its properties as a signed 16-bit number.
 PROPERTIES_SIZE_MAX: Final = 32767

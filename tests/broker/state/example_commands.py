@@ -35,11 +35,11 @@ from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
     DueMessages,
-    ExpiredPop,
     ExpirePops,
     HandleChange,
     KeyedPop,
     Pop,
+    PopHandle,
     PopKeyedMessages,
     PopMessages,
     SetRequestMode,
@@ -210,7 +210,7 @@ EXAMPLES: dict[str, Command] = {
     ),
     "23-raise-feature-level": RaiseFeatureLevel(stamped_ms=1_700_000_000_000, level=2),
     "24-expire-pops": ExpirePops(
-        stamped_ms=1_700_000_000_000, pops=(ExpiredPop("shop", "orders", 3, 0, 1_700_000_000_000),)
+        stamped_ms=1_700_000_000_000, pops=(PopHandle("shop", "orders", 3, 0, 1_700_000_000_000),)
     ),
     "30-suspend-messages": SuspendMessages(
         stamped_ms=1_700_000_002_000,
@@ -490,7 +490,7 @@ _pops = st.one_of(
     st.builds(
         ExpirePops,
         stamped_ms=_soon,
-        pops=st.lists(st.builds(ExpiredPop, *_handled), max_size=3).map(tuple),
+        pops=st.lists(st.builds(PopHandle, *_handled), max_size=3).map(tuple),
     ),
     st.builds(
         SetRequestMode,

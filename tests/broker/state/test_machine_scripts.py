@@ -32,10 +32,10 @@ from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
     DueMessages,
-    ExpiredPop,
     ExpirePops,
     HandleChange,
     Pop,
+    PopHandle,
     PopMessages,
     SetRequestMode,
     encode_redelivery,
@@ -342,7 +342,7 @@ class ScriptRunner:
         pops = []
         for word in words:
             queue, _, handle = word.partition("@")
-            pops.append(ExpiredPop(*_pop_key(group, queue), *_handle(handle)))
+            pops.append(PopHandle(*_pop_key(group, queue), *_handle(handle)))
         yield from self.apply(ExpirePops(stamped_ms=self.stamped_ms, pops=tuple(pops)))
 
     def _complete(self, command: AcknowledgeMessages) -> Iterator[str]:

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.access.users import Users
-from dledger_py.broker.state import snapshot, snapshot_sections
+from dledger_py.broker.state import pop_rows, snapshot, snapshot_sections
 from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.cbor import encode
 from dledger_py.broker.state.codec import encode_command
@@ -279,7 +279,7 @@ def test_the_example_has_rows_in_every_section_from_level_4_on() -> None:
 def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
     restored, _at = restore_snapshot(encode_snapshot(example(), AT))
 
-    assert [("shop", "orders", 3, 1, 1_700_000_002_000)] == restored.pops.suspensions()
+    assert [("shop", "orders", 3, 1, 1_700_000_002_000)] == pop_rows.suspensions(restored.pops)
 
 
 def test_every_field_of_the_state_is_in_the_snapshot() -> None:

@@ -1,0 +1,132 @@
+"""Converts the table of in-flight messages into the rows of a snapshot.
+
+See also: `snapshot_rows` restores the rows.
+"""
+
+from operator import itemgetter
+from typing import NamedTuple
+
+from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.ordered_pops import NEVER_POPPED
+from dledger_py.broker.state.pops import Pops, offsets_to_runs
+
+DeferredRow = tuple[str, str, int, tuple[tuple[int, int], ...]]
+"""(group, topic, queue id, the (key, offset) of each deferred key)."""
+
+
+class Mark(NamedTuple):
+    """A delivery that has failed, or whose consumers have died, as stored in a snapshot."""
+
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+    pop_ms: int
+    """The timestamp of the handle."""
+    failed: bool
+    deaths: int
+
+
+class Suspension(NamedTuple):
+    """A message whose latest delivery does not count as an attempt."""
+
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+    pop_ms: int
+    """The timestamp of the handle."""
+
+
+class KeyRow(NamedTuple):
+    """The admitted messages of one key, as stored in a snapshot."""
+
+    group: str
+    topic: str
+    queue_id: int
+    key: int
+    attempt_id: str
+    messages: tuple[tuple[int, int | None], ...]
+    """The offset of each message, and the first offset of its handle."""
+
+
+def pop_rows(pops: Pops) -> Primitives:
+    """Return one row of primitives per queue, with its checkpoints and ordered messages."""
+    return [
+        [
+            *key,
+            queue.next_offset,
+            [
+                [
+                    *handle,
+                    checkpoint.until_ms,
+                    checkpoint.pending,
+                    [list(run) for run in offsets_to_runs(checkpoint.offsets)],
+                ]
+                for handle, checkpoint in sorted(queue.checkpoints.items(), key=itemgetter(0))
+            ],
+            queue.order.attempt_id,
+            [
+                [offset, message.pop_ms, message.until_ms, message.count]
+                for offset, message in queue.order.held.items()
+            ],
+        ]
+        for key, queue in sorted(pops.queues(), key=itemgetter(0))
+    ]
+
+
+def suspensions(pops: Pops) -> list[Suspension]:
+    """Return the suspended messages in sorted order."""
+    rows: list[Suspension] = []
+    for key, queue in pops.queues():
+        rows += [
+            Suspension(*key, *handle)
+            for handle, checkpoint in queue.checkpoints.items()
+            if checkpoint.suspended
+        ]
+        rows += [
+            Suspension(*key, offset, message.pop_ms)
+            for offset, message in queue.order.held.items()
+            if message.suspended and message.pop_ms != NEVER_POPPED
+        ]
+    return sorted(rows)
+
+
+def key_rows(pops: Pops) -> list[Primitives]:
+    """Return the fields of a `KeyRow` for each key that has admitted messages, sorted."""
+    return sorted(
+        (
+            *key,
+            message_key,
+            sequence.attempt_id,
+            [(offset, message.first_offset) for offset, message in sequence.held.items()],
+        )
+        for key, queue in pops.queues()
+        for message_key, sequence in queue.order.by_key.items()
+    )
+
+
+def marks(pops: Pops) -> list[Mark]:
+    """Return the deliveries that have failed or were interrupted, in sorted order."""
+    rows: list[Mark] = []
+    for key, queue in pops.queues():
+        rows += [
+            Mark(*key, *handle, handle in queue.failed, checkpoint.deaths)
+            for handle, checkpoint in queue.checkpoints.items()
+            if checkpoint.deaths or handle in queue.failed
+        ]
+        rows += [
+            Mark(*key, offset, message.pop_ms, message.failed, message.deaths)
+            for offset, message in queue.order.held.items()
+            if message.deaths or message.failed
+        ]
+    return sorted(rows)
+
+
+def deferred_rows(pops: Pops) -> list[DeferredRow]:
+    """Return one row for each queue that has deferred keys, in sorted order."""
+    return sorted(
+        (*key, tuple(sorted(queue.order.deferred.items())))
+        for key, queue in pops.queues()
+        if queue.order.deferred
+    )
