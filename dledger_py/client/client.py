@@ -44,7 +44,7 @@ from dledger_py.client.produce.message_types import with_message_type
 from dledger_py.client.produce.producer import Producer, Sender
 from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
-from dledger_py.client.produce.topic_creation import MessageType, create_topic
+from dledger_py.client.produce.topic_creation import MessageType, create_topic, ensure_topic
 from dledger_py.client.produce.unique_ids import UniqueIds
 from dledger_py.client.pull import Puller, PullResult
 from dledger_py.client.queues import Queue
@@ -269,6 +269,14 @@ class Client:
         exist on the other broker groups.
         """
         await create_topic(self._services, checked_topic(topic), queues, message_type)
+
+    async def ensure_topic(self, topic: str, *, queues: int, message_type: MessageType) -> None:
+        """Create *topic*, or give it the type *message_type* and at least *queues* queues.
+
+        An existing topic keeps its messages and its other settings. The errors are the same as for
+        `create_topic`.
+        """
+        await ensure_topic(self._services, checked_topic(topic), queues, message_type)
 
     async def send_batch(
         self,

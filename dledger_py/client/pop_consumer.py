@@ -217,6 +217,30 @@ class PopConsumer:
             del self._receivers[receiver]
             self._wake_receivers()  # This task may have been cancelled after it was woken.
 
+    def receive_nowait(self) -> Message | None:
+        """Return the next message if one is ready, and None otherwise or after `stop`."""
+        return None if self._stopping and self._failure is None else self._next_message()
+
+    async def wait_ready(self) -> None:
+        """Wait until `receive_nowait` may return a message, or the consumer stops or fails."""
+        await anyio.lowlevel.checkpoint()
+        receiver, prefetch = object(), self._prefetch
+        self._changed.set()  # Wake the pop loops, which may be popping on demand.
+        try:
+            while not self._stopping and self._failure is None:
+                if prefetch.ready_count and not prefetch.renewing and self._free_slots() > 0:
+                    return
+                wakeup = self._receivers[receiver] = anyio.Event()
+                await wakeup.wait()
+        finally:
+            self._receivers.pop(receiver, None)
+            self._wake_receivers()
+
+    def set_concurrency(self, concurrency: int) -> None:
+        """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
+        self._concurrency = concurrency
+        self._notify()
+
     def _next_message(self) -> Message | None:
         if self._failure is not None:
             raise self._failure

@@ -282,6 +282,26 @@ class Consumer(_Messages):
 class PopConsumer(_Messages):
     """An iterator over popped messages, created by `Client.pop_consumer`."""
 
+    _messages: async_pop_consumer.PopConsumer
+
+    def receive_nowait(self) -> Message | None:
+        """Return the next message if one is ready, and None otherwise or after `stop`."""
+        message = self._thread.call(self._messages.receive_nowait)
+        return message and _to_sync_message(message, self._thread, from_consumer=True)
+
+    def wait_ready(self, timeout_s: float | None = None) -> bool:
+        """Wait like the async `PopConsumer.wait_ready`. Return False if *timeout_s* expires."""
+        return bool(self._thread.call(self._wait_ready, timeout_s))
+
+    def set_concurrency(self, concurrency: int) -> None:
+        """Change the limit on unsettled messages, like the async `PopConsumer.set_concurrency`."""
+        self._thread.call(self._messages.set_concurrency, concurrency)
+
+    async def _wait_ready(self, timeout_s: float | None) -> bool:
+        with anyio.move_on_after(timeout_s) as scope:
+            await self._messages.wait_ready()
+        return not scope.cancelled_caught
+
 
 class LiteConsumer(PopConsumer):
     """An iterator over the messages of lite topics, created by `Client.lite_consumer`."""
@@ -333,6 +353,11 @@ class Client:
     def create_topic(self, *arguments: Any, **options: Any) -> None:
         """Create a topic on every broker group, unless it exists, and wait for its route."""
         self._call(AsyncClient.create_topic, *arguments, **options)
+
+    @_same_signature_as(AsyncClient.ensure_topic)
+    def ensure_topic(self, *arguments: Any, **options: Any) -> None:
+        """Create a topic, or give an existing one this type and at least this many queues."""
+        self._call(AsyncClient.ensure_topic, *arguments, **options)
 
     @_same_signature_as(AsyncClient.send_batch)
     def send_batch(self, *arguments: Any, **options: Any) -> tuple[Receipt, ...]:

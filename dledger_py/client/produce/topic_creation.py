@@ -1,4 +1,4 @@
-"""Creates a topic that does not exist yet. `dledger_py.admin` changes and deletes topics."""
+"""Creates or extends a topic. `dledger_py.admin` makes all other changes to topics."""
 
 from typing import Final, Literal, get_args
 
@@ -8,8 +8,9 @@ from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
+from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.routes import BrokerData
-from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
 
 MessageType = Literal["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE"]
 
@@ -60,6 +61,53 @@ async def create_topic(
                 failure = error
             await anyio.sleep(RETRY_PAUSE_S)
     raise failure
+
+
+async def ensure_topic(
+    services: Services, topic: str, queues: int, message_type: MessageType
+) -> None:
+    """Create a topic, or change its type and add queues. See `Client.ensure_topic`."""
+    await create_topic(services, topic, queues, message_type)
+    failure: ClientError = CallTimedOut(
+        f"topic {topic!r} was not changed within {services.timeout_s:g} s"
+    )
+    with anyio.move_on_after(services.timeout_s):
+        while True:
+            try:
+                route = await services.routes.get(topic)
+                for group in await services.routes.broker_groups():
+                    if group.broker_name in route.groups:
+                        await _extend_on(services, group, topic, queues, message_type)
+                await services.routes.refresh(topic, route)
+                return
+            except ClientError as error:
+                if not error.retryable:
+                    raise
+                failure = error
+            await anyio.sleep(RETRY_PAUSE_S)
+    raise failure
+
+
+async def _extend_on(
+    services: Services, group: BrokerData, topic: str, queues: int, message_type: MessageType
+) -> None:
+    connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
+    reply = await connection.call(GetTopic(topic=topic), timeout_s=retry.ATTEMPT_TIMEOUT_S)
+    config = decode_body(TopicConfig, reply.body)
+    has_queues = min(config.read_queue_nums, config.write_queue_nums) >= queues
+    if has_queues and config.attributes.get(MESSAGE_TYPE) == message_type:
+        return
+    request = CreateTopic(
+        topic=topic,
+        read_queue_nums=max(queues, config.read_queue_nums),
+        write_queue_nums=max(queues, config.write_queue_nums),
+        perm=config.perm,
+        topic_filter_type=config.topic_filter_type,
+        topic_sys_flag=config.topic_sys_flag,
+        order=config.order,
+        attributes=f"+{MESSAGE_TYPE}={message_type}",
+    )
+    await _create_on(services, group, request)
 
 
 async def _create_on(services: Services, group: BrokerData, request: CreateTopic) -> None:
