@@ -9,7 +9,7 @@ from pathlib import Path
 
 from celery import Celery
 from celery.exceptions import Reject
-from kombu import Queue
+from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 
@@ -21,6 +21,8 @@ def create_app(broker=None):
         Queue("celery"),
         Queue("ranked", routing_key="ranked", max_priority=9),
         Broadcast("everyone"),
+        Queue("feeds", Exchange("tasks", "topic"), routing_key="feed.#"),
+        Queue("images", Exchange("media", "direct"), routing_key="image.compress"),
     ]
     return app
 
@@ -36,6 +38,11 @@ def add(a, b):
 @app.task(name="now")
 def now():
     return time.time()
+
+
+@app.task(name="eta", bind=True)
+def eta(self):
+    return self.request.eta
 
 
 @app.task(name="forward")

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from urllib.parse import quote
 
@@ -17,12 +18,14 @@ import anyio
 import pytest
 import trustme
 from kombu import Connection, Exchange, Queue
-from kombu.exceptions import OperationalError
+from kombu.common import Broadcast
+from kombu.exceptions import ChannelError, OperationalError
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
+from dledger_py.integrations.kombu import bindings, formats
 from dledger_py.integrations.kombu.process_state import _states
 from dledger_py.remoting.secret_files import create_secret_file
 from tests.dev.running import dev, running
@@ -91,7 +94,7 @@ def url(address):
 def app(url, tmp_path_factory):
     """An application with a running prefork worker, which most checks share."""
     log = tmp_path_factory.mktemp("celery") / "main.log"
-    words = "--concurrency 2 --task-events --max-tasks-per-child 5 --queues celery,everyone"
+    words = "--concurrency 2 --task-events --max-tasks-per-child 5 --exclude-queues ranked"
     with worker(url, log, words) as process, create_app(url) as app:
         yield app
         app.control.shutdown(destination=["main@test"])
@@ -247,9 +250,155 @@ def test_purge_counts_and_discards_waiting_tasks(url):
         assert 0 == connection.default_channel.queue_purge("never used")
 
 
-def test_a_task_that_matches_no_queue_is_refused(url):
+@pytest.mark.parametrize("exchange", ["celery", "undeclared"])
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_a_task_that_matches_no_queue_is_refused(url, exchange, protocol):
     with create_app(url) as app, pytest.raises(OperationalError, match="would be lost"):
-        app.send_task("now", exchange="celery", routing_key="typo", retry=False)
+        app.conf.task_protocol = protocol
+        app.send_task("now", exchange=exchange, routing_key="typo", retry=False)
+
+
+def test_a_broadcast_needs_no_listener(address):
+    with create_app(f"dledger://{address}/silent") as app:
+        app.send_task("now", queue="everyone", retry=False, ignore_result=True)
+    with connect(address) as mq:
+        assert "now" in mq.pull("silent%everyone-exchange", 0, 0).messages[0].body.decode()
+
+
+@pytest.mark.parametrize(("queue", "key"), [("feeds", "feed.import"), ("images", "image.compress")])
+def test_a_task_that_was_routed_through_an_exchange_is_retried(app, queue, key):
+    exchange = app.amqp.queues[queue].exchange.name
+    assert 2 == app.send_task("flaky", exchange=exchange, routing_key=key).get(WAIT_S)
+
+
+def test_processes_share_bindings_and_their_removal(address):
+    queue = Queue("jobs", Exchange("work", "topic"), "job.*", max_priority=3)
+    url = f"dledger://{address}/bound"
+    # Connections with different settings share nothing, like different processes.
+    with Connection(url) as first, Connection(f"{url}?timeout_s=11") as second:
+
+        def send():
+            headers = {"task": "now"}
+            second.Producer().publish("", "job.a", exchange="work", headers=headers)
+
+        with pytest.raises(ChannelError, match="would be lost"):
+            send()
+        queue(first.default_channel).declare()
+        send()
+        with connect(address) as mq:
+            assert 0 == mq.pull("bound%jobs", 0, 0).messages[0].priority
+        queue(first.default_channel).queue_unbind()
+        assert [] == second.default_channel._process.bindings.current("work")
+
+
+def test_a_binding_is_stored_again_after_its_record_is_gone(address):
+    binding = bindings.StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
+    with connect(address) as mq:
+        owner = bindings.BindingTable(mq, "kept-bindings")
+        owner.bind(binding)
+        mq.send("kept-bindings", b"[not a binding", tag="bound", queue=0)
+        assert ([binding], 2) == (owner.current("work"), mq.max_offset("kept-bindings", 0))
+        anyio.run(Admin(address).delete_topic, "kept-bindings")
+        block_until(
+            lambda: (
+                owner.current("work")
+                and [binding] == bindings.BindingTable(mq, "kept-bindings").current("work")
+            )
+        )
+
+
+def test_an_eta_without_a_time_zone_is_in_utc():
+    due = datetime.now(UTC) + timedelta(minutes=1)
+    payload = {"headers": {"eta": due.replace(tzinfo=None).isoformat()}}
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "EAST-9")
+            time.tzset()
+            assert due == formats.due_time(payload)
+    finally:
+        time.tzset()
+
+
+def test_tasks_that_wait_in_the_worker_do_not_use_up_its_prefetch(app):
+    with create_app(app.conf.broker_url) as old:
+        old.conf.task_protocol = 1  # The transport cannot see the eta in such a task's body.
+        waiting = [old.send_task("now", countdown=3600, ignore_result=True) for _ in range(3)]
+    inspect = app.control.inspect(["main@test"], timeout=WAIT_S)
+    block_until(lambda: len(waiting) == len(inspect.scheduled()["main@test"]))
+    assert app.send_task("eta", countdown=0.01).get(WAIT_S)
+
+
+def test_a_worker_receives_only_what_it_can_start_and_its_pool_can_grow(url, tmp_path, lock):
+    runs, words = tmp_path / "runs", "-c 1 --prefetch-multiplier 4 -Q one,two --without-mingle"
+    with create_app(url) as app, worker(url, tmp_path / "busy.log", words):
+        inspect = app.control.inspect(["busy@test"], timeout=WAIT_S)
+        for queue in ("one", "two") * 3:
+            app.send_task("hold", (str(runs),), queue=queue, countdown=0.01, ignore_result=True)
+        block_until(lambda: lines(runs))
+        assert {"busy@test": []} == inspect.reserved() == inspect.scheduled()
+        assert 1 == lines(tmp_path / "busy.log").count("received")
+        app.control.pool_grow(5, destination=["busy@test"])
+        block_until(lambda: 6 == len(lines(runs)))
+
+
+@pytest.mark.parametrize("name", ["订" * 13, "q" * 127, "q" * 300], ids=len)
+def test_a_queue_may_have_a_long_name(url, name):
+    with Connection(url) as connection, connection.SimpleQueue(name) as queue:
+        queue.put("job")
+        queue.get(timeout=WAIT_S).requeue()
+        assert "job" == queue.get(timeout=WAIT_S).payload
+
+
+def test_names_that_fit_are_not_shortened():
+    assert "q" * 127 == formats.queue_topic("", "q" * 127)
+    assert "q" * 112 + "-workers" == formats.worker_group("q" * 112)
+    assert formats.worker_group("q" * 126) != formats.worker_group("q" * 127)
+
+
+def test_a_broadcast_queue_with_priorities_has_no_topic(url, address):
+    with Connection(url) as connection:
+        Broadcast("urgent", max_priority=9)(connection.default_channel).declare()
+    assert [] == [name for name in anyio.run(Admin(address).topic_list) if "bcast" in name]
+
+
+@pytest.mark.parametrize("highest", [3, 9])
+def test_a_maximum_priority_takes_effect_on_an_existing_queue(url, highest):
+    name, priorities = f"existing{highest}", [highest, highest - 1, highest - 2]
+    with Connection(url) as connection:
+        connection.Producer().publish("old", routing_key=name)
+        with connection.SimpleQueue(name, queue_opts={"max_priority": highest}) as queue:
+            for priority in priorities[::-1] * 4:
+                queue.put({"priority": priority}, priority=priority)
+            bodies = [queue.get(timeout=WAIT_S).payload for _ in range(13)]
+    bodies.remove("old")
+    assert sorted(priorities * 4, reverse=True) == [body["priority"] for body in bodies]
+
+
+FORKING_CLIENT = """
+import os
+from celery_tasks import add
+
+assert 2 == add.delay(1, 1).get(20)
+pending = add.apply_async((1, 1), countdown=3600)
+pending.then(print)
+if os.fork() == 0:
+    os._exit(add.delay(3, 4).get(20))
+print(os.waitstatus_to_exitcode(os.wait()[1]), add.delay(4, 4).get(20))
+"""
+
+
+def test_a_forked_child_reads_rpc_results_after_its_parent_has(app, url):
+    program = (sys.executable, "-c", FORKING_CLIENT)
+    assert b"7 8\n" == subprocess.check_output(program, **process_options(url))
+
+
+def test_an_expired_message_is_discarded(url):
+    with Connection(url) as connection, connection.SimpleQueue("expiring") as queue:
+        queue.put("expired", expiration=0)
+        queue.put("valid", expiration=3600)
+        assert "valid" == queue.get(timeout=WAIT_S).payload
+        with pytest.raises(queue.Empty):
+            queue.get_nowait()
 
 
 def test_stored_messages_keep_their_topic_group_and_format(url, address):

@@ -1,12 +1,14 @@
 """The Kombu channel, which routes each operation to a work queue or a temporary queue.
 
-A publisher knows only the bindings that its own connection has declared. It stores a message in
-each matching work queue. If there is none, or the exchange is a fanout, it stores the message in
-the exchange's topic, where the temporary queues of all processes find it.
+A publisher stores a message in each work queue that has a matching binding. If temporary queues may
+want the message, it also stores it in the exchange's topic, where they find it.
+
+Invariant: A task is stored in a work queue, is broadcast through a fanout exchange, or is refused.
 """
 
 import os
 from collections.abc import Callable, Mapping
+from threading import Event
 from typing import Any, Final
 
 from amqp.protocol import queue_declare_ok_t
@@ -18,15 +20,13 @@ from kombu.utils.uuid import uuid
 
 from dledger_py.client import NoRoute
 from dledger_py.client.sync import Message
-from dledger_py.integrations.kombu import formats, temporary_queues, work_queues
+from dledger_py.integrations.kombu import celery_state, formats, temporary_queues, work_queues
+from dledger_py.integrations.kombu.bindings import StoredBinding
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.process_state import ProcessState, process_state
 from dledger_py.integrations.kombu.settings import Settings
 from dledger_py.integrations.kombu.temporary_queues import Binding, TemporaryQueue
 from dledger_py.integrations.kombu.work_queues import WorkConsumer
-
-DEFAULT_PREFETCH: Final = 64
-"""The number of unsettled messages per queue if the application sets no limit."""
 
 PRIORITY_MAX: Final = 255
 """The highest priority, as in AMQP."""
@@ -47,9 +47,15 @@ class Declaration:
 class _Subscription:
     """One call of `basic_consume`."""
 
+    queue: str
     source: WorkConsumer | TemporaryQueue
     no_ack: bool
     callback: Callable[[Any], object]
+
+
+def _is_internal(exchange: str) -> bool:
+    """Check whether an exchange serves Celery's control or event queues, which are temporary."""
+    return exchange.endswith(".pidbox") or exchange == "celeryev"
 
 
 class Channel(virtual.Channel):
@@ -61,8 +67,11 @@ class Channel(virtual.Channel):
         super().__init__(connection, **options)
         self._settings: Settings = connection.settings
         self._declarations: dict[str, Declaration] = connection.declarations
-        self._arrived = connection.arrived
+        self._arrived: Event = connection.arrived
         self._pid = os.getpid()
+        self.pool_slots: celery_state.PoolSlots | None = None
+        """A Celery worker sets this on the channel from which it receives tasks."""
+        self.is_pool_busy = False
         self._subscriptions: dict[str, _Subscription] = {}
         self._getters: dict[str, WorkConsumer] = {}
         self._work_consumers: list[WorkConsumer] = []
@@ -104,17 +113,27 @@ class Channel(virtual.Channel):
         return queue_declare_ok_t(name, 0, 0)
 
     def _declare_work_queue(self, queue: str, auto_delete: bool, max_priority: int | None) -> None:
-        topic = self._topic(queue)
-        if max_priority is not None:
-            if not isinstance(max_priority, int) or not 0 <= max_priority <= PRIORITY_MAX:
-                raise ValueError(
-                    f"the maximum priority of queue {queue!r} must be an integer from 0 to"
-                    f" {PRIORITY_MAX}, got {max_priority!r}"
-                )
-            if max_priority and topic not in self._process.priority_topics:
-                work_queues.declare_priorities(self._process.client, topic, max_priority + 1)
-                self._process.priority_topics.add(topic)
+        is_valid = isinstance(max_priority, int) and 0 <= max_priority <= PRIORITY_MAX
+        if max_priority is not None and not is_valid:
+            raise ValueError(
+                f"the maximum priority of queue {queue!r} must be an integer from 0 to"
+                f" {PRIORITY_MAX}, got {max_priority!r}"
+            )
         self._declarations[queue] = Declaration(auto_delete=auto_delete, max_priority=max_priority)
+        if not auto_delete:  # An auto-delete queue may still become temporary, and needs no topic.
+            self._prepare_topic(queue)
+
+    def _max_priority(self, queue: str) -> int | None:
+        declaration = self._declarations.get(queue)
+        return declaration.max_priority if declaration else None
+
+    def _prepare_topic(self, queue: str) -> str:
+        """Return a work queue's topic, after giving it the priorities that were declared."""
+        topic, levels = self._topic(queue), (self._max_priority(queue) or 0) + 1
+        if levels > self._process.priority_levels.get(topic, 1):
+            work_queues.declare_priorities(self._process.client, topic, levels)
+            self._process.priority_levels[topic] = levels
+        return topic
 
     def queue_bind(
         self,
@@ -125,15 +144,20 @@ class Channel(virtual.Channel):
         **options: Any,
     ) -> None:
         """Bind a queue. An auto-delete queue that is bound to a fanout becomes temporary."""
-        binding = self._binding(exchange or "amq.direct", routing_key)
+        exchange = exchange or "amq.direct"
+        binding = self._binding(exchange, routing_key)
         declaration = self._declarations.get(queue)
         if binding.exchange_type == "fanout" and declaration and declaration.auto_delete:
             del self._declarations[queue]
             self._process.declare(queue, None)
         if (temporary := self._process.temporary_queue(queue)) is not None:
             temporary.bind(binding)
+            stored = StoredBinding(exchange=exchange, exchange_type=binding.exchange_type)
         else:
             super().queue_bind(queue, exchange, routing_key, arguments, **options)
+            stored = self._stored_binding(queue, exchange, routing_key)
+        if not _is_internal(exchange):
+            self._process.bindings.bind(stored)
 
     def queue_unbind(
         self,
@@ -144,20 +168,35 @@ class Channel(virtual.Channel):
         **options: Any,
     ) -> None:
         """Remove a binding."""
+        exchange = exchange or "amq.direct"
         if (temporary := self._process.temporary_queue(queue)) is not None:
-            temporary.unbind(self._binding(exchange or "amq.direct", routing_key))
+            temporary.unbind(self._binding(exchange, routing_key))
         else:
             super().queue_unbind(queue, exchange, routing_key, arguments, **options)
+            removed = self._stored_binding(queue, exchange, routing_key)
+            self._process.bindings.unbind(lambda binding: binding == removed)
+
+    def exchange_delete(self, exchange: str, if_unused: bool = False, nowait: bool = False) -> None:
+        """Remove an exchange's bindings. Its queues and their messages are kept."""
+        self._process.bindings.unbind(lambda binding: binding.exchange == exchange)
+        for queue, bound_exchange, key in list(self.state.bindings):
+            if bound_exchange == exchange:
+                self.state.binding_delete(queue, exchange, key)
+        self.state.exchanges.pop(exchange, None)
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **options: Any
     ) -> None:
-        """Delete a temporary queue, or purge a work queue. Its topic is not deleted."""
+        """Delete a temporary queue, or unbind and purge a work queue. Its topic is kept."""
         if if_empty and self._size(queue):
             return
         if self._process.temporary_queue(queue) is not None:
             self._process.delete(queue)
         elif not if_unused:  # Other processes may be using the queue.
+            self._process.bindings.unbind(lambda binding: binding.queue == queue)
+            for exchange, key, arguments in list(self.state.queue_bindings(queue)):
+                super().queue_unbind(queue, exchange, key, arguments)
+            self.connection.client.declared_entities.clear()  # A new declaration binds it again.
             self._purge(queue)
 
     def after_reply_message_received(self, queue: str) -> None:
@@ -169,6 +208,15 @@ class Channel(virtual.Channel):
             topic=formats.exchange_topic(self._settings.namespace, exchange),
             exchange_type=self.typeof(exchange).type,
             key=routing_key or "",
+        )
+
+    def _stored_binding(self, queue: str, exchange: str, routing_key: str | None) -> StoredBinding:
+        return StoredBinding(
+            exchange=exchange,
+            exchange_type=self.typeof(exchange).type,
+            key=routing_key or "",
+            queue=queue,
+            max_priority=self._max_priority(queue),
         )
 
     def _has_queue(self, queue: str, **_options: Any) -> bool:
@@ -196,36 +244,55 @@ class Channel(virtual.Channel):
         self, message: Payload, exchange: str | None, routing_key: str | None, **_options: Any
     ) -> None:
         """Store a message durably. **Raises** ChannelError if a task matches no queue."""
-        exchange, routing_key = exchange or "", routing_key or ""
+        exchange, routing_key, is_task = exchange or "", routing_key or "", formats.is_task(message)
+        if not is_task:  # A worker must receive an expired task, in order to report it as revoked.
+            formats.start_expiry(message)
         self._inplace_augment_message(message, exchange, routing_key)
-        binding = self._binding(exchange, routing_key)
-        if exchange:
-            queues = set(self._lookup(exchange, routing_key))
-        elif formats.is_generated_name(routing_key) and routing_key not in self._declarations:
-            queues = set()
-        else:
-            queues = {routing_key}
-        is_fanout = binding.exchange_type == "fanout"
-        is_declared = exchange in self.state.exchanges  # Celery does not declare broadcasts.
-        if is_declared and not queues and not is_fanout and "task" in message["headers"]:
-            raise ChannelError(
-                f"no queue in task_queues is bound to exchange {exchange!r} with routing key"
-                f" {routing_key!r}, so the task would be lost"
-            )
-        for queue in queues:
-            self._put(queue, message)
-        if is_fanout or not queues:
-            temporary_queues.publish(self._process.client, binding.topic, routing_key, message)
+        for queue, max_priority in self._route(exchange, routing_key, is_task).items():
+            if queue is None:
+                topic = formats.exchange_topic(self._settings.namespace, exchange)
+                temporary_queues.publish(self._process.client, topic, routing_key, message)
+            else:
+                self._store(queue, message, max_priority)
 
-    def _put(self, queue: str, message: Payload, **_options: Any) -> None:
+    def _route(self, exchange: str, key: str, is_task: bool) -> dict[str | None, int | None]:
+        """Return the target queues and their maximum priorities. None is the exchange's topic."""
+        if not exchange:
+            is_reply = formats.is_generated_name(key) and key not in self._declarations
+            return {None: None} if is_reply else {key: self._max_priority(key)}
+        if _is_internal(exchange):
+            return dict.fromkeys([None, *self._lookup(exchange, key)])
+        table = self._process.bindings
+        for look_up in (table.cached, table.current):
+            targets = {
+                binding.queue: binding.max_priority
+                for binding in look_up(exchange)
+                if binding.matches(key)
+                and (binding.queue or not is_task or binding.exchange_type == "fanout")
+            }
+            if self.typeof(exchange).type == "fanout":
+                return {**targets, None: None}
+            if targets:
+                return targets
+        if is_task and celery_state.is_broadcast(exchange):
+            return {None: None}
+        if self.deadletter_queue is not None:
+            return dict.fromkeys(self._lookup(exchange, key))
+        if is_task:
+            raise ChannelError(
+                f"no queue is bound to exchange {exchange!r} with routing key {key!r}, so the task"
+                " would be lost. Check the routing key, and start a worker that has the queue in"
+                f" its task_queues{table.problem}"
+            )
+        return {None: None}
+
+    def _store(self, queue: str, message: Payload, max_priority: int | None) -> None:
         if (temporary := self._process.temporary_queue(queue)) is not None:
             temporary.add(formats.decode(formats.encode(message)))
             return
-        declaration = self._declarations.get(queue)
-        max_priority = declaration.max_priority if declaration else None
         level = max(0, min(int(message["properties"].get("priority") or 0), PRIORITY_MAX))
         priority = min(level, max_priority) if max_priority else level or None
-        work_queues.publish(self._process.client, self._topic(queue), message, priority)
+        work_queues.publish(self._process.client, self._prepare_topic(queue), message, priority)
 
     # --- consuming -------------------------------------------------------------------------------
 
@@ -238,6 +305,7 @@ class Channel(virtual.Channel):
         **_options: Any,
     ) -> None:
         """Start receiving in the background. `drain_events` calls *callback*."""
+        self.connection.recover_from_fork()
         self.basic_cancel(consumer_tag)
         is_known = queue in self._declarations or self._process.temporary_queue(queue)
         if formats.is_generated_name(queue) and not is_known:  # `rpc://` does not declare it here.
@@ -245,7 +313,9 @@ class Channel(virtual.Channel):
         temporary = self._process.temporary_queue(queue)
         if temporary is not None:
             temporary.listen(self._arrived)
+        self._process.bindings.keep_stored()
         self._subscriptions[consumer_tag] = _Subscription(
+            queue=queue,
             source=temporary or self._getters.pop(queue, None) or self._open_consumer(queue),
             no_ack=no_ack,
             callback=callback,
@@ -264,6 +334,7 @@ class Channel(virtual.Channel):
 
     def basic_get(self, queue: str, no_ack: bool = False, **_options: Any) -> Any:
         """Return the next message of a queue, or None."""
+        self.connection.recover_from_fork()
         if (temporary := self._process.temporary_queue(queue)) is not None:
             if (message := self._take(temporary, no_ack)) is None and temporary.fetch():
                 message = self._take(temporary, no_ack)
@@ -276,19 +347,33 @@ class Channel(virtual.Channel):
     def deliver_one(self) -> bool:
         """Pass one message to its callback, and return whether there was one."""
         self._close_finished_consumers()
+        self.is_pool_busy = self.pool_slots is not None and not self.pool_slots.has_free_slot()
+        if self.is_pool_busy:
+            return False
         for tag, subscription in list(self._subscriptions.items()):
             if not subscription.no_ack and not self.qos.can_consume():
                 continue
             if (message := self._take(subscription.source, subscription.no_ack)) is not None:
                 if self._subscriptions.pop(tag, None):  # The other queues go first next time.
                     self._subscriptions[tag] = subscription
+                for consumer in self._work_consumers:
+                    consumer.pause()
                 subscription.callback(message)
                 return True
         return False
 
+    def recover_from_fork(self, arrived: Event) -> None:
+        """Leave everything to the parent process, but continue to read `rpc://` results."""
+        inherited, self._subscriptions = self._subscriptions, {}
+        self._pid, self._arrived, self.pool_slots = os.getpid(), arrived, None
+        self._getters, self._work_consumers, self._popped, self._pulled = {}, [], {}, {}
+        for tag, old in inherited.items():
+            if isinstance(old.source, TemporaryQueue) and formats.is_generated_name(old.queue):
+                self.basic_consume(old.queue, old.no_ack, old.callback, tag)
+
     def _open_consumer(self, queue: str) -> WorkConsumer:
-        prefetch = self.qos.prefetch_count or DEFAULT_PREFETCH
-        consumer = WorkConsumer(self._settings, self._topic(queue), prefetch, self._arrived)
+        topic = self._prepare_topic(queue)
+        consumer = WorkConsumer(self._settings, topic, self.qos.prefetch_count, self._arrived)
         self._work_consumers.append(consumer)
         return consumer
 
@@ -298,15 +383,20 @@ class Channel(virtual.Channel):
             consumer.close()
 
     def _take(self, source: WorkConsumer | TemporaryQueue, no_ack: bool) -> Any:
-        """Return the next buffered message of *source* as a Kombu message, or None."""
+        """Return the next message of *source* as a Kombu message, or None."""
         if isinstance(source, TemporaryQueue):
             while (payload := source.take()) is not None:
+                if formats.is_expired(payload):
+                    continue
                 if (message := self._as_message(payload)) is not None:
                     self._pulled[message.delivery_tag] = (source, payload)
                     return self._record_delivery(message, no_ack)
             return None
-        while (taken := source.take()) is not None:
+        while (taken := source.take(self.qos.prefetch_count)) is not None:
             popped, payload = taken
+            if formats.is_expired(payload):
+                source.ack(popped)
+                continue
             payload["properties"]["delivery_info"]["redelivered"] = popped.delivery_attempt > 1
             if (message := self._as_message(payload)) is not None:
                 self._popped[message.delivery_tag] = (source, popped)

@@ -5,10 +5,13 @@ contain messages from an earlier release.
 """
 
 import re
+import time
 from datetime import UTC, datetime
+from hashlib import sha256
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
+from kombu.compression import decompress
 from kombu.utils import json
 
 Payload: TypeAlias = dict[str, Any]
@@ -17,13 +20,22 @@ Payload: TypeAlias = dict[str, Any]
 TAG_CHARACTERS_MAX: Final = 200
 """Tags are truncated to this length, so that a long name cannot exceed the limit on properties."""
 
+TOPIC_CHARACTERS_MAX: Final = 127
+GROUP_CHARACTERS_MAX: Final = 120
+"""The brokers' limits on names."""
+
+HASH_CHARACTERS: Final = 16
+"""A name that is too long ends with this many hexadecimal digits of its hash."""
+
+_GROUP_SUFFIX: Final = "-workers"
+_EXPIRES_AT: Final = "dledger_expires_at"
 _GENERATED_NAME: Final = re.compile(r"(amq\.gen-)?[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 def queue_topic(namespace: str, queue: str) -> str:
     """Return the topic of a work queue. Characters that topics do not allow are replaced."""
     name = quote(queue.replace(".", "|"), safe="|%").replace("~", "%7E")
-    return f"{namespace}%{name}" if namespace else name
+    return _shortened(f"{namespace}%{name}" if namespace else name, TOPIC_CHARACTERS_MAX)
 
 
 def exchange_topic(namespace: str, exchange: str) -> str:
@@ -33,7 +45,20 @@ def exchange_topic(namespace: str, exchange: str) -> str:
 
 def worker_group(topic: str) -> str:
     """Return the consumer group that pops from the topic of a work queue."""
-    return f"{topic}-workers"
+    return _shortened(topic, GROUP_CHARACTERS_MAX - len(_GROUP_SUFFIX)) + _GROUP_SUFFIX
+
+
+def bindings_topic(namespace: str) -> str:
+    """Return the topic that stores the bindings. Its readers use a group of the same name."""
+    return queue_topic(namespace, "exchange-bindings")
+
+
+def _shortened(name: str, length_max: int) -> str:
+    """Keep the beginning of a long name, because access policies match prefixes."""
+    if len(name) <= length_max:
+        return name
+    digest = sha256(name.encode()).hexdigest()[:HASH_CHARACTERS]
+    return f"{name[: length_max - HASH_CHARACTERS - 1]}-{digest}"
 
 
 def is_generated_name(queue: str) -> bool:
@@ -51,13 +76,39 @@ def routing_tag(routing_key: str) -> str:
     return as_tag(routing_key.partition(".")[0])
 
 
+def is_task(message: Payload) -> bool:
+    """Check whether a message whose body has not been Base64-encoded yet is a Celery task."""
+    headers, body = message["headers"], message["body"]
+    if "task" in headers:
+        return True
+    if not {"correlation_id", "reply_to"} <= message["properties"].keys():
+        return False
+    # Version 1 of Celery's protocol has no headers. Every serialiser leaves this key legible.
+    if "compression" in headers:
+        body = decompress(body, headers["compression"])
+    return "taskset" in body if isinstance(body, str) else b"taskset" in body
+
+
 def due_time(payload: Payload) -> datetime | None:
-    """Return a task's `eta` if it is in the future."""
+    """Return a task's `eta` if it is in the future. As in Celery, the default time zone is UTC."""
     try:
-        due = datetime.fromisoformat(payload["headers"]["eta"]).astimezone()
+        due = datetime.fromisoformat(payload["headers"]["eta"])
     except (KeyError, TypeError, ValueError):
         return None
+    due = due if due.tzinfo else due.replace(tzinfo=UTC)
     return due if due > datetime.now(UTC) else None
+
+
+def start_expiry(payload: Payload) -> None:
+    """Record when a message expires, if it has Kombu's property `expiration`."""
+    if (expiration_ms := payload["properties"].get("expiration")) is not None:
+        payload[_EXPIRES_AT] = time.time() + int(expiration_ms) / 1000
+
+
+def is_expired(payload: Payload) -> bool:
+    """Check whether the time that `start_expiry` recorded has passed."""
+    expires_at = payload.get(_EXPIRES_AT)
+    return isinstance(expires_at, float) and expires_at < time.time()
 
 
 def encode(payload: Payload) -> bytes:

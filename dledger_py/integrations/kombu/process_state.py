@@ -8,6 +8,8 @@ import os
 from threading import Lock
 from typing import Final
 
+from dledger_py.integrations.kombu import formats
+from dledger_py.integrations.kombu.bindings import BindingTable
 from dledger_py.integrations.kombu.settings import Settings
 from dledger_py.integrations.kombu.temporary_queues import TemporaryQueue
 
@@ -19,12 +21,13 @@ EXPIRES_S: Final = 24 * 3600.0
 
 
 class ProcessState:
-    """The client for sends and pulls, and the temporary queues. Any thread may use it."""
+    """The client for sends and pulls, the bindings and the temporary queues. It is thread-safe."""
 
     def __init__(self, settings: Settings) -> None:
         self.client = settings.new_client()
-        self.priority_topics: set[str] = set()
-        """The topics that have been declared with priorities."""
+        self.bindings = BindingTable(self.client, formats.bindings_topic(settings.namespace))
+        self.priority_levels: dict[str, int] = {}
+        """The number of levels that each priority topic is known to have."""
         self._timeout_s = settings.timeout_s
         self._queues: dict[str, TemporaryQueue] = {}
         self._lock = Lock()

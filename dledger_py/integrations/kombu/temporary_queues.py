@@ -13,7 +13,6 @@ Invariants:
 """
 
 import logging
-import re
 import time
 from collections import deque
 from datetime import UTC, datetime
@@ -32,6 +31,7 @@ from dledger_py.client import (
 )
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu import formats
+from dledger_py.integrations.kombu.bindings import WILDCARDS, key_matches
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.threads import sigterm_blocked
 
@@ -53,8 +53,6 @@ RETRY_PAUSE_S: Final = 0.5
 DECLARATION_TAG: Final = "topic created"
 """The tag of the empty message that creates a topic. No routing key maps to this tag."""
 
-_WILDCARDS: Final = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
-
 
 @frozen(kw_only=True)
 class Binding:
@@ -67,17 +65,10 @@ class Binding:
     @property
     def tags(self) -> str:
         """A filter that lets the broker skip most of the messages that do not match."""
-        has_wildcard = self.exchange_type == "topic" and self.key.partition(".")[0] in _WILDCARDS
+        has_wildcard = self.exchange_type == "topic" and self.key.partition(".")[0] in WILDCARDS
         if has_wildcard or self.exchange_type == "fanout":
             return "*"
         return formats.routing_tag(self.key)
-
-    def matches(self, routing_key: str) -> bool:
-        """Check whether a message with this routing key belongs in the queue."""
-        if self.exchange_type != "topic":
-            return self.exchange_type == "fanout" or routing_key == self.key
-        words = (_WILDCARDS.get(word) or re.escape(f".{word}") for word in self.key.split("."))
-        return re.fullmatch("".join(words), f".{routing_key}") is not None
 
 
 @define(eq=False, kw_only=True)
@@ -290,7 +281,8 @@ class TemporaryQueue:
                     "skipping message %s in topic %r: %s", message.message_id, message.topic, error
                 )
                 continue
-            if binding.matches(payload["properties"]["delivery_info"]["routing_key"]):
+            routing_key = payload["properties"]["delivery_info"]["routing_key"]
+            if key_matches(binding.exchange_type, binding.key, routing_key):
                 payloads.append(payload)
         with self._lock:
             if position.offset == offset:

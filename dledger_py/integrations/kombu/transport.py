@@ -3,6 +3,7 @@
 See also: `channel` for routing, and docs/celery.md.
 """
 
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from kombu.transport import virtual
 from dledger_py import __version__
 from dledger_py.client import ClientError, InvalidAddress, InvalidSetting
 from dledger_py.integrations.kombu import SCHEME
+from dledger_py.integrations.kombu.celery_state import watch_pools
 from dledger_py.integrations.kombu.channel import Channel, Declaration
 from dledger_py.integrations.kombu.pool_processes import protect_replacement_processes
 from dledger_py.integrations.kombu.process_state import process_state
@@ -28,6 +30,9 @@ from dledger_py.integrations.kombu.settings import (
 from dledger_py.integrations.kombu.threads import sigterm_blocked
 
 T = TypeVar("T")
+
+BUSY_CHECK_S: Final = 0.25
+"""How often to check a busy pool, because Celery does not report every way of freeing a slot."""
 
 _STARTUP_STEPS: Final = {
     "celery.worker.consumer.mingle": "Mingle",
@@ -66,10 +71,12 @@ class Transport(virtual.Transport):
         self.declarations: dict[str, Declaration] = {}
         self.arrived = Event()
         """This event is set whenever a channel may have a message to deliver."""
+        self._pid = os.getpid()
         for module, step in _STARTUP_STEPS.items():
             if (step_class := getattr(sys.modules.get(module), step, None)) is not None:
                 step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
         protect_replacement_processes()
+        watch_pools()
 
     def driver_version(self) -> str:
         """Return the version of this package."""
@@ -96,8 +103,16 @@ class Transport(virtual.Transport):
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         """Deliver one message. **Raises** TimeoutError if none arrives in time."""
+        self.recover_from_fork()
         if not self.wait_for(self._deliver_one, timeout):
             raise TimeoutError
+
+    def recover_from_fork(self) -> None:
+        """Prepare an inherited connection for receiving, because its threads were not inherited."""
+        if self._pid != os.getpid():
+            self._pid, self.arrived = os.getpid(), Event()
+            for channel in list(self.channels):
+                channel.recover_from_fork(self.arrived)
 
     def wait_for(self, attempt: Callable[[], T], timeout_s: float | None) -> T:
         """Repeat *attempt* after each arrival, until its result is true or the time is up."""
@@ -109,6 +124,8 @@ class Transport(virtual.Transport):
             remaining_s = None if deadline is None else deadline - time.monotonic()
             if remaining_s is not None and remaining_s <= 0:
                 return result
+            if any(channel.is_pool_busy for channel in list(self.channels)):
+                remaining_s = min(remaining_s or BUSY_CHECK_S, BUSY_CHECK_S)
             self.arrived.wait(remaining_s)
 
     def _deliver_one(self) -> bool:

@@ -4,20 +4,28 @@ Invariants:
 
 * A received message stays invisible until it is settled, however long that takes. Renewals run in
   their own thread, so they do not depend on Celery's main loop.
+* The transport has no buffer. A message stays in the pop consumer, which can return it to the
+  broker for an idle worker, until the channel can deliver it.
 * A consumer that closes returns its unsettled messages without counting an attempt.
 """
 
 import logging
 import math
 import time
-from collections import deque
 from contextlib import ExitStack, suppress
 from threading import Event, Thread
 from typing import Final
 
 from attrs import define
+from kombu.exceptions import ChannelError
 
-from dledger_py.client import ClientClosed, ClientError, NoRoute, UnsupportedCompression
+from dledger_py.client import (
+    AccessDenied,
+    ClientClosed,
+    ClientError,
+    NoRoute,
+    UnsupportedCompression,
+)
 from dledger_py.client.sync import Client, Message
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.formats import Payload
@@ -32,7 +40,16 @@ CHECK_FRACTION: Final = 0.1
 """How often to look for messages to renew, as a fraction of the invisible time."""
 
 REQUEUE_DELAY_S: Final = 1.0
-"""The delay after `reject(requeue=True)`, which keeps a failing task from using up its retries."""
+"""The delay when a message is requeued again. It keeps a failing task from using up its retries."""
+
+DEFAULT_PREFETCH: Final = 64
+"""The number of messages to prefetch per queue if the application sets no limit."""
+
+UNSETTLED_MAX: Final = 65_535
+"""The number of unsettled messages per queue in that case. This is AMQP's largest limit."""
+
+WATCH_S: Final = 1.0
+"""How long a consumer may continue to ask for a message after its worker has become busy."""
 
 PURGE_CONCURRENCY: Final = 256
 PURGE_IDLE_S: Final = 2.0
@@ -60,14 +77,15 @@ def publish(client: Client, topic: str, payload: Payload, priority: int | None) 
 
 
 def declare_priorities(client: Client, topic: str, levels: int) -> None:
-    """Create a priority topic. If the topic exists with other levels, log how to change it."""
-    client.create_topic(topic, queues=levels, message_type="PRIORITY")
-    if (count := len({queue.queue_id for queue in client.queues(topic)})) < levels:
-        logger.warning(
-            "topic %r has %d queues, but needs %d for its priorities. Run: dledger admin"
-            " updateTopic -t '%s' -r %d -w %d -a +message.type=PRIORITY",
-            *(topic, count, levels, topic, levels, levels),
-        )
+    """Create a priority topic, or convert a topic. **Raises** ChannelError if that is denied."""
+    try:
+        client.ensure_topic(topic, queues=levels, message_type="PRIORITY")
+    except AccessDenied as error:
+        raise ChannelError(
+            f"cannot give topic {topic!r} {levels} priority levels: {error}. Allow Get and Create"
+            f" on the topic, or run: dledger admin updateTopic -t '{topic}' -r {levels} -w {levels}"
+            " -a +message.type=PRIORITY"
+        ) from error
 
 
 def backlog(client: Client, topic: str) -> int:
@@ -114,17 +132,19 @@ class _Lease:
 
 
 class WorkConsumer:
-    """Receives up to *prefetch* unsettled messages, and sets *arrived* for each of them.
+    """Receives the messages of one queue, and sets *arrived* when `take` may return one.
 
-    It has its own client, because a client can join a consumer group only once.
+    *prefetch_count* limits the unsettled messages, unless it is 0. The consumer has its own client,
+    because a client can join a consumer group only once.
     """
 
-    def __init__(self, settings: Settings, topic: str, prefetch: int, arrived: Event) -> None:
+    def __init__(self, settings: Settings, topic: str, prefetch_count: int, arrived: Event) -> None:
         self._invisible_s = settings.invisible_s
         self._arrived = arrived
-        self._buffer: deque[tuple[Message, Payload]] = deque()
         self._unsettled: dict[int, _Lease] = {}
-        self._failure: ClientError | None = None
+        self._concurrency = prefetch_count or DEFAULT_PREFETCH
+        self._may_be_ready = True
+        self._wanted = Event()
         self._closed = Event()
         self.is_stopped = False
         with ExitStack() as stack:
@@ -134,12 +154,11 @@ class WorkConsumer:
                 formats.worker_group(topic),
                 topic,
                 invisible_s=settings.invisible_s,
-                concurrency=prefetch,
+                concurrency=self._concurrency,
             )
             self._messages = stack.enter_context(consumer)
             self._stack = stack.pop_all()
-        self._receiver = Thread(target=self._receive, name=f"dledger {topic}", daemon=True)
-        self._receiver.start()
+        Thread(target=self._watch, name=f"dledger {topic}", daemon=True).start()
         Thread(target=self._renew, name=f"dledger {topic} renewals", daemon=True).start()
 
     @property
@@ -147,14 +166,31 @@ class WorkConsumer:
         """Whether the consumer has stopped, and all of its messages are settled."""
         return self.is_stopped and not self._unsettled
 
-    def take(self) -> tuple[Message, Payload] | None:
-        """Return the next buffered message. **Raises** ClientError if the consumer has failed."""
-        if self._failure is not None:
-            raise self._failure
-        try:
-            return self._buffer.popleft()
-        except IndexError:
-            return None
+    def take(self, prefetch_count: int) -> tuple[Message, Payload] | None:
+        """Return the next message, or else return None and start watching for one.
+
+        **Raises** ClientError if the consumer has failed.
+        """
+        if (concurrency := prefetch_count or UNSETTLED_MAX) != self._concurrency:
+            self._concurrency = concurrency
+            self._messages.set_concurrency(concurrency)
+        while self._may_be_ready:
+            if (message := self._messages.receive_nowait()) is None:
+                self._may_be_ready = False
+                break
+            self._unsettled[id(message)] = _Lease(message, time.monotonic())
+            try:
+                return message, formats.decode(message.body)
+            except (ValueError, UnsupportedCompression) as error:
+                self.reject(message, str(error))
+        self._wanted.set()
+        return None
+
+    def pause(self) -> None:
+        """Stop watching until the next `take`, so that a busy worker does not ask for messages."""
+        self._wanted.clear()
+        if self.is_stopped:  # The watching thread must wake up in order to exit.
+            self._wanted.set()
 
     def ack(self, message: Message) -> None:
         """Remove a message from the queue."""
@@ -164,7 +200,7 @@ class WorkConsumer:
     def requeue(self, message: Message) -> None:
         """Deliver a message again, and count a failed attempt."""
         if self._unsettled.pop(id(message), None):
-            message.nack(retry_after=REQUEUE_DELAY_S)
+            message.nack(retry_after=REQUEUE_DELAY_S if message.delivery_attempt > 1 else 0)
 
     def reject(self, message: Message, reason: str) -> None:
         """Make a message a dead letter."""
@@ -177,13 +213,10 @@ class WorkConsumer:
             message.release()
 
     def stop(self) -> None:
-        """Stop receiving and return the buffered messages. Taken messages can still be settled."""
+        """Stop receiving. Messages that were taken can still be settled."""
         self.is_stopped = True
         self._messages.stop()
-        self._receiver.join()
-        with suppress(ClientClosed):
-            while self._buffer:
-                self.release(self._buffer.popleft()[0])
+        self._wanted.set()
 
     def close(self) -> None:
         """Return all unsettled messages, wait for pending acknowledgements, and disconnect."""
@@ -193,18 +226,13 @@ class WorkConsumer:
             for lease in list(self._unsettled.values()):
                 self.release(lease.message)
 
-    def _receive(self) -> None:
-        try:
-            for message in self._messages:
-                self._unsettled[id(message)] = _Lease(message, time.monotonic())
-                try:
-                    self._buffer.append((message, formats.decode(message.body)))
-                except (ValueError, UnsupportedCompression) as error:
-                    self.reject(message, str(error))
-                self._arrived.set()
-        except ClientError as error:
-            self._failure = error
-            self._arrived.set()
+    def _watch(self) -> None:
+        with suppress(ClientClosed):
+            while self._wanted.wait() and not self.is_stopped:
+                if self._messages.wait_ready(WATCH_S):
+                    self.pause()
+                    self._may_be_ready = True
+                    self._arrived.set()
 
     def _renew(self) -> None:
         while not self._closed.wait(self._invisible_s * CHECK_FRACTION):

@@ -1,0 +1,276 @@
+"""Stores the bindings of a namespace in a topic, so that every process can route a message.
+
+Each record in the topic adds or removes one binding, and the latest record for a binding applies.
+
+Invariants:
+
+* A process knows the bindings that it has declared, even if it cannot use the topic.
+* A process stores such a binding again if its record has been trimmed or has become old.
+* A failure to read or write the topic is reported, and the known bindings stay in use.
+
+See also: docs/decisions/celery-routing-and-prefetch.md.
+"""
+
+import json
+import logging
+import math
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from threading import RLock, Thread
+from typing import Final
+
+from attrs import asdict, field, frozen
+from attrs.validators import instance_of, optional
+
+from dledger_py.client import (
+    ClientClosed,
+    ClientError,
+    Message,
+    NoRoute,
+    ResponseError,
+    UnsupportedCompression,
+)
+from dledger_py.client.sync import Client
+from dledger_py.integrations.kombu.threads import sigterm_blocked
+
+logger = logging.getLogger(__name__)
+
+QUEUE_ID: Final = 0
+
+CACHE_S: Final = 1.0
+"""How long a publisher may overlook a change, as long as its messages match another binding."""
+
+CHECK_INTERVAL_S: Final = 10.0
+"""How often a consuming process looks for trimmed records, and retries after a failure."""
+
+RECORD_AGE_MAX: Final = timedelta(hours=24)
+"""A third of the default retention time. A shorter time would give new processes more to read."""
+
+WILDCARDS: Final = {"*": r"\.[^.]*", "#": r"(?:\.[^.]*)*"}
+
+_BOUND: Final = "bound"
+_UNBOUND: Final = "unbound"
+_TOPIC_NOT_EXIST: Final = 17
+
+
+def key_matches(exchange_type: str, binding_key: str, routing_key: str) -> bool:
+    """Check whether a binding selects a routing key, according to AMQP's rules."""
+    if exchange_type != "topic":
+        return exchange_type == "fanout" or routing_key == binding_key
+    words = (WILDCARDS.get(word) or re.escape(f".{word}") for word in binding_key.split("."))
+    return re.fullmatch("".join(words), f".{routing_key}") is not None
+
+
+@frozen(kw_only=True)
+class StoredBinding:
+    """A binding of a work queue. Without a queue, it stands for all temporary queues.
+
+    The names of the fields are the keys of the record's JSON body.
+    """
+
+    exchange: str = field(validator=instance_of(str))
+    key: str = field(default="", validator=instance_of(str))
+    queue: str | None = field(default=None, validator=optional(instance_of(str)))
+    exchange_type: str = field(eq=False, validator=instance_of(str))
+    max_priority: int | None = field(default=None, eq=False, validator=optional(instance_of(int)))
+
+    def matches(self, routing_key: str) -> bool:
+        """Check whether a message belongs in the queue. Temporary queues check for themselves."""
+        return self.queue is None or key_matches(self.exchange_type, self.key, routing_key)
+
+
+@frozen(kw_only=True)
+class _Record:
+    binding: StoredBinding
+    is_bound: bool
+    broker: str
+    offset: int
+    stored_at: datetime
+
+    def supersedes(self, other: "_Record") -> bool:
+        if self.broker == other.broker:
+            return self.offset >= other.offset
+        return self.stored_at >= other.stored_at
+
+
+class BindingTable:
+    """One process's view of the bindings. Any thread may use it."""
+
+    def __init__(self, client: Client, topic: str) -> None:
+        self._client = client
+        self._topic = topic
+        self._declared: dict[StoredBinding, StoredBinding] = {}
+        self._records: dict[StoredBinding, _Record] = {}
+        self._by_exchange: dict[str, list[StoredBinding]] = {}
+        self._offsets: dict[str, range] = {}
+        """The offsets in each broker group that have been read, and have not been trimmed."""
+        self._fresh_until = -math.inf
+        self._failure: ClientError | None = None
+        self._keeper: Thread | None = None
+        self._lock = RLock()
+
+    @property
+    def problem(self) -> str:
+        """A sentence to append to an error if the table may be incomplete, or an empty string."""
+        failure = self._failure
+        return (
+            f". The bindings in topic {self._topic!r} are unavailable: {failure}" if failure else ""
+        )
+
+    def cached(self, exchange: str) -> list[StoredBinding]:
+        """Return an exchange's bindings, which may be `CACHE_S` old."""
+        if time.monotonic() >= self._fresh_until:
+            with self._lock:
+                if time.monotonic() >= self._fresh_until:
+                    self._refresh()
+        return self._by_exchange.get(exchange, [])
+
+    def current(self, exchange: str) -> list[StoredBinding]:
+        """Return an exchange's bindings, including all that were stored before this call."""
+        self._refresh()
+        return self._by_exchange.get(exchange, [])
+
+    def bind(self, binding: StoredBinding) -> None:
+        """Add a binding, and store it unless the topic already has it."""
+        with self._lock:
+            self.cached(binding.exchange)
+            if binding in self._declared and asdict(self._declared[binding]) == asdict(binding):
+                return
+            self._refresh(adding=binding)
+
+    def unbind(self, is_selected: Callable[[StoredBinding], bool]) -> None:
+        """Remove bindings. **Raises** ClientError if other processes may continue to use one."""
+        with self._lock:
+            self._refresh()
+            for binding in filter(is_selected, self._known()):
+                if binding in self._records or self._failure is None:
+                    self._write(binding, is_bound=False)
+                self._declared.pop(binding, None)
+            self._index()
+
+    def keep_stored(self) -> None:
+        """Refresh the table in the background, for a process that consumes and may not publish."""
+        with self._lock:
+            if self._declared and self._keeper is None:
+                self._keeper = Thread(target=self._keep, name="dledger bindings", daemon=True)
+                with sigterm_blocked():
+                    self._keeper.start()
+
+    def _keep(self) -> None:
+        while not isinstance(self._failure, ClientClosed):
+            time.sleep(CHECK_INTERVAL_S)
+            self._refresh()
+
+    def _refresh(self, adding: StoredBinding | None = None) -> None:
+        with self._lock:
+            try:
+                try:
+                    self._read()
+                finally:
+                    if adding is not None:
+                        self._declared[adding] = adding
+                for binding in self._declared.values():
+                    if self._needs_record(binding, is_new=binding is adding):
+                        self._write(binding, is_bound=True)
+                self._failure = None
+            except ClientError as error:
+                if self._failure is None and not isinstance(error, ClientClosed):
+                    logger.warning(
+                        "cannot share bindings through topic %r, so a task that is sent to an"
+                        " exchange may be refused, or may miss some of its queues: %s",
+                        self._topic,
+                        error,
+                    )
+                self._failure = error
+            self._index()
+            self._fresh_until = time.monotonic() + (CHECK_INTERVAL_S if self._failure else CACHE_S)
+
+    def _needs_record(self, binding: StoredBinding, *, is_new: bool) -> bool:
+        record = self._records.get(binding)
+        if record is None or not record.is_bound:
+            return True
+        if is_new and asdict(record.binding) != asdict(binding):
+            return True  # Only a declaration replaces a record, or two processes would take turns.
+        is_trimmed = record.offset < self._offsets.get(record.broker, range(0)).start
+        return is_trimmed or datetime.now(UTC) - record.stored_at > RECORD_AGE_MAX
+
+    def _known(self) -> list[StoredBinding]:
+        stored = {
+            record.binding: record.binding for record in self._records.values() if record.is_bound
+        }
+        return list((stored | self._declared).values())
+
+    def _index(self) -> None:
+        by_exchange = defaultdict(list)
+        for binding in self._known():
+            by_exchange[binding.exchange].append(binding)
+        self._by_exchange = by_exchange
+
+    def _write(self, binding: StoredBinding, *, is_bound: bool) -> None:
+        tag = _BOUND if is_bound else _UNBOUND
+        receipt = self._client.send(self._topic, json=asdict(binding), tag=tag, queue=QUEUE_ID)
+        self._records[binding] = _Record(
+            binding=binding,
+            is_bound=is_bound,
+            broker=receipt.broker,
+            offset=receipt.queue_offset,
+            stored_at=datetime.now(UTC),
+        )
+
+    def _read(self) -> None:
+        try:
+            brokers = {queue.broker for queue in self._client.queues(self._topic)}
+        except NoRoute:
+            return  # The first record will create the topic.
+        for broker in sorted(brokers):
+            try:
+                self._read_broker(broker)
+            except ResponseError as error:
+                if error.code != _TOPIC_NOT_EXIST:
+                    raise
+                self._forget(broker)
+
+    def _read_broker(self, broker: str) -> None:
+        while True:
+            offset = self._offsets.get(broker, range(0)).stop
+            result = self._client.pull(
+                self._topic, QUEUE_ID, offset, broker=broker, group=self._topic
+            )
+            if result.next_offset < offset:  # The broker group has lost its data, or lags.
+                self._forget(broker)
+                continue
+            for message in result.messages:
+                self._apply(message)
+            self._offsets[broker] = range(result.min_offset, result.next_offset)
+            if not offset < result.next_offset < result.max_offset:
+                return
+
+    def _forget(self, broker: str) -> None:
+        self._offsets.pop(broker, None)
+        self._records = {key: old for key, old in self._records.items() if old.broker != broker}
+
+    def _apply(self, message: Message) -> None:
+        try:
+            if message.tag not in (_BOUND, _UNBOUND):
+                raise ValueError(f"its tag is {message.tag!r}")
+            binding = StoredBinding(**json.loads(message.body))
+        except (RecursionError, TypeError, UnsupportedCompression, ValueError) as error:
+            logger.warning(
+                "skipping message %s in topic %r, which is not a binding: %r",
+                *(message.message_id, self._topic, error),
+            )
+            return
+        record = _Record(
+            binding=binding,
+            is_bound=message.tag == _BOUND,
+            broker=message.queue.broker,
+            offset=message.queue_offset,
+            stored_at=message.stored_at,
+        )
+        if binding not in self._records or record.supersedes(self._records[binding]):
+            self._records[binding] = record
+            if not record.is_bound:
+                self._declared.pop(binding, None)
