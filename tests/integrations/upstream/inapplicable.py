@@ -1,0 +1,54 @@
+"""A pytest plugin that lists the upstream cases that cannot apply, and reports them as deselected.
+
+A case that fails, or that skips itself for a reason that is not in `CELERY_SKIPS`, fails the run.
+"""
+
+from fnmatch import fnmatch
+
+import pytest
+
+from release.parts import CELERY_SKIPS
+
+CASES = {
+    "*test_BaseEventLoop::*": "the transport uses threads instead of Kombu's event loop",
+    "*test_BasePriority::test_publish_consume": "one drain_events delivers only one message",
+    "*test_BasePriority::test_publish_requeue_consume": "one drain_events delivers only one message",
+    "*test_connection_recovery.py::*": "it tests the Redis transport",
+    "*test_cache_backend.py::*": "it tests the Memcached result backend",
+}
+"""Patterns for node ids. Kombu's modules for other transports are not collected at all."""
+
+MODULES = {"test_backend.py": "it tests the Azure result backend"}
+"""Modules that cannot even be imported without another service's library."""
+
+_deselected = []
+
+
+def pytest_ignore_collect(collection_path):
+    if reason := MODULES.get(collection_path.name):
+        _deselected.append(f"{collection_path.name}: {reason}")
+        return True
+    return None
+
+
+def pytest_collection_modifyitems(config, items):
+    for item in list(items):
+        if reason := next((CASES[case] for case in CASES if fnmatch(item.nodeid, case)), None):
+            items.remove(item)
+            config.hook.pytest_deselected(items=[item])
+            _deselected.append(f"{item.nodeid}: {reason}")
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_makereport():
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail"):
+        reason = report.longrepr[2].removeprefix("Skipped: ")
+        if reason not in CELERY_SKIPS:
+            report.outcome, report.longrepr = "failed", f"skipped for an unlisted reason: {reason}"
+    return report
+
+
+def pytest_terminal_summary(terminalreporter):
+    for line in _deselected:
+        terminalreporter.write_line(f"DOES NOT APPLY {line}")
