@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
-.PHONY: release-check freeze base-image test-quotas test-django
+.PHONY: release-check freeze base-image test-quotas test-django test-celery
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -104,6 +104,9 @@ $(DJANGO_BIN)/django-admin: $(BUILD_INPUTS)
 
 test-django: $(DJANGO_BIN)/django-admin  ## Test the Django integration and its task backend with Django 6 (needs Python 3.12). Options: DJANGO_PYTHON, PYTEST_OPTIONS
 	$(DJANGO_BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
+
+test-celery: $(READY)  ## Run Celery's and Kombu's own integration suites against the transport (needs root, ip, redis-server). Options: SUITE=celery or kombu; PYTEST_OPTIONS
+	$(BIN)/python -m tests.integrations.upstream $(SUITE) $(PYTEST_OPTIONS)
 
 test-migration: $(READY)  ## Test migration from Apache's real servers, and our client against them (needs a JDK and mvn). Options: CHECKS, PYTEST_OPTIONS
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) \

@@ -98,6 +98,7 @@ PROMETHEUS: Final = _debian("prometheus", "prometheus promtool")
 BUILDAH: Final = _debian("buildah debootstrap", "buildah debootstrap")
 
 SEAWEEDFS: Final = _conda("seaweedfs", "seaweedfs", "weed")
+REDIS: Final = _conda("redis", "redis-server", "redis-server")
 KUBERNETES: Final = _conda(
     "kubernetes",
     "kubernetes-helm kubernetes-server kubernetes-client etcd",

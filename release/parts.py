@@ -57,6 +57,15 @@ _ABSENT_FROM_APACHE: Final = (
     "this release has both features",
     "release 4 resets only through the consumers",
 )
+CELERY_SKIPS: Final = (
+    # Celery has disabled these cases for every transport.
+    "Broken test",
+    "Randomly fails",
+    # These cases need a result backend other than Redis.
+    "The delay may only occur in the cache backend",
+    "get_many is the key/value backend poll loop",
+)
+"""The reasons for which cases in Celery's integration suite may skip themselves."""
 
 
 def _chaos(
@@ -131,6 +140,7 @@ PARTS: Final = (
     Part("archive", 7, SHARED, "test-archive", (needs.JAVA, needs.SEAWEEDFS)),
     Part("integrations", 3, SHARED, "test-integrations", (needs.JAVA, needs.FRAMEWORKS)),
     Part("django", 1, SHARED, "test-django", (needs.DJANGO,)),
+    Part("celery", 12, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), inapplicable=CELERY_SKIPS),
     Part("console", 2, SHARED, "test-console", (needs.CHROMIUM, needs.SELENIUM)),
     Part("monitoring", 3, SHARED, "monitoring", (needs.ROOT, needs.PROMETHEUS)),
     Part("helm-chart", 4, SHARED, "test-kubernetes", (*_NETWORKS, needs.KUBERNETES)),
