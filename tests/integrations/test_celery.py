@@ -17,6 +17,7 @@ from urllib.parse import quote
 import anyio
 import pytest
 import trustme
+from attrs import evolve
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
@@ -253,9 +254,10 @@ def test_purge_counts_and_discards_waiting_tasks(url):
 @pytest.mark.parametrize("exchange", ["celery", "undeclared"])
 @pytest.mark.parametrize("protocol", [1, 2])
 def test_a_task_that_matches_no_queue_is_refused(url, exchange, protocol):
-    with create_app(url) as app, pytest.raises(OperationalError, match="would be lost"):
+    with create_app(url) as app:
         app.conf.task_protocol = protocol
-        app.send_task("now", exchange=exchange, routing_key="typo", retry=False)
+        with pytest.raises(OperationalError, match="would be lost"):
+            app.send_task("now", exchange=exchange, routing_key="typo", retry=False)
 
 
 def test_a_broadcast_needs_no_listener(address):
@@ -305,6 +307,21 @@ def test_a_binding_is_stored_again_after_its_record_is_gone(address):
                 and [binding] == bindings.BindingTable(mq, "kept-bindings").current("work")
             )
         )
+
+
+def test_a_binding_is_stored_again_only_when_its_record_is_trimmed(address, monkeypatch):
+    binding = bindings.StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
+    with connect(address) as mq:
+        for _ in range(2):
+            owner = bindings.BindingTable(mq, "trimmed-bindings")
+            owner.bind(binding)
+            block_until(lambda: "trimmed-bindings" in anyio.run(Admin(address).topic_list))
+        assert 1 == mq.max_offset("trimmed-bindings", 0)
+        pull = mq.pull
+        monkeypatch.setattr(mq, "pull", lambda *a, **k: evolve(pull(*a, **k), min_offset=1))
+        for _ in range(2):
+            owner.current("work")
+        assert 2 == mq.max_offset("trimmed-bindings", 0)
 
 
 def test_an_eta_without_a_time_zone_is_in_utc():
@@ -490,6 +507,9 @@ def test_a_url_carries_credentials_and_tls_and_its_secret_is_never_shown(tmp_pat
             shown = f"{stats} {process.stdout.read()} {log.read_text()} {app.bugreport()}"
             assert "hunter2" not in shown
             assert 0 == app.control.purge()
+        anyio.run(admin.allow, "shop", resources, ["Pub", "Sub", "Get"])
+        with Connection(url) as connection, pytest.raises(ChannelError, match="updateTopic"):
+            Queue("ranked", max_priority=20)(connection.default_channel).declare()
         with (
             create_app(f"dledger://shop:wrong@{rest}") as app,
             pytest.raises(OperationalError, match="access denied"),
