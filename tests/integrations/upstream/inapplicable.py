@@ -11,8 +11,8 @@ from release.parts import CELERY_SKIPS
 
 CASES = {
     "*test_BaseEventLoop::*": "the transport uses threads instead of Kombu's event loop",
-    "*test_BasePriority::test_publish_consume": "drain_events delivers one message per call",
-    "*test_BasePriority::test_publish_requeue_consume": "drain_events delivers one message per call",
+    "*test_BasePriority::test_publish_consume": "each drain delivers one message",
+    "*test_BasePriority::test_publish_requeue_consume": "each drain delivers one message",
     "*test_BasePriority::test_simple_buffer_*": "a temporary queue has no priorities",
     "*::test_failover_switches_to_alternate_url": "the client, not Kombu, chooses the name server",
     "*::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication*": (
