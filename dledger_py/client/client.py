@@ -37,7 +37,8 @@ from dledger_py.client.messages import (
     checked_topic,
     timeout_or_default,
 )
-from dledger_py.client.pop_consumer import PopConsumer, open_pop_consumer
+from dledger_py.client.pop_consumer import PopConsumer
+from dledger_py.client.pop_opening import open_pop_consumer
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
 from dledger_py.client.produce.message_properties import delay_properties, render_properties
 from dledger_py.client.produce.message_types import with_message_type

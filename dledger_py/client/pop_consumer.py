@@ -33,14 +33,13 @@ from typing import TYPE_CHECKING
 
 import anyio
 import anyio.lowlevel
-from attrs import asdict, frozen
+from attrs import frozen
 
 from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
-from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_outcomes import OutcomeReporter
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
@@ -61,8 +60,7 @@ from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
-from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
-from dledger_py.client.transport.tasks import Starter, open_tasks
+from dledger_py.client.transport.tasks import Starter
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 from dledger_py.remoting.commands.pop import (
@@ -647,26 +645,3 @@ class PopConsumer:
         with anyio.CancelScope(deadline=deadline):
             while self._pending_pops:
                 await self._wait()
-
-
-@asynccontextmanager
-async def open_pop_consumer(
-    services: Services,
-    group: str,
-    subscriptions: Mapping[str, Subscription],
-    options: PopOptions,
-    *,
-    now_s: Callable[[], float],
-    metrics: ClientMetrics | None = None,
-) -> AsyncIterator[PopConsumer]:
-    """Run a pop consumer in *group* for the duration of the block."""
-    async with open_tasks() as tasks:
-        consumer = PopConsumer(
-            services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
-        )
-        async with consumer._in_group():
-            with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
-                for topic in subscriptions:
-                    await consumer._brokers(topic)  # This sends the first heartbeats.
-            tasks.start_soon(consumer.run, name=f"{group} pops")
-            yield consumer

@@ -12,7 +12,7 @@ import trio
 from dledger_py.client.consume.pop_options import pop_options
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.messages import checked_topic
-from dledger_py.client.pop_consumer import open_pop_consumer
+from dledger_py.client.pop_opening import open_pop_consumer
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import parse_subscriptions
 from dledger_py.client.transport.tasks import open_tasks
