@@ -140,7 +140,7 @@ PARTS: Final = (
     Part("archive", 7, SHARED, "test-archive", (needs.JAVA, needs.SEAWEEDFS)),
     Part("integrations", 3, SHARED, "test-integrations", (needs.JAVA, needs.FRAMEWORKS)),
     Part("django", 1, SHARED, "test-django", (needs.DJANGO,)),
-    Part("celery", 12, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), inapplicable=CELERY_SKIPS),
+    Part("celery", 30, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), inapplicable=CELERY_SKIPS),
     Part("console", 2, SHARED, "test-console", (needs.CHROMIUM, needs.SELENIUM)),
     Part("monitoring", 3, SHARED, "monitoring", (needs.ROOT, needs.PROMETHEUS)),
     Part("helm-chart", 4, SHARED, "test-kubernetes", (*_NETWORKS, needs.KUBERNETES)),

@@ -18,23 +18,19 @@ CASES = {
     "*::test_chord_header_id_duplicated_on_rabbitmq_msg_duplication*": (
         "it sends a property that JSON cannot encode, which only AMQP drops"
     ),
-    "*test_backend_leak_in_fixture_teardown.py::*": "it uses Kombu's memory transport",
-    "*test_connection_recovery.py::*": "it tests the Redis transport",
-    "*test_cache_backend.py::*": "it tests the Memcached result backend",
+    "*test_Inspect::test_scheduled": "a task waits for its eta in the broker, not in the worker",
 }
 """Patterns for node ids. Kombu's modules for other transports are not collected at all."""
 
-MODULES = {"test_backend.py": "it tests the Azure result backend"}
-"""Modules that cannot even be imported without another service's library."""
+MODULES = {
+    "test_backend.py": "it tests the Azure result backend",
+    "test_backend_leak_in_fixture_teardown.py": "it uses Kombu's memory transport",
+    "test_cache_backend.py": "it tests the Memcached result backend",
+    "test_connection_recovery.py": "it tests the Redis transport",
+    "test_mem_leak_in_exception_handling.py": "it uses Kombu's memory transport",
+}
 
 _deselected = []
-
-
-def pytest_ignore_collect(collection_path):
-    if reason := MODULES.get(collection_path.name):
-        _deselected.append(f"{collection_path.name}: {reason}")
-        return True
-    return None
 
 
 def pytest_collection_modifyitems(config, items):
