@@ -61,6 +61,7 @@ def run(suite, module, *arguments):
         env = os.environ | {
             "TEST_BROKER": f"dledger://{addresses['namesrv']}",
             "TEST_BACKEND": "redis://",
+            "WORKER_LOGLEVEL": "INFO",  # Some cases examine the log.
             "PYTHONPATH": os.pathsep.join(map(str, (sources(suite), ROOT, PACKAGES))),
             "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
         }
@@ -68,7 +69,7 @@ def run(suite, module, *arguments):
             *(sys.executable, "-m", "pytest", module, "-ra", "--tb=short", "--timeout=300"),
             *("-c", os.devnull, "--rootdir", ".", "-o", "python_classes=test_*"),
             *("-p", "tests.integrations.upstream.inapplicable", "-p", "celery.contrib.pytest"),
-            *("-p", "no:cacheprovider", "--disable-warnings", "--log-level=INFO", *arguments),
+            *("-p", "no:cacheprovider", "--disable-warnings", *arguments),
         )
         return subprocess.run(command, cwd=sources(suite), env=env).returncode
 
