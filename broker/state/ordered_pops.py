@@ -78,6 +78,11 @@ class OrderedMessage:
         """Check whether the pop with this (first offset, timestamp) delivered the message."""
         return self.pop_ms == handle[1] and self.first_offset in (None, handle[0])
 
+    def interrupt(self) -> None:
+        """Record that the consumer may have died, which is an attempt only for a suspect."""
+        self.suspended = not self.is_suspect
+        self.deaths += 1
+
     def deliver(self, stamped_ms: int, invisible_ms: int, first_offset: int | None = None) -> None:
         """Record that a pop has returned the message."""
         self.pop_ms, self.until_ms = stamped_ms, stamped_ms + invisible_ms

@@ -181,6 +181,10 @@ class Checkpoint:
         """The lowest offset that is still in flight."""
         return self.offsets[(self.pending & -self.pending).bit_length() - 1]
 
+    def interrupt(self) -> None:
+        """Record that the consumer may have died."""
+        self.deaths = 1
+
     def in_flight(self) -> tuple[int, ...]:
         """Return the in-flight offsets in ascending order."""
         return tuple(
@@ -293,15 +297,6 @@ class PopQueue:
                 lease.until_ms = until_ms
                 if isinstance(lease, Checkpoint):
                     heapq.heappush(self._by_time, (until_ms, handle))
-
-    def interrupt(self, handle: Handle) -> None:
-        """Record that the consumer of these messages may have died."""
-        for lease in self.leases(handle):
-            if isinstance(lease, Checkpoint):
-                lease.deaths = 1
-            else:
-                lease.suspended = not lease.is_suspect
-                lease.deaths += 1
 
     def expire(self, handle: Handle, stamped_ms: int) -> None:
         """Mark the messages that are in flight under this handle as due."""
@@ -548,7 +543,11 @@ class Pops:
         queue.remove(handle, offset)
         pop_ms = max(stamped_ms, handle[1] + 1)  # A new leader's clock may be behind.
         new_checkpoint = Checkpoint(
-            (offset,), 1, stamped_ms + invisible_ms, changed=True, suspended=suspended
+            range(offset, offset + 1),
+            1,
+            stamped_ms + invisible_ms,
+            changed=True,
+            suspended=suspended,
         )
         queue.add((offset, pop_ms), new_checkpoint)
         if failed:

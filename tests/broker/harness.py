@@ -101,6 +101,9 @@ class Connection:
             self.awaited[len(self.told)] = on_reply
         return len(self.told)
 
+    def watch_peer(self) -> None:
+        self.attributes["watched"] = True
+
     def mark_authenticated(self) -> None:
         self.authenticated = True
 
@@ -349,6 +352,7 @@ class BrokerHarness:
         self.commits, self.halves = context.offset_commits, context.half_messages
         self.table, self.rates, self.disk = context.client_table, context.rates, context.disk
         self.deliveries, self.redelivery = broker.deliveries, broker.redelivery
+        self.pop_owners = broker.pop_owners
         self.heartbeats, self.pop_owners = broker.heartbeats, broker.pop_owners
         self.pop_queues = broker.pop_queues
         self.sending: Any = self.handler_of(SendMessage)

@@ -9,11 +9,12 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
-from dledger_py.broker.store.message_reader import _extract_records, _plan_reads
+from dledger_py.broker.store.message_reader import _count_leading, _extract_records, _plan_reads
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.peer_frames import PeerFrameError, _decode_integers, encode_array
 from dledger_py.remoting.wire.message import (
     BatchItem,
+    decode_record,
     encode_batch_body,
     encode_record,
     split_batch_body,
@@ -135,6 +136,23 @@ def test_c_and_python_agree_on_pulled_records(both, seed) -> None:
             )
 
     assert ROUNDS < both.taken["extract_records"] < 3 * ROUNDS
+
+
+def test_c_and_python_agree_on_runs_of_a_property(both, seed) -> None:
+    random = Random(seed)
+    for _ in range(ROUNDS):
+        log = units = b""
+        records = [record for *_, record in encoded_in_python(batch(random, PROPERTIES))]
+        for record in records:
+            units += UNIT.pack(2**40 + len(log), len(record), 7)
+            log += record + bytes(random.choice([0, 0, 40]))
+        name = random.choice(["TAGS", "KEYS", "AGS"])
+        found = [decode_record(record).property(name) or "" for record in records]
+        values = {value.encode() for value in found if random.random() < 0.8}
+        numbers = range(len(units) // UNIT.size)
+        both.agree(_count_leading, bytearray(log), units, numbers, name, values)
+
+    assert ROUNDS // 2 < both.taken["count_leading"]
 
 
 def test_c_and_python_agree_on_records_copied_for_the_archive(both, seed) -> None:

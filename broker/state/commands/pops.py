@@ -267,9 +267,14 @@ class InterruptPops:
     pops: tuple[PopHandle, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        for pop in self.pops if tables.feature_level.has(WORK_QUEUES) else ():
-            if (queue := tables.pops.get(pop[:3])) is not None:
-                queue.interrupt(pop[3:])
+        leases = {  # Several handles can match the same ordered message.
+            id(lease): lease
+            for pop in self.pops
+            if tables.feature_level.has(WORK_QUEUES) and (queue := tables.pops.get(pop[:3]))
+            for lease in queue.leases(pop[3:])
+        }
+        for lease in leases.values():
+            lease.interrupt()
         return Applied(Done(changed=True))
 
 

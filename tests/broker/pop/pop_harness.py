@@ -68,6 +68,7 @@ class PopHarness(BrokerHarness):
         self.now_ms += ms
         self.ticks_ms += ms
         self.held_pops.polls.expire(self.ticks_ms)
+        self.pop_owners.start_due()
         self.redelivery.start_due()
         self.end_iteration()
 
@@ -101,7 +102,7 @@ class PopHarness(BrokerHarness):
         assert frame is not None
         return frame.code
 
-    def change(self, handle: Handle, ms: int, *, suspend: bool = False) -> Frame:
+    def change(self, handle: Handle, ms: int, **how: Any) -> Frame:
         request = ChangeInvisibleTime(
             consumer_group=GROUP,
             topic=handle.real_topic(GROUP, "orders"),
@@ -109,7 +110,7 @@ class PopHarness(BrokerHarness):
             extra_info=handle.encode(),
             offset=handle.offset,
             invisible_time=ms,
-            suspend=suspend,
+            **how,
         )
         frame = self.ask(request)
         assert frame is not None

@@ -162,8 +162,8 @@ def test_the_look_ahead_gets_past_large_messages(harness):
 def test_a_queue_may_admit_a_few_messages_beyond_the_global_limit(harness, monkeypatch):
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_TOTAL_MAX", 0)
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MIN", 3)
-    harness.send_keyed("a1 a2 b1 c1")
-    assert [words(harness.pop_keyed(1)) for _ in range(3)] == ["a1", "b1", ""]
+    harness.send_keyed("a1 a2 b1 c1 d1")
+    assert [words(harness.pop_keyed(1)) for _ in range(4)] == ["a1", "b1", "c1", ""]
 
 
 def test_an_expired_handle_has_no_effect_after_the_next_pop(harness):

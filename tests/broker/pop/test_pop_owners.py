@@ -99,3 +99,28 @@ def test_completed_pops_are_forgotten(harness, monkeypatch) -> None:
 
     (owned,) = harness.pop_owners._owned_pops.values()
     assert 8 >= len(owned.pops)
+
+
+@pytest.mark.parametrize("order", [False, True])
+def test_the_leases_of_a_silent_consumer_are_renewed_until_its_hold_time_ends(harness, order):
+    harness.send(b"done", b"hung")
+    got = harness.pop(order=order, invisible_time=1_000, hold_time=10_000)
+    other = harness.connect()
+    for _ in range(99):
+        harness.advance(100)
+        assert [] == harness.pop(order=order, by=other).bodies
+    harness.ack(got.handles[0])
+    harness.advance(1_100)
+
+    assert [b"hung"] == harness.pop(order=order, by=other).bodies
+    assert harness.client.attributes["watched"]
+
+
+def test_a_message_that_a_responsive_consumer_has_forgotten_expires(harness):
+    harness.send(b"forgotten")
+    harness.pop(invisible_time=1_000, hold_time=10_000)
+    for _ in range(5):
+        assert [] == harness.pop(invisible_time=1_000, hold_time=10_000).bodies
+        harness.advance(200)
+
+    assert [b"forgotten"] == harness.pop().bodies

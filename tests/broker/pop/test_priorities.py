@@ -42,7 +42,19 @@ def test_a_message_group_takes_precedence(harness):
     assert (record.queue_id, record.property(props.PRIORITY)) == (1, None)
 
 
-def test_pops_descend_from_the_highest_priority_and_take_retries_last(harness):
+@pytest.mark.parametrize("suspend", [False, True], ids=["failed", "interrupted"])
+def test_a_retry_keeps_its_priority(harness, suspend):
+    harness.send_with("orders", b"R", {props.PRIORITY: "2"})
+    for _ in range(2):
+        harness.change(harness.pop().handles[0], 0, suspend=suspend)
+        harness.advance(1)
+    send_priorities(harness, "0213" * 5)
+    received = b"".join(harness.pop(max_msg_nums=1).bodies[0] for _ in range(21))
+    assert received == b"3" * 5 + b"R" + b"2" * 5 + b"1" * 5 + b"0" * 5
+
+
+def test_a_group_can_take_retries_last(harness):
+    assert harness.set_attributes({"+priority.retries": "last"}).code == 0
     send_priorities(harness, "3")
     harness.pop()
     harness.advance(INVISIBLE_MS)

@@ -34,11 +34,16 @@ from dledger_py.broker.state.commands.offsets import (
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
+    DeferringPop,
     DueMessages,
     ExpirePops,
+    ExtendPops,
+    FailMessages,
     HandleChange,
+    InterruptPops,
     KeyedPop,
     Pop,
+    PopDeferringMessages,
     PopHandle,
     PopKeyedMessages,
     PopMessages,
@@ -66,7 +71,8 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
-from dledger_py.broker.state.pops import Claim, KeyedClaim
+from dledger_py.broker.state.ordered_pops import Refill
+from dledger_py.broker.state.pops import Claim, DeferringClaim, KeyedClaim
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig
@@ -323,6 +329,41 @@ EXAMPLES: dict[str, Command] = {
     ),
     "49-give-up-chunk": GiveUpChunk(
         stamped_ms=1_700_000_000_000, chunk_id=ChunkId(2, 7), lost_halves=((3, 5),)
+    ),
+    "50-fail-messages": FailMessages(
+        stamped_ms=1_700_000_002_000,
+        changes=(HandleChange("shop", "orders", 1, 0, 1_700_000_003_000, 0, 5_000),),
+    ),
+    "51-extend-pops": ExtendPops(
+        stamped_ms=1_700_000_003_000,
+        invisible_ms=90_000,
+        pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),),
+    ),
+    "52-interrupt-pops": InterruptPops(
+        stamped_ms=1_700_000_003_000, pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),)
+    ),
+    "53-pop-deferring-messages": PopDeferringMessages(
+        stamped_ms=1_700_000_003_000,
+        pops=(
+            DeferringPop(
+                group="shop",
+                invisible_ms=60_000,
+                ordered=True,
+                attempt_id="a3",
+                claims=(
+                    DeferringClaim(
+                        topic="orders",
+                        queue_id=1,
+                        first_offset=3,
+                        next_offset=9,
+                        runs=((2, 1),),
+                        admitted=(),
+                        passed=((3, 77),),
+                        refills=(Refill(5, 1, 3, (2,)),),
+                    ),
+                ),
+            ),
+        ),
     ),
     "45-trim-messages": TrimMessages(
         stamped_ms=1_700_000_000_000,

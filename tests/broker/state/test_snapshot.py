@@ -152,10 +152,16 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(EXAMPLES["40-put-user-quota"]),
         ]
     if version >= 9:
+        deferring = EXAMPLES["53-pop-deferring-messages"]
+        claim = evolve(deferring.pops[0].claims[0], runs=(), refills=())
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=7)),
             encode_command(EXAMPLES["46-subscribe"]),
             encode_command(EXAMPLES["48-record-writers"]),
+            encode_put_messages(1_700_000_003_600, [("orders", 1, 0, b"deferred")] * 6),
+            encode_command(evolve(deferring, pops=(evolve(deferring.pops[0], claims=(claim,)),))),
+            encode_command(EXAMPLES["52-interrupt-pops"]),
+            encode_command(EXAMPLES["50-fail-messages"]),
             encode_put_messages(1_700_000_004_000, waiting),
             encode_move(evolve(MOVE, first_offset=4, next_offset=5, recalls_seen=100), []),
         ]
@@ -367,14 +373,16 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
         Pops: {"count", "keyed_messages", "_queues", "_lite_attempts"},  # The last is derived.
         PopQueue: {
+            "failed",
             *("next_offset", "checkpoints", "order"),
             # These are derived from the others.
             *("in_flight", "counted_keyed", "_by_lowest", "_by_time"),
         },
         OrderedState: {"attempt_id", "held"},
         # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
-        Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended"},
+        Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended", "deaths"},
         OrderedMessage: {
+            *("failed", "deaths"),
             "pop_ms",
             "until_ms",
             "count",
@@ -383,7 +391,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
             "key",
             "first_offset",
         },
-        OrderedQueue: {"attempt_id", "held", "by_key"},
+        OrderedQueue: {"attempt_id", "held", "by_key", "deferred"},
         LiteTopics: {"count", "parents", "rows", "marks"},
         Parent: {"id", "topics", "messages", "next_group_id", "groups"},
         GroupProgress: {"id", "consumed"},
