@@ -225,6 +225,9 @@ bench-worker: $(READY)  ## Compare the worker with a plain consumer loop, Celery
 bench-quotas: $(READY)  ## Measure how a producer at ten times its quota affects a neighbour's latency (about a minute)
 	$(BIN)/python -m bench.quotas
 
+bench-bad-jobs: $(READY)  ## Measure how long healthy messages wait behind a hot key and behind retries (about ten minutes)
+	$(BIN)/python -m bench.bad_jobs
+
 bench-timers: $(READY)  ## Measure how a flood of timers delays the timers of other topics (about five minutes)
 	$(BIN)/python -m bench.timers
 

@@ -8,12 +8,19 @@ See also: `state.pops` defines *in flight* and contains the table that these com
 """
 
 from collections.abc import Sequence
-from itertools import pairwise
 from typing import Final, NamedTuple
 
 from attrs import frozen
 
 from dledger_py.broker.state.cbor import converter
+from dledger_py.broker.state.claim_checks import (
+    are_ascending,
+    claims_deleted,
+    continues,
+    is_well_formed_deferring,
+    is_well_formed_keyed,
+    readable_range,
+)
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
@@ -33,7 +40,6 @@ from dledger_py.broker.state.pops import (
     KeyedClaim,
     PopKey,
     Run,
-    count_offsets,
     offsets_to_runs,
 )
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
@@ -531,7 +537,7 @@ def _pop(
     tables: Tables, key: PopKey, pop: Pop, claim: Claim, stamped_ms: int
 ) -> Reason | tuple[int, ...]:
     """Check a claim, and pass it to the table's method for its kind of pop."""
-    offset_range = _offset_range(tables, key)
+    offset_range = readable_range(tables, key)
     if isinstance(offset_range, Reason):
         return offset_range
     queue = tables.pops.get(key)
@@ -541,21 +547,21 @@ def _pop(
         return Reason.INVALID_SETTING
     # A keyed pop first finishes the messages that were popped in order per queue.
     if isinstance(claim, KeyedClaim) and (queue is None or queue.order.allows_keyed_pops):
-        if not tables.feature_level.has(KEYED_POPS) or not _is_well_formed_keyed(claim):
+        if not tables.feature_level.has(KEYED_POPS) or not is_well_formed_keyed(claim):
             return Reason.INVALID_SETTING
-        if isinstance(claim, DeferringClaim) and not _is_well_formed_deferring(tables, claim):
+        if isinstance(claim, DeferringClaim) and not is_well_formed_deferring(tables, claim):
             return Reason.INVALID_SETTING
-        if not _continues(claim, next_admitted_offset(tables, key), offset_range):
+        if not continues(claim, next_admitted_offset(tables, key), offset_range):
             return Reason.OUTDATED
         return tables.pops.pop_keyed(key, claim, attempt_id=pop.attempt_id, **times)
-    if not _are_ascending(claim.runs, claim.first_offset):
+    if not are_ascending(claim.runs, claim.first_offset):
         return Reason.INVALID_SETTING
     if claim.runs and claim.next_offset < sum(claim.runs[-1]):
         return Reason.OUTDATED
-    if not _continues(claim, next_pop_offset(tables, key), offset_range):
+    if not continues(claim, next_pop_offset(tables, key), offset_range):
         return Reason.OUTDATED
     if not pop.ordered:
-        if tables.feature_level.has(ARCHIVE) and _claims_deleted(tables, claim):
+        if tables.feature_level.has(ARCHIVE) and claims_deleted(tables, claim):
             return Reason.OUTDATED
         return tables.pops.pop(key, claim, **times)
     if is_lite and queue is not None and not claim.runs:  # The pop skips trimmed messages.
@@ -564,81 +570,6 @@ def _pop(
     exact = tables.feature_level.has(EXACT_ATTEMPTS)
     return tables.pops.pop_in_order(
         key, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times
-    )
-
-
-def _offset_range(tables: Tables, key: PopKey) -> Reason | tuple[int, int]:
-    """Return a queue's first and next offset, or the reason why the group cannot pop from it."""
-    group, topic, queue_id = key
-    lite_name = split_lite_queue_name(topic)
-    config = tables.topics.get(topic if lite_name is None else lite_name[0])
-    if config is None:
-        return Reason.UNKNOWN_TOPIC
-    if group not in tables.groups:
-        return Reason.UNKNOWN_GROUP
-    if lite_name is not None:
-        lite_topic = tables.lite_topics.get(*lite_name, queue_id)
-        return Reason.UNKNOWN_QUEUE if lite_topic is None else (0, lite_topic.next_offset)
-    if not 0 <= queue_id < config.queues:
-        return Reason.UNKNOWN_QUEUE
-    return tables.first_readable_offset(topic, queue_id), tables.queues.next_offset(topic, queue_id)
-
-
-def _continues(claim: Claim, current: int | None, offset_range: tuple[int, int]) -> bool:
-    """Check that a claim starts at the group's current position, and ends within the queue."""
-    first, end = offset_range
-    if not claim.first_offset <= claim.next_offset <= end:
-        return False
-    return current is None or current > end or claim.first_offset == max(current, first)
-
-
-def _claims_deleted(tables: Tables, claim: Claim) -> bool:
-    """Check whether a trim has overtaken a pop, whose messages could then not be redelivered."""
-    first_in_log = tables.queues.min_offset(claim.topic, claim.queue_id)
-    for first, count in claim.runs:
-        offset = first
-        while offset < min(first + count, first_in_log):
-            placed = tables.archive.find(claim.topic, claim.queue_id, offset)
-            expired = tables.archive.expired_offset(claim.topic, claim.queue_id)
-            if placed is None or offset < max(placed[0].first_offset, expired):
-                return True
-            offset = placed[0].next_offset
-    return False
-
-
-def _are_ascending(runs: Sequence[Run], start: int) -> bool:
-    """Check that the runs ascend from `start`, and that they fit in a checkpoint."""
-    for first, count in runs:
-        if first < start or count < 1:
-            return False
-        start = first + count
-    return count_offsets(runs) <= MESSAGES_MAX
-
-
-def _is_well_formed_keyed(claim: KeyedClaim) -> bool:
-    bounds = (
-        claim.first_offset - 1,
-        *(offset for offset, _key in claim.admitted),
-        claim.next_offset,
-    )
-    is_sorted = all(earlier < later for earlier, later in pairwise(bounds))
-    return is_sorted and claim.first_offset >= 0 and _are_ascending(claim.runs, 0)
-
-
-def _is_well_formed_deferring(tables: Tables, claim: DeferringClaim) -> bool:
-    refilled = [offset for refill in claim.refills for offset in refill.offsets]
-    return (
-        tables.feature_level.has(WORK_QUEUES)
-        and all(claim.first_offset <= offset < claim.next_offset for offset, _key in claim.passed)
-        and len({refill.key for refill in claim.refills}) == len(claim.refills)
-        and len(set(refilled)) == len(refilled)
-        and all(
-            earlier < later
-            for refill in claim.refills
-            for earlier, later in pairwise(
-                (refill.first_offset - 1, *refill.offsets, refill.next_offset)
-            )
-        )
     )
 
 

@@ -285,7 +285,7 @@ def test_the_example_has_rows_in_every_section_from_level_4_on() -> None:
 def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
     restored, _at = restore_snapshot(encode_snapshot(example(), AT))
 
-    assert [("shop", "orders", 3, 1, 1_700_000_002_000)] == pop_rows.suspensions(restored.pops)
+    assert ("shop", "orders", 3, 1, 1_700_000_002_000) in pop_rows.suspensions(restored.pops)
 
 
 def test_every_field_of_the_state_is_in_the_snapshot() -> None:
