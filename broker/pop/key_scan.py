@@ -20,8 +20,8 @@ LOOK_AHEAD_STEP: Final = 512
 SKIP_AFTER: Final = 16
 """After passing this many messages in a row, a selection skips the rest of the run in bulk."""
 
-SKIP_STEP: Final = 16_384
-"""The maximum number of messages that one selection skips in bulk, which takes about 3 ms."""
+SKIP_STEP: Final = 32_768
+"""The maximum number of messages that one selection skips in bulk, which takes about 8 ms."""
 
 
 def key_of(properties: Mapping[str, str]) -> int:
@@ -77,11 +77,11 @@ class KeyScan:
         self._passed_groups.add(properties.get(SHARDING_KEY, "").encode())
         self._passed_count += 1
 
-    def window(self, count: int = LOOK_AHEAD_STEP) -> Units:
-        """Return the units of the next messages."""
+    def window(self, count: int | None = None) -> Units:
+        """Return the units of the next messages, by default for one step of the look-ahead."""
         queues, (_group, topic, queue_id) = self.broker.queues, self.queue
         first = max(self.next_offset, queues.min_offset(topic, queue_id))
-        return queues.range(topic, queue_id, first, count)
+        return queues.range(topic, queue_id, first, count or LOOK_AHEAD_STEP)
 
     def _skip_run(self) -> bool:
         """Skip the following messages of the passed groups, if there are many of them."""

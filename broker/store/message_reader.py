@@ -47,7 +47,7 @@ READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits a single read, including it
 SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response rarely needs more.
 # The maximum number of record bytes that one pull examines. Checking them takes 1 ms.
 SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
-COUNT_BYTES_MAX: Final = 32 * BYTES_MAX  # Reading this much from the page cache takes 3 ms.
+COUNT_BYTES_MAX: Final = 48 * BYTES_MAX  # Examining this much in the page cache takes 10 ms.
 READ_COST_BYTES: Final = 16 * 1024  # A read takes as long as copying this much.
 
 _SIZE = struct.Struct(">i")

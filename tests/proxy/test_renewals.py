@@ -72,3 +72,13 @@ async def test_termination_releases_only_that_clients_messages(site, monkeypatch
 
     assert [(b"b", 2)] == seen(await receive(site.client(), 20))
     assert 1 == await renew(site, 0)
+
+
+async def test_only_a_push_consumer_changes_the_time_in_order_to_retry(site):
+    (failed,) = await pushed(site, b"a")
+    await change(site.client(), failed, 600)
+    queue = (await site.broker()).state.pops.get(("shop", "orders", 0))
+    assert 1 == len(queue.failed)
+
+    await change(site.client(), failed, 600)  # The proxy does not renew this message any more.
+    assert (1, 0) == (queue.in_flight, len(queue.failed))

@@ -52,13 +52,17 @@ def test_other_keys_are_delivered_behind_a_blocked_backlog(harness):
 )
 def test_every_kind_of_pop_receives_the_deferred_messages(harness, how):
     harness.send_keyed(backlog("a", 40) + " b0")
-    for got in (harness.pop_keyed(), harness.pop_keyed()):
-        for handle in got.handles:
-            harness.ack(handle)
+    first, _unfinished = harness.pop_keyed(), harness.pop_keyed()
+    for handle in first.handles:
+        harness.ack(handle)
+    harness.advance(INVISIBLE_MS)
     assert 3 == harness.machine.offsets.get(*QUEUE)
     harness.restore_own_snapshot()
 
-    assert backlog("a", 40).split()[3:] == drain(harness, **how)
+    expected, received = [*backlog("a", 40).split()[3:], "b0"], drain(harness, **how)
+    if "by_message_group" in how:
+        received.sort(key=lambda word: word[0])
+    assert expected == received
     assert (41, 0) == (harness.machine.offsets.get(*QUEUE), harness.machine.pops.count)
 
 
