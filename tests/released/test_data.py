@@ -129,6 +129,16 @@ async def check_ordered_pops(admin):
         await admin.ask(leader, ack)
 
 
+def pretend_reboot(folder):
+    """Give the data another boot id, as it has on every machine but the one that wrote it.
+
+    If that machine has been suspended since, the members would start at the old time. They would
+    then step to the wall clock during the test, which ends the leases that the test has taken.
+    """
+    for path in folder.rglob("clock.json"):
+        path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "an earlier boot"}))
+
+
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
@@ -136,6 +146,7 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
         tar.extractall(tmp_path)
     folder = tmp_path / ended
+    pretend_reboot(folder)
     expected = json.loads((folder / "expected.json").read_text())
     secured = (folder / KEY_FILE).exists()  # since 0.2.0
     settings = AS_OLD_AS_IT_IS | (access_settings(folder) if secured else {})
