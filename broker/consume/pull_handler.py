@@ -153,7 +153,7 @@ class PullHandler:
         broker = self.broker
         if request.max_msg_nums > NON_PYTHON_MESSAGES_MAX and context.language != OUR_LANGUAGE:
             request.max_msg_nums = NON_PYTHON_MESSAGES_MAX
-        message_filter = self._admit(request)
+        message_filter = self._validate(request)
         if message_filter is not None:
             broker.filter_warnings.check(
                 request.consumer_group, request.topic, request.expression_type, request.subscription
@@ -208,7 +208,7 @@ class PullHandler:
         broker = self.broker
         request, deferred = held_pull.request, held_pull.deferred
         try:
-            message_filter = self._admit(request)
+            message_filter = self._validate(request)
         except Refused as error:  # The topic was deleted, or its queue count was reduced.
             deferred.refuse(error)
             return
@@ -246,7 +246,7 @@ class PullHandler:
     def _run_after_wait(self, pull: _Pull) -> None:
         """Continue a pull that had to wait, unless it has become invalid meanwhile."""
         try:
-            self._admit(pull.request)
+            self._validate(pull.request)
             self._run(pull)
         except Refused as error:
             pull.deferred.refuse(error)
@@ -600,7 +600,7 @@ class PullHandler:
 
     # --- admission -----------------------------------------------------------------------------
 
-    def _admit(self, request: PullMessage) -> MessageFilter:
+    def _validate(self, request: PullMessage) -> MessageFilter:
         """Validate the request, in the same order as RocketMQ, and return its filter.
 
         **Raises** `Refused` if the consumer group, topic, queue or subscription cannot be used.

@@ -17,7 +17,7 @@ from attrs import define, field
 
 from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import position_before_gap
 from dledger_py.remoting.commands.heartbeats import ConsumeType, MessageModel
 from dledger_py.remoting.router import RequestContext
@@ -42,10 +42,12 @@ class _Readers:
     """The readers on one connection. Forwarded requests have the address of their client."""
 
     term: int
-    by_address: dict[tuple[str | None, PopKey], _Reader] = field(factory=dict)
+    by_address: dict[tuple[str | None, GroupQueue], _Reader] = field(factory=dict)
 
 
-def rewind_offset(broker: BrokerContext, context: RequestContext, key: PopKey, offset: int) -> int:
+def rewind_offset(
+    broker: BrokerContext, context: RequestContext, key: GroupQueue, offset: int
+) -> int:
     """Return the offset from which the leader lets a consumer continue that pulls from `offset`."""
     if (position := position_before_gap(broker.state, *key)) is None:
         return offset
@@ -57,7 +59,7 @@ def rewind_offset(broker: BrokerContext, context: RequestContext, key: PopKey, o
     return position
 
 
-def must_forward_pull(broker: BrokerContext, context: RequestContext, key: PopKey) -> bool:
+def must_forward_pull(broker: BrokerContext, context: RequestContext, key: GroupQueue) -> bool:
     """Check whether a follower must let the leader see this pull."""
     if position_before_gap(broker.state, *key) is None or not _sends_back(broker, key):
         return False
@@ -69,7 +71,7 @@ def must_forward_pull(broker: BrokerContext, context: RequestContext, key: PopKe
 
 
 def is_outdated_commit(
-    broker: BrokerContext, context: RequestContext, key: PopKey, *, by_consumer: bool
+    broker: BrokerContext, context: RequestContext, key: GroupQueue, *, by_consumer: bool
 ) -> bool:
     """Check whether the leader must ignore a commit, because its sender has yet to resume.
 
@@ -82,7 +84,7 @@ def is_outdated_commit(
     return may_send_back and not _reader(broker, context, key).has_resumed
 
 
-def _sends_back(broker: BrokerContext, key: PopKey) -> bool:
+def _sends_back(broker: BrokerContext, key: GroupQueue) -> bool:
     """Check whether the group has push consumers. Others choose their offsets themselves."""
     group = broker.client_table.subscriber(key[0])
     return (
@@ -92,7 +94,7 @@ def _sends_back(broker: BrokerContext, key: PopKey) -> bool:
     )
 
 
-def _reader(broker: BrokerContext, context: RequestContext, key: PopKey) -> _Reader:
+def _reader(broker: BrokerContext, context: RequestContext, key: GroupQueue) -> _Reader:
     attributes, term = context.connection.attributes, broker.ledger.view.term
     readers: _Readers | None = attributes.get(_READERS_KEY)
     if readers is None or readers.term != term:

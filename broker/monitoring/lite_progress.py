@@ -58,7 +58,7 @@ async def count_in_flight(state: Tables, groups: Iterable[str]) -> tuple[int, in
     """Return the numbers of lite topics and messages that these groups have in flight."""
     topics, messages, pacer = 0, 0, Pacer()
     for group in groups:
-        for key in state.pops.keys_of_group(group):
+        for key in state.pops.queues_of_group(group):
             if key[1].startswith(QUEUE_NAME_PREFIX) and (queue := state.pops.get(key)):
                 topics += 1
                 messages += queue.in_flight

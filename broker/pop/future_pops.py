@@ -13,12 +13,12 @@ from attrs import define
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.state.commands.pops import ExpirePops, PopHandle
 from dledger_py.broker.state.feature_level import LIFECYCLES
-from dledger_py.broker.state.pops import Handle, PopKey, PopQueue
+from dledger_py.broker.state.pops import GroupQueue, Handle, PopQueue
 
 PAUSE_MS: Final = 1_000
 """How long to wait before retrying a rejected proposal."""
 
-Pop = tuple[PopKey, Handle]
+Pop = tuple[GroupQueue, Handle]
 
 
 @define(eq=False)
@@ -29,16 +29,16 @@ class FuturePops(Scheduler[Pop]):
         state, now_ms = self.broker.state, self.broker.now_ms()
         if not state.feature_level.has(LIFECYCLES):
             return
-        for key, queue in state.pops.queues():
+        for group_queue, queue in state.pops.queues():
             ordered_handles = dict.fromkeys(
                 (message.first_offset or 0, message.pop_ms) for message in queue.order.popped()
             )
             for handle in (*queue.checkpoints, *ordered_handles):
                 if handle[1] > now_ms:
-                    yield key, handle
+                    yield group_queue, handle
 
-    def due_ms(self, key: Pop) -> int | None:
-        queue, handle = self.broker.state.pops.get(key[0]), key[1]
+    def due_ms(self, pop: Pop) -> int | None:
+        queue, handle = self.broker.state.pops.get(pop[0]), pop[1]
         pop_ms = handle[1]
         start_ms = self.broker.clock.clamp_timestamp(pop_ms)
         if queue is None or start_ms == pop_ms:
@@ -47,14 +47,14 @@ class FuturePops(Scheduler[Pop]):
         # If the deadline precedes the pop's timestamp, it was set after the clock correction.
         return start_ms + invisible_ms if invisible_ms >= 0 else None
 
-    def begin(self, key: Pop, now_ms: int) -> None:
-        if self.due_ms(key) is None:  # The pop has since been acknowledged or changed.
-            self.finish(key)
+    def begin(self, pop: Pop, now_ms: int) -> None:
+        if self.due_ms(pop) is None:  # The pop has since been acknowledged or changed.
+            self.finish(pop)
             return
-        command = ExpirePops(stamped_ms=now_ms, pops=(PopHandle(*key[0], *key[1]),))
+        command = ExpirePops(stamped_ms=now_ms, pops=(PopHandle(*pop[0], *pop[1]),))
 
         def finish(_outcome: object) -> None:
-            self.finish(key, not_before_ms=now_ms + PAUSE_MS)
+            self.finish(pop, not_before_ms=now_ms + PAUSE_MS)
 
         self.broker.proposer.propose(command, finish, finish)
 

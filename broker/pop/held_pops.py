@@ -109,9 +109,9 @@ class HeldPops:
             connection.attributes[_CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: self.polls.drop(connection.id))
         group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
-        keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
+        wait_keys = [(topic, queue_id), (_retry_wait_key(group, topic), ANY_QUEUE)]
         if (client_id := lite_client_id(request)) is not None:
-            keys = [_lite_wait_key(group, client_id), _lite_wait_key(group, None)]
+            wait_keys = [_lite_wait_key(group, client_id), _lite_wait_key(group, None)]
         held_pulls = [
             HeldPull(
                 topic=wait_topic,
@@ -124,7 +124,7 @@ class HeldPops:
                 group=group,
                 subscribed_topic=topic,
             )
-            for wait_topic, wait_queue_id in keys
+            for wait_topic, wait_queue_id in wait_keys
         ]
         for pull in held_pulls:
             self.polls.hold(pull)
@@ -140,8 +140,8 @@ class HeldPops:
         """Remember that an unfiltered search found no messages."""
         if len(self._empty_searches) >= EMPTY_SEARCHES_MAX:
             self._empty_searches.clear()
-        key = (request.consumer_group, request.topic, request.queue_id)
-        self._empty_searches[key] = self.arrivals
+        group_queue = (request.consumer_group, request.topic, request.queue_id)
+        self._empty_searches[group_queue] = self.arrivals
 
     def is_known_empty(self, request: PopMessage) -> bool:
         """Check whether an equivalent search has found nothing since messages last arrived.
@@ -149,8 +149,8 @@ class HeldPops:
         When many pops are waiting and one message arrives, only two have to search: the first
         claims the message, and the second finds nothing.
         """
-        key = (request.consumer_group, request.topic, request.queue_id)
-        return self._empty_searches.get(key) == self.arrivals
+        group_queue = (request.consumer_group, request.topic, request.queue_id)
+        return self._empty_searches.get(group_queue) == self.arrivals
 
     def call_soon(self, resume: Callable[[], None]) -> None:
         """Resume a paused search after the event loop has served other requests."""

@@ -9,7 +9,7 @@ from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.wire.properties import SHARDING_KEY
@@ -42,7 +42,7 @@ class KeyScan:
     """
 
     broker: BrokerContext
-    queue: PopKey
+    queue: GroupQueue
     reader: MessageReader
     next_offset: int
     """The first offset that has not been examined. The caller's current message is not."""

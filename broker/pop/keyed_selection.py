@@ -113,7 +113,7 @@ class KeyedSelection:
             return self._selected(bytes_max)
         if miss is not None:
             raise miss
-        if self._next_offset < self.broker.queues.next_offset(*self.query.key[1:]):
+        if self._next_offset < self.broker.queues.next_offset(*self.query.group_queue[1:]):
             self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)  # A limit was reached.
         return QueueBlocked(min(self._blocked_ms)) if self._blocked_ms else None
 
@@ -192,7 +192,7 @@ class KeyedSelection:
         """Read the queue again for the oldest drained key, and for others that are nearby."""
         if (first := self._refill_offset()) is None:
             return
-        queue = self.broker.state.pops.get(self.query.key)
+        queue = self.broker.state.pops.get(self.query.group_queue)
         assert queue is not None
         deferred, by_key = self.order.deferred, self.order.by_key
         found: dict[int, list[int]] = {
@@ -260,17 +260,17 @@ class KeyedSelection:
 
     def _scan(self, first: int, end: float = math.inf) -> KeyScan:
         reader = self.query.reader or self.broker.reader
-        return KeyScan(self.broker, self.query.key, reader, first, end, expected=self.limit)
+        return KeyScan(self.broker, self.query.group_queue, reader, first, end, expected=self.limit)
 
     def _selected(self, bytes_max: int) -> SelectedMessages:
         query, index = self.query, self.broker.queues
         rounds = zip_longest(*self._free.values())
         turns = (offset for offsets in rounds for offset in offsets if offset is not None)
         leading, are_missing = leading_offsets(
-            index, query.key, list(islice(turns, self.limit)), bytes_max
+            index, query.group_queue, list(islice(turns, self.limit)), bytes_max
         )
         offsets = sorted(leading)
-        _group, topic, queue_id = query.key
+        _group, topic, queue_id = query.group_queue
         claim = DeferringClaim(
             topic=topic,
             queue_id=queue_id,
@@ -281,9 +281,9 @@ class KeyedSelection:
             passed=tuple((offset, key) for key, offset in self._passed.items()),
             refills=self._refills,
         )
-        spans = spans_of(index, query.key, claim.runs)
+        spans = spans_of(index, query.group_queue, claim.runs)
         return SelectedMessages(
-            key=query.key,
+            group_queue=query.group_queue,
             origin=query.origin,
             claim=claim,
             spans=spans,

@@ -99,7 +99,7 @@ class LiteCleanup(SupervisedTask):
                 mark for number in numbers for mark in lite_topics.marks.bucket(number).items()
             )
             await self._commit(
-                marks=tuple(key for key, index_offset in marks if index_offset < first)
+                marks=tuple(row_key for row_key, index_offset in marks if index_offset < first)
             )
         await self._drop_abandoned_pops()
 
@@ -112,21 +112,23 @@ class LiteCleanup(SupervisedTask):
             for parent, totals in state.lite_topics.parents.items()
         }
         for number in bucket_numbers:
-            for key, row in state.lite_topics.rows.bucket(number).items():
-                cutoff_ms = cutoffs_ms.get(split_row_key(key)[0])
+            for row_key, row in state.lite_topics.rows.bucket(number).items():
+                cutoff_ms = cutoffs_ms.get(split_row_key(row_key)[0])
                 is_trimmed = row.last_index_offset < first_index_offset
                 if cutoff_ms is None or is_trimmed or row.last_stored_ms < cutoff_ms:
-                    yield key, row.last_index_offset
+                    yield row_key, row.last_index_offset
 
     async def _drop_abandoned_pops(self) -> None:
         pops = self.broker.state.pops
-        for keys in _batches([key for key, _queue in pops.queues()], ROWS_PER_STEP):
+        for batch in _batches(
+            [group_queue for group_queue, _queue in pops.queues()], ROWS_PER_STEP
+        ):
             cutoff_ms = self._cutoff_ms(ABANDONED_MS)
             abandoned = [
-                (*key, until_ms)
-                for key in keys
-                if key[1].startswith(QUEUE_NAME_PREFIX)
-                and (queue := pops.get(key)) is not None
+                (*group_queue, until_ms)
+                for group_queue in batch
+                if group_queue[1].startswith(QUEUE_NAME_PREFIX)
+                and (queue := pops.get(group_queue)) is not None
                 and (until_ms := queue.order.blocked_until_ms()) < cutoff_ms
             ]
             await self._commit(pops=tuple(abandoned))

@@ -83,7 +83,7 @@ class LiteQueues(PopQueues):
         )
         for name, row in chain(repeated.items(), others):
             yield QueueQuery(
-                key=(group, lite_queue_name(parent, name), row.queue_id),
+                group_queue=(group, lite_queue_name(parent, name), row.queue_id),
                 origin=Origin.TOPIC,
                 message_filter=None,
                 init_mode=FROM_FIRST,
@@ -99,12 +99,12 @@ class LiteQueues(PopQueues):
         """
         state, group = self.broker.state, client[0]
         repeated = {}
-        for key in state.pops.lite_keys_of_attempt(attempt_id):
-            name = key[1].removeprefix(lite_queue_name(parent, ""))
+        for group_queue in state.pops.lite_queues_of_attempt(attempt_id):
+            name = group_queue[1].removeprefix(lite_queue_name(parent, ""))
             is_wildcard = state.groups.options(group).is_wildcard
             is_subscribed = is_wildcard or name in state.lite_subscriptions.names(client, parent)
             row = state.lite_topics.get(parent, name)
-            if key[0] == group and is_subscribed and row is not None:
+            if group_queue[0] == group and is_subscribed and row is not None:
                 repeated[name] = row
         return repeated
 

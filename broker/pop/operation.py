@@ -41,7 +41,7 @@ from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
 from dledger_py.broker.pop.suspects import Allowed, SuspectGate
 from dledger_py.broker.state.commands.pops import Ack
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, threads_for
 from dledger_py.broker.store.message_reader import MessageReader
@@ -92,8 +92,8 @@ class PopOperation:
     """The value of `HeldPops.departures` when the request arrived."""
     state: PopState = field(default=PopState.SEARCHING, init=False)
     _search: Search = field(init=False)
-    _loaded: tuple[PopKey, MessageReader] | None = field(default=None, init=False)
-    _last_loaded: PopKey | None = field(default=None, init=False)
+    _loaded: tuple[GroupQueue, MessageReader] | None = field(default=None, init=False)
+    _last_loaded: GroupQueue | None = field(default=None, init=False)
     _held_pulls: list[HeldPull] = field(factory=list, init=False)
     _lost_races: int = field(default=0, init=False)
     _allowance: int = field(default=0, init=False)
@@ -176,8 +176,8 @@ class PopOperation:
             queries = (query._replace(skips_suspects=True) for query in queries)
         if self._loaded is None:
             return queries
-        (key, reader), self._loaded = self._loaded, None
-        loaded_first = sorted(queries, key=lambda query: query.key != key)
+        (group_queue, reader), self._loaded = self._loaded, None
+        loaded_first = sorted(queries, key=lambda query: query.group_queue != group_queue)
         return (query._replace(reader=reader) for query in loaded_first)
 
     def _count_changes(self) -> int:
@@ -209,7 +209,7 @@ class PopOperation:
 
     def _load(self) -> None:
         search, query = self._search, self._search.uncached
-        if query.reader is not None and query.key == self._last_loaded:
+        if query.reader is not None and query.group_queue == self._last_loaded:
             # The queue needs further records, usually because another pop took the loaded ones.
             reader = query.reader
             self._lost_races += 1
@@ -219,7 +219,7 @@ class PopOperation:
             self._respond_empty("other consumers popped the messages first")
             return
         self.state = PopState.LOADING
-        self._loaded, self._last_loaded = (query.key, reader), query.key
+        self._loaded, self._last_loaded = (query.group_queue, reader), query.group_queue
         load: Callable[[], object]
         try:
             if search.unread is None:
@@ -363,7 +363,7 @@ class PopOperation:
         for part, outcome in zip(self._search.parts, outcomes, strict=True):
             if part.are_missing and not isinstance(outcome, Reason):
                 # If this acknowledgement is lost, a later pop claims the messages again.
-                ack = Ack(*part.key, part.offsets[0], stamped_ms, part.claim.runs)
+                ack = Ack(*part.group_queue, part.offsets[0], stamped_ms, part.claim.runs)
                 self.broker.pop_batch.ack([ack], lambda *_: None, lambda _error: None)
             if isinstance(outcome, Reason):
                 self._charge(part, -1)
@@ -388,7 +388,7 @@ class PopOperation:
     def _read(self) -> None:
         self.state = PopState.READING
         pops = [
-            (result.part.key, (result.part.claim.runs[0][0], self._stamped_ms))
+            (result.part.group_queue, (result.part.claim.runs[0][0], self._stamped_ms))
             for result in self._results
         ]
         if self.deferred.abandoned or self._consumer_has_left():
@@ -415,7 +415,7 @@ class PopOperation:
             self.broker.cold_reads.read(self._read_records, self._on_read, self._fail)
 
     def _located_again(self, part: SelectedMessages) -> SelectedMessages:
-        spans = spans_of(self.broker.queues, part.key, part.claim.runs)
+        spans = spans_of(self.broker.queues, part.group_queue, part.claim.runs)
         if sum(len(span.chosen) for span in spans) != part.count:
             raise MessagesTrimmed
         return evolve(part, spans=spans)
@@ -428,7 +428,7 @@ class PopOperation:
         broker, request, results = self.broker, self.request, self._results
         if broker.guard.checks:
             for result, body in zip(results, bodies, strict=True):
-                check_popped_access(broker, self.context, result.part.key[1], body)
+                check_popped_access(broker, self.context, result.part.group_queue[1], body)
         remaining_count = self.queues.count_left(request, self.message_filter)
         response = build_response(
             request, broker.config.broker_name, self._stamped_ms, results, bodies, remaining_count
@@ -443,7 +443,7 @@ class PopOperation:
         broker.rates.pulls_found.total += 1
         broker.rates.count_delivered(request.topic, request.consumer_group, messages, size)
         for part in () if isinstance(request, LitePop) else parts:
-            broker.client_table.pulled(*part.key, part.claim.next_offset)
+            broker.client_table.pulled(*part.group_queue, part.claim.next_offset)
 
     # --- DONE ------------------------------------------------------------------------------------
 

@@ -44,7 +44,7 @@ from dledger_py.broker.state.commands.pops import (
     SuspendMessages,
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
-from dledger_py.broker.state.pops import Handle, PopKey
+from dledger_py.broker.state.pops import GroupQueue, Handle
 from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
 from dledger_py.remoting.router import Connection
 
@@ -59,7 +59,7 @@ HELD_INVISIBLE_MS_MIN: Final = 1_000
 SILENCE_FRACTION: Final = 1.5 * HOLD_INTERVAL_FRACTION
 """The fraction of its invisible time after which a consumer without requests counts as silent."""
 
-OwnedPop = tuple[PopKey, Handle]
+OwnedPop = tuple[GroupQueue, Handle]
 
 Owner = tuple[int, str]
 """(connection id, consumer group)."""
@@ -107,11 +107,11 @@ class PopOwners(Scheduler[Owner]):
         self, connection: Connection, request: ChangeInvisibleTime, pop_ms: int
     ) -> None:
         """Record that a consumer keeps a message, whose handle now has this timestamp."""
-        key = (request.consumer_group, request.topic, request.queue_id)
-        queue, first_offset = self.broker.state.pops.get(key), request.offset
+        group_queue = (request.consumer_group, request.topic, request.queue_id)
+        queue, first_offset = self.broker.state.pops.get(group_queue), request.offset
         if queue is not None and (message := queue.order.held.get(request.offset)) is not None:
             first_offset = message.first_offset or 0
-        self._record(connection, request, {(key, (first_offset, pop_ms)): True})
+        self._record(connection, request, {(group_queue, (first_offset, pop_ms)): True})
 
     def _record(
         self,
@@ -158,25 +158,25 @@ class PopOwners(Scheduler[Owner]):
     def all_keys(self) -> Iterable[Owner]:
         return list(self._owned_pops)
 
-    def due_ms(self, key: Owner) -> int | None:
-        owned_pops = self._owned_pops.get(key)
+    def due_ms(self, owner: Owner) -> int | None:
+        owned_pops = self._owned_pops.get(owner)
         if owned_pops is None or not owned_pops.pops:
             return None
         is_held = owned_pops.silent_at_ms < owned_pops.held_until_ms
         return owned_pops.silent_at_ms if is_held else None
 
-    def begin(self, key: Owner, now_ms: int) -> None:
+    def begin(self, owner: Owner, now_ms: int) -> None:
         """Renew the leases of a consumer if it is still silent."""
-        due_ms = self.due_ms(key)
+        due_ms = self.due_ms(owner)
         if due_ms is not None and due_ms <= now_ms:
-            owned_pops = self._owned_pops[key]
+            owned_pops = self._owned_pops[owner]
             self._prune(owned_pops)
             invisible_ms = owned_pops.invisible_ms
             owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
             for rows in self._rows(owned_pops.pops, WORK_QUEUES):
                 command = ExtendPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
                 self.broker.proposer.propose(command)
-        self.finish(key)
+        self.finish(owner)
 
     def left(self, connection: Connection, group: str) -> None:
         """Release the messages of a consumer that is leaving its group."""
@@ -190,17 +190,17 @@ class PopOwners(Scheduler[Owner]):
         This must be called before the connection's clients are removed from the client table.
         """
         due_ms = self.broker.monotonic_ms() + RECONNECT_GRACE_MS
-        for key in self._owned_pops.keys_with(0, connection.id):
-            owned_pops = self._owned_pops.pop(key).pops
+        for owner in self._owned_pops.keys_with(0, connection.id):
+            owned_pops = self._owned_pops.pop(owner).pops
             for rows in self._rows(filter(self.is_leased, owned_pops), WORK_QUEUES):
                 self.broker.proposer.propose(
                     InterruptPops(stamped_ms=self.broker.now_ms(), pops=rows)
                 )
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
-            group = self.broker.client_table.consumer_group(key[1])
+            group = self.broker.client_table.consumer_group(owner[1])
             client_id = group.consumer_id_on(connection) if group is not None else None
             if client_id is not None:
-                self._orphaned_pops.append(_OrphanedPops(due_ms, client_id, key[1], pops))
+                self._orphaned_pops.append(_OrphanedPops(due_ms, client_id, owner[1], pops))
 
     def release_expired(self) -> None:
         """Release the messages of clients that have not reconnected in time."""
@@ -223,9 +223,9 @@ class PopOwners(Scheduler[Owner]):
             self.release(pops)
             return
         changes = tuple(
-            HandleChange(*key, *handle, offset, 0)
-            for key, handle in pops
-            if (queue := broker.state.pops.get(key)) is not None
+            HandleChange(*group_queue, *handle, offset, 0)
+            for group_queue, handle in pops
+            if (queue := broker.state.pops.get(group_queue)) is not None
             for offset in queue.offsets_in_flight(handle)
         )
         broker.proposer.propose(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
@@ -233,7 +233,7 @@ class PopOwners(Scheduler[Owner]):
     def _rows(self, pops: Iterable[OwnedPop], level: int) -> Iterator[tuple[PopHandle, ...]]:
         """Yield the rows for each log entry, if this member can propose commands of this level."""
         if self.broker.leadership.leads and self.broker.state.feature_level.has(level):
-            rows = [PopHandle(*key, *handle) for key, handle in pops]
+            rows = [PopHandle(*group_queue, *handle) for group_queue, handle in pops]
             for start in range(0, len(rows), POPS_PER_ENTRY_MAX):
                 yield tuple(rows[start : start + POPS_PER_ENTRY_MAX])
 
@@ -246,8 +246,8 @@ class PopOwners(Scheduler[Owner]):
         owned_pops.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned_pops.pops))
 
     def _is_in_flight(self, pop: OwnedPop) -> bool:
-        key, handle = pop
-        queue = self.broker.state.pops.get(key)
+        group_queue, handle = pop
+        queue = self.broker.state.pops.get(group_queue)
         return queue is not None and queue.has(handle)
 
 

@@ -180,20 +180,22 @@ class PopQueues:
         self, template: QueueQuery, retries: list[QueueQuery]
     ) -> list[QueueQuery]:
         """Return the queries from the highest priority down. Retries precede their equals."""
-        group, topic, _queue_id = template.key
+        group, topic, _queue_id = template.group_queue
         queue_ids = self._unconsumed_queue_ids(group, topic)
-        originals = [template._replace(key=(group, topic, queue_id)) for queue_id in queue_ids]
+        originals = [
+            template._replace(group_queue=(group, topic, queue_id)) for queue_id in queue_ids
+        ]
         return sorted(retries + originals, key=_priority, reverse=True)
 
     def _template(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
     ) -> QueueQuery:
         """Return the query for the queue that the request names."""
-        key = (request.consumer_group, request.topic, request.queue_id)
+        group_queue = (request.consumer_group, request.topic, request.queue_id)
         if isinstance(request, PeekMessage):
-            return QueueQuery(key, Origin.TOPIC, message_filter, FROM_FIRST)
+            return QueueQuery(group_queue, Origin.TOPIC, message_filter, FROM_FIRST)
         return QueueQuery(
-            key=key,
+            group_queue=group_queue,
             origin=Origin.TOPIC,
             message_filter=message_filter,
             init_mode=request.init_mode if isinstance(request, PopMessage) else FROM_FIRST,
@@ -229,7 +231,7 @@ class PopQueues:
         name, legacy_name = names.pop_retry_topic_names(group, topic)
         return [
             template._replace(
-                key=(group, stored_topic, queue_id),
+                group_queue=(group, stored_topic, queue_id),
                 origin=origin,
                 message_filter=own_retries_filter(state, group, stored_topic),
                 init_mode=FROM_FIRST,
@@ -293,4 +295,4 @@ class PopQueues:
 
 def _priority(query: QueueQuery) -> int:
     """Return the priority of a queue's messages. It is negative for retries that have none."""
-    return query.key[2] - (0 if query.origin is Origin.TOPIC else FIRST_PRIORITY)
+    return query.group_queue[2] - (0 if query.origin is Origin.TOPIC else FIRST_PRIORITY)

@@ -23,7 +23,7 @@ from dledger_py.broker.record_copies import DELAY_PROPERTIES
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import WORK_QUEUES
 from dledger_py.broker.state.groups import GroupConfig
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import queue_for_time
 from dledger_py.broker.state.topics import pop_retry_topic
@@ -53,7 +53,7 @@ class RedeliveredCopies:
     """Creates the copies of messages that one consumer group has popped from one queue."""
 
     broker: BrokerContext
-    key: PopKey
+    group_queue: GroupQueue
     queue_counts: dict[str, int] = field(factory=dict, init=False)
     """The number of queues that each destination topic needs."""
     dead_letters: int = field(default=0, init=False)
@@ -63,7 +63,7 @@ class RedeliveredCopies:
     """Whether the retry topic may have queues for suspects and priorities."""
 
     def __attrs_post_init__(self) -> None:
-        (group, topic, _queue_id), level = self.key, self.broker.state.feature_level
+        (group, topic, _queue_id), level = self.group_queue, self.broker.state.feature_level
         self.original_topic = self._retry_topic = names.popped_topic(group, topic)
         self._has_queues = False
         if not names.is_retry_topic(self.original_topic):  # A group can pop one directly.
@@ -72,7 +72,7 @@ class RedeliveredCopies:
 
     def copy(self, record: Record, delivery: Delivery) -> Message:
         """Return the retry or the dead letter that replaces the message."""
-        group, topic, _queue_id = self.key
+        group, topic, _queue_id = self.group_queue
         property_map = props.decode(record.properties)
         property_map.setdefault(props.FIRST_POP_TIME, str(delivery.pop_ms))
         property_map[props.RETRY_TOPIC] = retried_topic(record)
@@ -95,7 +95,7 @@ class RedeliveredCopies:
 
     def _queue_id(self, property_map: dict[str, str]) -> int:
         """Return the retry queue of a message that is not a suspect."""
-        state, (group, topic, queue_id) = self.broker.state, self.key
+        state, (group, topic, queue_id) = self.broker.state, self.group_queue
         config = state.topics.get(self.original_topic)
         if not self._has_queues or config is None or topic_type(config) != PRIORITY:
             return ORDINARY
@@ -123,7 +123,7 @@ class RedeliveredCopies:
     def _dead_letter(
         self, record: Record, property_map: dict[str, str], delivery: Delivery
     ) -> Message:
-        topic = names.dead_letter_topic_name(self.key[0])
+        topic = names.dead_letter_topic_name(self.group_queue[0])
         self.queue_counts[topic] = 1
         self.dead_letters += 1
         _remove_delay(property_map)

@@ -41,7 +41,7 @@ from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
-from dledger_py.broker.state.pops import Checkpoint, Handle, PopKey, PopQueue, offsets_to_runs
+from dledger_py.broker.state.pops import Checkpoint, GroupQueue, Handle, PopQueue, offsets_to_runs
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (
     PERM_READ,
@@ -92,7 +92,7 @@ class RedeliveryStatistics:
 class _DueBatch:
     """The messages of one queue that are due for redelivery."""
 
-    key: PopKey
+    group_queue: GroupQueue
     chunk_ids: frozenset[ChunkId]
     """The chunks that each of the checkpoints needs, so that a failed read identifies them."""
     checkpoints: tuple[DueCheckpoint, ...]
@@ -102,18 +102,18 @@ class _DueBatch:
 
 
 @define(eq=False)
-class Redelivery(Scheduler[PopKey]):
+class Redelivery(Scheduler[GroupQueue]):
     """Schedules redelivery for each queue in which a consumer group has messages in flight."""
 
     retried: int = field(default=0, init=False)
     dead_lettered: int = field(default=0, init=False)
     _unreadable: PassedOver = field(factory=PassedOver, init=False)
 
-    def all_keys(self) -> Iterable[PopKey]:
-        return [key for key, _queue in self.broker.state.pops.queues()]
+    def all_keys(self) -> Iterable[GroupQueue]:
+        return [group_queue for group_queue, _queue in self.broker.state.pops.queues()]
 
-    def due_ms(self, key: PopKey) -> int | None:
-        queue = self.broker.state.pops.get(key)
+    def due_ms(self, group_queue: GroupQueue) -> int | None:
+        queue = self.broker.state.pops.get(group_queue)
         if queue is None:
             return None
         if self.broker.state.pops.has_too_many_failed(queue):
@@ -145,31 +145,31 @@ class Redelivery(Scheduler[PopKey]):
             retried=self.retried, dead_lettered=self.dead_lettered, waiting_queues=len(self.due)
         )
 
-    def begin(self, key: PopKey, now_ms: int) -> None:
+    def begin(self, group_queue: GroupQueue, now_ms: int) -> None:
         """Read the due messages of a queue, and then propose moving them."""
-        self._unreadable.expire(key, self.broker.now_ms())
-        if (batch := self._due_batch(key, now_ms)) is not None:
+        self._unreadable.expire(group_queue, self.broker.now_ms())
+        if (batch := self._due_batch(group_queue, now_ms)) is not None:
             self.broker.cold_reads.read(
                 partial(self._read, batch),
                 partial(self._propose, batch),
                 partial(self._on_read_failed, batch),
             )
         else:  # The messages are unreadable or were acknowledged, or the clock went back.
-            self.finish(key, not_before_ms=self._unreadable.retry_ms(key) or 0)
+            self.finish(group_queue, not_before_ms=self._unreadable.retry_ms(group_queue) or 0)
 
     def _on_read_failed(self, batch: _DueBatch, error: Exception) -> None:
         if isinstance(error, ArchiveUnavailable):
-            self._unreadable.add(batch.key, batch.chunk_ids, self.broker.now_ms())
-            self._finish(batch.key)
+            self._unreadable.add(batch.group_queue, batch.chunk_ids, self.broker.now_ms())
+            self._finish(batch.group_queue)
         else:
-            self._finish(batch.key, pause_ms=PAUSE_MS)
+            self._finish(batch.group_queue, pause_ms=PAUSE_MS)
 
-    def _due_batch(self, key: PopKey, now_ms: int) -> _DueBatch | None:
+    def _due_batch(self, group_queue: GroupQueue, now_ms: int) -> _DueBatch | None:
         """Return the oldest expired pops and their unacknowledged messages."""
-        queue = self.broker.state.pops.get(key)
+        queue = self.broker.state.pops.get(group_queue)
         if queue is None:
             return None
-        group, topic, _queue_id = key
+        group, topic, _queue_id = group_queue
         stops_at_failure = is_fifo(self.broker.state.topics.get(names.popped_topic(group, topic)))
         checkpoints: list[DueCheckpoint] = []
         spans: list[Span] = []
@@ -179,19 +179,19 @@ class Redelivery(Scheduler[PopKey]):
         parts = (
             (handle, checkpoint, *part)
             for handle, checkpoint in self._movable(queue, now_ms)
-            for part in self._split_by_chunk(key, checkpoint.in_flight())
+            for part in self._split_by_chunk(group_queue, checkpoint.in_flight())
         )
         for handle, checkpoint, chunk_ids, offsets in parts:
-            if self._unreadable.has(key, chunk_ids):
+            if self._unreadable.has(group_queue, chunk_ids):
                 continue
             if checkpoints and chunk_ids != batch_chunk_ids:
                 break
             batch_chunk_ids = chunk_ids
             try:
                 # Messages that have been deleted, for example by compaction, are not redelivered.
-                pop_spans = spans_of(self.broker.queues, key, offsets_to_runs(offsets))
+                pop_spans = spans_of(self.broker.queues, group_queue, offsets_to_runs(offsets))
             except ArchiveUnavailable:
-                self._unreadable.add(key, chunk_ids, self.broker.now_ms())
+                self._unreadable.add(group_queue, chunk_ids, self.broker.now_ms())
                 continue
             count = sum(len(span.chosen) for span in pop_spans)
             size += sum(span.size for span in pop_spans)
@@ -211,7 +211,7 @@ class Redelivery(Scheduler[PopKey]):
         if not checkpoints:
             return None
         return _DueBatch(
-            key=key,
+            group_queue=group_queue,
             chunk_ids=batch_chunk_ids,
             checkpoints=tuple(checkpoints),
             spans=spans,
@@ -227,10 +227,10 @@ class Redelivery(Scheduler[PopKey]):
                     yield handle, queue.checkpoints[handle]
 
     def _split_by_chunk(
-        self, key: PopKey, offsets: Sequence[int]
+        self, group_queue: GroupQueue, offsets: Sequence[int]
     ) -> list[tuple[frozenset[ChunkId], Sequence[int]]]:
         """Divide a pop's offsets into the parts that can move separately, with their chunks."""
-        state, (_group, topic, queue_id) = self.broker.state, key
+        state, (_group, topic, queue_id) = self.broker.state, group_queue
         first_in_log = state.queues.min_offset(topic, queue_id)
         if offsets[0] >= first_in_log:
             return [(frozenset(), offsets)]
@@ -253,17 +253,17 @@ class Redelivery(Scheduler[PopKey]):
         try:
             return decode_records(read_spans(self.broker.reader, batch.spans, nowait=nowait))
         except BucketReadNeeded:
-            self.free_slot(batch.key)
+            self.free_slot(batch.group_queue)
             raise
 
     def _propose(self, batch: _DueBatch, records: Sequence[Record]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
-            self._finish(batch.key)
+            self._finish(batch.group_queue)
             return
-        group, topic, queue_id = batch.key
+        group, topic, queue_id = batch.group_queue
         now_ms = broker.now_ms()
-        copies = RedeliveredCopies(broker, batch.key)
+        copies = RedeliveredCopies(broker, batch.group_queue)
         retry_filter = own_retries_filter(broker.state, group, topic)
         records = [with_retried_topic(record, copies.original_topic) for record in records]
         messages = [
@@ -273,7 +273,7 @@ class Redelivery(Scheduler[PopKey]):
             if retry_filter is None or retry_filter.matches(props.decode(record.properties))
         ]
         if not self._ensure_topics(copies.queue_counts, group, now_ms):
-            self._finish(batch.key, pause_ms=LONG_PAUSE_MS)
+            self._finish(batch.group_queue, pause_ms=LONG_PAUSE_MS)
             return
         due_messages = DueMessages(
             stamped_ms=now_ms,
@@ -285,8 +285,8 @@ class Redelivery(Scheduler[PopKey]):
 
         def complete(outcome: object) -> None:
             if isinstance(outcome, Declined):
-                log.debug("redelivery.declined", queue=batch.key, reason=outcome.detail)
-                self._finish(batch.key, pause_ms=PAUSE_MS)
+                log.debug("redelivery.declined", queue=batch.group_queue, reason=outcome.detail)
+                self._finish(batch.group_queue, pause_ms=PAUSE_MS)
             else:
                 self.dead_lettered += copies.dead_letters
                 if copies.dead_letters:
@@ -294,10 +294,10 @@ class Redelivery(Scheduler[PopKey]):
                         (copies.original_topic, group)
                     ).total += copies.dead_letters
                 self.retried += len(messages) - copies.dead_letters
-                self._finish(batch.key)
+                self._finish(batch.group_queue)
 
         def on_error(_error: Exception) -> None:
-            self._finish(batch.key, pause_ms=PAUSE_MS)
+            self._finish(batch.group_queue, pause_ms=PAUSE_MS)
 
         broker.proposer.submit(encode_redelivery(due_messages, messages), complete, on_error)
 
@@ -330,9 +330,9 @@ class Redelivery(Scheduler[PopKey]):
                 broker.proposer.propose(self._add_queues(name, config, now_ms))
         return True
 
-    def _finish(self, key: PopKey, *, pause_ms: int = 0) -> None:
+    def _finish(self, group_queue: GroupQueue, *, pause_ms: int = 0) -> None:
         """Finish this queue's turn, and reschedule it behind the queues that are already due."""
-        self.finish(key, not_before_ms=self.broker.now_ms() + pause_ms)
+        self.finish(group_queue, not_before_ms=self.broker.now_ms() + pause_ms)
 
     def _add_queues(self, name: str, config: TopicConfig | None, now_ms: int) -> PutTopic:
         """Return the command that gives a retry topic all its queues.

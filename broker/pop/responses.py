@@ -67,7 +67,7 @@ def build_response(
     queues = list(map(_popped_queue, results))
 
     def client_records(result: PopResponse, body: bytes) -> bytes:
-        if result.part.origin is Origin.TOPIC or result.part.key[1] == request.topic:
+        if result.part.origin is Origin.TOPIC or result.part.group_queue[1] == request.topic:
             return body
         encoded_records = []
         for index, record in enumerate(decode_records(body)):
@@ -128,7 +128,7 @@ def _lite_response(
     records = []
     for result, body in zip(results, bodies, strict=True):
         for record in decode_records(body):
-            text = props.append(record.properties, props.MULTI_DISPATCH, result.part.key[1])
+            text = props.append(record.properties, props.MULTI_DISPATCH, result.part.group_queue[1])
             text = props.append(text, props.MULTI_QUEUE_OFFSET, str(record.queue_offset))
             records.append(encode_for_client(evolve(record, properties=text)))
     header = PopReply(
@@ -150,7 +150,7 @@ def _popped_queue(result: PopResponse) -> PoppedQueue:
     part = result.part
     return PoppedQueue(
         origin=part.origin,
-        queue_id=part.key[2],
+        queue_id=part.group_queue[2],
         first_offset=part.offsets[0],
         offsets=part.offsets,
         counts=result.counts,

@@ -9,7 +9,7 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
-from dledger_py.broker.state.pops import Claim, PopKey, Run, offsets_to_runs, runs_to_offsets
+from dledger_py.broker.state.pops import Claim, GroupQueue, Run, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.pop import Origin
@@ -34,7 +34,7 @@ class QueueIndex(Protocol):
 class QueueQuery(NamedTuple):
     """The parameters of a pop's search in one queue."""
 
-    key: PopKey
+    group_queue: GroupQueue
     origin: Origin
     message_filter: MessageFilter
     init_mode: int
@@ -69,7 +69,7 @@ class Span(NamedTuple):
 class SelectedMessages:
     """The messages selected from one queue, with their locations in the log."""
 
-    key: PopKey
+    group_queue: GroupQueue
     origin: Origin
     claim: Claim
     spans: Sequence[Span] = ()
@@ -137,9 +137,9 @@ def unit_sizes(units: Units, indexes: Sequence[int]) -> list[int]:
     return [unpack(data, index * step)[1] for index in indexes]
 
 
-def spans_of(index: QueueIndex, key: PopKey, runs: Sequence[Run]) -> list[Span]:
+def spans_of(index: QueueIndex, group_queue: GroupQueue, runs: Sequence[Run]) -> list[Span]:
     """Look up runs of offsets that may be far apart. Offsets without a message are omitted."""
-    _group, topic, queue_id = key
+    _group, topic, queue_id = group_queue
     spans = []
     for first, count in runs:
         offset, end = first, first + count
@@ -166,7 +166,7 @@ def read_spans(reader: MessageReader, spans: Sequence[Span], *, nowait: bool) ->
 
 
 def leading_offsets(
-    index: QueueIndex, key: PopKey, offsets: Sequence[int], bytes_max: int
+    index: QueueIndex, group_queue: GroupQueue, offsets: Sequence[int], bytes_max: int
 ) -> tuple[Sequence[int], bool]:
     """Return the leading offsets to claim, and whether their messages are missing.
 
@@ -174,7 +174,7 @@ def leading_offsets(
     not fit in `bytes_max`. The first message always fits.
     """
     sizes: dict[int, int] = {}
-    for span in spans_of(index, key, offsets_to_runs(sorted(offsets))):
+    for span in spans_of(index, group_queue, offsets_to_runs(sorted(offsets))):
         sizes.update(zip(span.units.offsets, unit_sizes(span.units, span.chosen), strict=False))
     if missing := list(takewhile(lambda offset: offset not in sizes, offsets)):
         return missing, True

@@ -41,7 +41,7 @@ from dledger_py.broker.pop.selected import (
 from dledger_py.broker.state import pops
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
 from dledger_py.broker.state.ordered_pops import OrderedQueue
-from dledger_py.broker.state.pops import Claim, KeyedClaim, PopKey, PopQueue, offsets_to_runs
+from dledger_py.broker.state.pops import Claim, GroupQueue, KeyedClaim, PopQueue, offsets_to_runs
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader, matching_indexes
 from dledger_py.broker.store.units import Units
@@ -73,7 +73,7 @@ class PopSelection:
     """Searches queues for messages that a pop can claim."""
 
     broker: BrokerContext
-    _cursors: dict[PopKey, Cursor] = field(factory=dict, init=False)
+    _cursors: dict[GroupQueue, Cursor] = field(factory=dict, init=False)
 
     def select(
         self, query: QueueQuery, limit: int, bytes_max: int
@@ -87,7 +87,7 @@ class PopSelection:
         if records must be read first, or `ArchiveUnavailable`.
         """
         broker = self.broker
-        queue = broker.state.pops.get(query.key)
+        queue = broker.state.pops.get(query.group_queue)
         if broker.state.pops.count >= pops.CHECKPOINTS_MAX or (
             queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX
         ):
@@ -99,7 +99,7 @@ class PopSelection:
             return QueueBlocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
         if self._is_keyed(query, queue):
             return self._select_keyed(query, queue, limit, bytes_max)
-        if _is_lite(query.key) and (skip := self._skip_trimmed_lite(query)):
+        if _is_lite(query.group_queue) and (skip := self._skip_trimmed_lite(query)):
             return skip
         if queue is not None and queue.order.is_active:
             return self._select_released(query, queue, limit, bytes_max)
@@ -122,7 +122,11 @@ class PopSelection:
     ) -> SelectedMessages | QueueBlocked | None:
         """Like `select`, but look past a gap in the archive, which a pop would skip first."""
         part = self.select(query, limit, bytes_max)
-        if isinstance(part, SelectedMessages) and not part.claim.runs and not _is_lite(query.key):
+        if (
+            isinstance(part, SelectedMessages)
+            and not part.claim.runs
+            and not _is_lite(query.group_queue)
+        ):
             offset, end = part.claim.next_offset, self._end_offset(query)
             if offset < end:
                 return self._select_next(query, offset, end, limit, bytes_max)
@@ -145,7 +149,7 @@ class PopSelection:
         Otherwise, return when the queue's ordered messages are unblocked, or infinity.
         """
         broker = self.broker
-        queue = broker.state.pops.get(query.key)
+        queue = broker.state.pops.get(query.group_queue)
         if queue is not None and query.ordered and queue.checkpoints:
             return math.inf
         until_ms = math.inf
@@ -163,7 +167,7 @@ class PopSelection:
         The result is 0 if the query repeats an earlier pop, and infinity if there are no such
         messages.
         """
-        queue = self.broker.state.pops.get(query.key)
+        queue = self.broker.state.pops.get(query.group_queue)
         if queue is None or not queue.order.is_active:
             return math.inf
         order = queue.order
@@ -184,12 +188,12 @@ class PopSelection:
 
         Run the function in a worker thread before calling `select` again with this reader.
         """
-        _group, topic, queue_id = query.key
+        _group, topic, queue_id = query.group_queue
         offset = self._next_offset(query)
-        queue = self.broker.state.pops.get(query.key)
+        queue = self.broker.state.pops.get(query.group_queue)
         if query.keyed or (queue is not None and queue.order.deferred):
             return self._keyed_selection(query, queue, limit).loader(reader)
-        cursor = self._cursors.get(query.key)
+        cursor = self._cursors.get(query.group_queue)
         if cursor is not None and cursor.message_filter == query.message_filter:
             offset = max(offset, cursor.scanned_to)
         units = self.broker.queues.range(topic, queue_id, offset, SCANNED_MAX)
@@ -199,12 +203,12 @@ class PopSelection:
 
     def count_left(self, query: QueueQuery) -> int:
         """Count the messages in a queue that have not been delivered to the consumer group yet."""
-        gaps = self.broker.state.queues.gaps(*query.key[1:])
+        gaps = self.broker.state.queues.gaps(*query.group_queue[1:])
         return gaps.count(self._next_offset(query), self._end_offset(query))
 
     def skipped(self, query: QueueQuery) -> SelectedMessages | None:
         """Return a claim that skips the non-matching messages scanned so far, if any."""
-        cursor = self._cursors.get(query.key)
+        cursor = self._cursors.get(query.group_queue)
         if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
             return None
         offset = self._next_offset(query)
@@ -214,7 +218,7 @@ class PopSelection:
 
     def mark_proposed(self, part: SelectedMessages) -> Cursor:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
-        cursor = self._cursor(part.key)
+        cursor = self._cursor(part.group_queue)
         cursor.next_offset = part.claim.next_offset
         cursor.proposed.append(part)
         cursor.scanned_to = 0
@@ -224,21 +228,21 @@ class PopSelection:
         """Record a proposal's completion. If the proposal was declined or lost, drop the cursor."""
         cursor.proposed.remove(part)
         is_obsolete = not succeeded or not (cursor.proposed or cursor.scanned_to)
-        if is_obsolete and self._cursors.get(part.key) is cursor:
-            del self._cursors[part.key]
+        if is_obsolete and self._cursors.get(part.group_queue) is cursor:
+            del self._cursors[part.group_queue]
         if isinstance(part.claim, KeyedClaim) and not cursor.proposed:
             # Other pops may have skipped the keys of the claims while they were in flight.
-            self.broker.held_pops.wake_unblocked(*part.key)
+            self.broker.held_pops.wake_unblocked(*part.group_queue)
 
     def forget(self) -> None:
         """Drop all cursors after a leader change."""
         self._cursors.clear()
 
-    def _index(self, key: PopKey) -> QueueIndex:
-        return self.broker.lite_index if _is_lite(key) else self.broker.queues
+    def _index(self, group_queue: GroupQueue) -> QueueIndex:
+        return self.broker.lite_index if _is_lite(group_queue) else self.broker.queues
 
     def _end_offset(self, query: QueueQuery) -> int:
-        return self._index(query.key).next_offset(*query.key[1:])
+        return self._index(query.group_queue).next_offset(*query.group_queue[1:])
 
     @staticmethod
     def _is_keyed(query: QueueQuery, queue: PopQueue | None) -> bool:
@@ -249,24 +253,24 @@ class PopSelection:
 
         The offset can be past the end of the queue if the queue was re-created.
         """
-        broker, key = self.broker, query.key
-        _group, topic, queue_id = key
+        broker, group_queue = self.broker, query.group_queue
+        _group, topic, queue_id = group_queue
         first = broker.queues.min_offset(topic, queue_id)  # This is 0 for a lite topic.
-        cursor = self._cursors.get(key)
+        cursor = self._cursors.get(group_queue)
         if cursor is not None and cursor.proposed:
             return max(cursor.next_offset, first)
-        if self._is_keyed(query, broker.state.pops.get(key)):
-            offset = next_admitted_offset(broker.state, key)
+        if self._is_keyed(query, broker.state.pops.get(group_queue)):
+            offset = next_admitted_offset(broker.state, group_queue)
         else:
-            offset = next_pop_offset(broker.state, key)
+            offset = next_pop_offset(broker.state, group_queue)
         if offset is None:
-            end = None if query.init_mode == FROM_FIRST else history_end(broker.state, *key)
+            end = None if query.init_mode == FROM_FIRST else history_end(broker.state, *group_queue)
             # As in RocketMQ, a group that skips the history still receives its last message.
             return first if end is None else max(first, end - 1)
         return max(offset, first)
 
-    def _is_in_flight(self, key: PopKey) -> bool:
-        cursor = self._cursors.get(key)
+    def _is_in_flight(self, group_queue: GroupQueue) -> bool:
+        cursor = self._cursors.get(group_queue)
         return cursor is not None and bool(cursor.proposed)
 
     def _must_wait_for_proposals(self, query: QueueQuery) -> bool:
@@ -275,27 +279,29 @@ class PopSelection:
         A batch proposes its keyed claims last. If an unordered claim overtook one of them, a group
         that has no offset yet would start after the keyed claim's messages.
         """
-        cursor = self._cursors.get(query.key)
+        cursor = self._cursors.get(query.group_queue)
         if cursor is None or not cursor.proposed:
             return False
         return query.ordered or isinstance(cursor.proposed[-1].claim, KeyedClaim)
 
-    def _cursor(self, key: PopKey) -> Cursor:
-        cursor = self._cursors.get(key)
+    def _cursor(self, group_queue: GroupQueue) -> Cursor:
+        cursor = self._cursors.get(group_queue)
         if cursor is None:
             if len(self._cursors) >= CURSORS_MAX:
                 self._cursors = {
-                    other_key: other for other_key, other in self._cursors.items() if other.proposed
+                    other_queue: other
+                    for other_queue, other in self._cursors.items()
+                    if other.proposed
                 }
-            cursor = self._cursors[key] = Cursor(0)
+            cursor = self._cursors[group_queue] = Cursor(0)
         return cursor
 
     def _skip_to(self, query: QueueQuery, first: int, next_offset: int) -> SelectedMessages:
-        _group, topic, queue_id = query.key
+        _group, topic, queue_id = query.group_queue
         claim = Claim(
             topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
         )
-        return SelectedMessages(key=query.key, origin=query.origin, claim=claim)
+        return SelectedMessages(group_queue=query.group_queue, origin=query.origin, claim=claim)
 
     def _skip_trimmed_lite(self, query: QueueQuery) -> SelectedMessages | QueueBlocked | None:
         """Return a claim that skips a lite topic's trimmed messages, if the group has to.
@@ -303,11 +309,11 @@ class PopSelection:
         The replicated state does not know the first offset of a lite topic, so trimming the log
         cannot move the group's offset.
         """
-        if self._is_in_flight(query.key):
+        if self._is_in_flight(query.group_queue):
             return None
         if self.broker.now_ms() < (until_ms := self.blocked_until_ms(query)) < math.inf:
             return QueueBlocked(int(until_ms))
-        index, (_group, topic, queue_id) = self.broker.lite_index, query.key
+        index, (_group, topic, queue_id) = self.broker.lite_index, query.group_queue
         offset = self._next_offset(query)
         if offset >= self._end_offset(query) or index.range(topic, queue_id, offset, 1):
             return None
@@ -324,7 +330,7 @@ class PopSelection:
     def _keyed_selection(
         self, query: QueueQuery, queue: PopQueue | None, limit: int
     ) -> KeyedSelection:
-        cursor = self._cursors.get(query.key)
+        cursor = self._cursors.get(query.group_queue)
         is_refill_only = queue is not None and not self._is_keyed(query, queue)
         return KeyedSelection(
             broker=self.broker,
@@ -341,8 +347,8 @@ class PopSelection:
         self, query: QueueQuery, offset: int, end: int, limit: int, bytes_max: int
     ) -> SelectedMessages | None:
         """Select messages that have not been delivered to the consumer group yet."""
-        _group, topic, queue_id = query.key
-        cursor = self._cursors.get(query.key)
+        _group, topic, queue_id = query.group_queue
+        cursor = self._cursors.get(query.group_queue)
         scanned_to = offset
         if (
             cursor is not None
@@ -353,7 +359,7 @@ class PopSelection:
         if scanned_to == end:
             return None
         scan_count = limit if query.message_filter is None else SCANNED_MAX
-        units = self._index(query.key).range(topic, queue_id, scanned_to, scan_count)
+        units = self._index(query.group_queue).range(topic, queue_id, scanned_to, scan_count)
         if not units.data and units.next_offset > scanned_to:  # The offset is in a gap.
             return self._skip_to(query, offset, units.next_offset)
         if units.chunks is not None:
@@ -365,7 +371,7 @@ class PopSelection:
             is_retry = query.origin is not Origin.TOPIC
             if next_offset < end or next_offset - offset >= SKIPPED_MESSAGES_MAX or is_retry:
                 return self._skip_to(query, offset, next_offset)
-            cursor = self._cursor(query.key)
+            cursor = self._cursor(query.group_queue)
             cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
             return None
         offsets = [*map(units.offsets.__getitem__, selected_indexes)]
@@ -378,7 +384,7 @@ class PopSelection:
         )
         span = Span(units, selected_indexes)
         return SelectedMessages(
-            key=query.key,
+            group_queue=query.group_queue,
             origin=query.origin,
             claim=claim,
             spans=(span,),
@@ -422,12 +428,12 @@ class PopSelection:
         """Select ordered messages that were popped earlier and are available again."""
         broker = self.broker
         until_ms = int(self.blocked_until_ms(query))
-        if self._is_in_flight(query.key):
+        if self._is_in_flight(query.group_queue):
             return QueueBlocked(max(until_ms, broker.now_ms() + RECHECK_MS))
         if until_ms > broker.now_ms():
             return QueueBlocked(until_ms)
-        _group, topic, queue_id = query.key
-        index = self._index(query.key)
+        _group, topic, queue_id = query.group_queue
+        index = self._index(query.group_queue)
         order = queue.order
         held = list(takewhile(order.precedes_deferred, islice(order.held, limit)))
         if not held:  # The next message is one that keyed pops have deferred.
@@ -438,7 +444,7 @@ class PopSelection:
         if first.is_suspect and query.skips_suspects:
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
         held = deliverable_prefix(order, held)
-        offsets, are_missing = leading_offsets(index, query.key, held, bytes_max)
+        offsets, are_missing = leading_offsets(index, query.group_queue, held, bytes_max)
         claim = Claim(
             topic=topic,
             queue_id=queue_id,
@@ -446,9 +452,9 @@ class PopSelection:
             next_offset=offsets[-1] + 1,
             runs=offsets_to_runs(offsets),
         )
-        spans = spans_of(index, query.key, claim.runs)
+        spans = spans_of(index, query.group_queue, claim.runs)
         return SelectedMessages(
-            key=query.key,
+            group_queue=query.group_queue,
             origin=query.origin,
             claim=claim,
             spans=spans,
@@ -461,8 +467,8 @@ class PopSelection:
         )
 
 
-def _is_lite(key: PopKey) -> bool:
-    return key[1].startswith(QUEUE_NAME_PREFIX)
+def _is_lite(group_queue: GroupQueue) -> bool:
+    return group_queue[1].startswith(QUEUE_NAME_PREFIX)
 
 
 def _truncate_to_limits(

@@ -8,8 +8,8 @@ from dledger_py.broker.state.pops import (
     MESSAGES_MAX,
     Claim,
     DeferringClaim,
+    GroupQueue,
     KeyedClaim,
-    PopKey,
     Run,
     count_offsets,
 )
@@ -18,9 +18,9 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 
 
-def readable_range(tables: Tables, key: PopKey) -> Reason | tuple[int, int]:
+def readable_range(tables: Tables, group_queue: GroupQueue) -> Reason | tuple[int, int]:
     """Return a queue's first and next offset, or the reason why the group cannot pop from it."""
-    group, topic, queue_id = key
+    group, topic, queue_id = group_queue
     lite_name = split_lite_queue_name(topic)
     config = tables.topics.get(topic if lite_name is None else lite_name[0])
     if config is None:

@@ -54,7 +54,7 @@ def pop_rows(pops: Pops) -> Primitives:
     """Return one row of primitives per queue, with its checkpoints and ordered messages."""
     return [
         [
-            *key,
+            *group_queue,
             queue.next_offset,
             [
                 [
@@ -71,21 +71,21 @@ def pop_rows(pops: Pops) -> Primitives:
                 for offset, message in queue.order.held.items()
             ],
         ]
-        for key, queue in sorted(pops.queues(), key=itemgetter(0))
+        for group_queue, queue in sorted(pops.queues(), key=itemgetter(0))
     ]
 
 
 def suspensions(pops: Pops) -> list[Suspension]:
     """Return the suspended messages in sorted order."""
     rows: list[Suspension] = []
-    for key, queue in pops.queues():
+    for group_queue, queue in pops.queues():
         rows += [
-            Suspension(*key, *handle)
+            Suspension(*group_queue, *handle)
             for handle, checkpoint in queue.checkpoints.items()
             if checkpoint.suspended
         ]
         rows += [
-            Suspension(*key, offset, message.pop_ms)
+            Suspension(*group_queue, offset, message.pop_ms)
             for offset, message in queue.order.held.items()
             if message.suspended and message.pop_ms != NEVER_POPPED
         ]
@@ -96,27 +96,27 @@ def key_rows(pops: Pops) -> list[Primitives]:
     """Return the fields of a `KeyRow` for each key that has admitted messages, sorted."""
     return sorted(
         (
-            *key,
-            message_key,
+            *group_queue,
+            key,
             sequence.attempt_id,
             [(offset, message.first_offset) for offset, message in sequence.held.items()],
         )
-        for key, queue in pops.queues()
-        for message_key, sequence in queue.order.by_key.items()
+        for group_queue, queue in pops.queues()
+        for key, sequence in queue.order.by_key.items()
     )
 
 
 def marks(pops: Pops) -> list[Mark]:
     """Return the deliveries that have failed or were interrupted, in sorted order."""
     rows: list[Mark] = []
-    for key, queue in pops.queues():
+    for group_queue, queue in pops.queues():
         rows += [
-            Mark(*key, *handle, handle in queue.failed, checkpoint.deaths)
+            Mark(*group_queue, *handle, handle in queue.failed, checkpoint.deaths)
             for handle, checkpoint in queue.checkpoints.items()
             if checkpoint.deaths or handle in queue.failed
         ]
         rows += [
-            Mark(*key, offset, message.pop_ms, message.failed, message.deaths)
+            Mark(*group_queue, offset, message.pop_ms, message.failed, message.deaths)
             for offset, message in queue.order.held.items()
             if message.deaths or message.failed
         ]
@@ -126,7 +126,7 @@ def marks(pops: Pops) -> list[Mark]:
 def deferred_rows(pops: Pops) -> list[DeferredRow]:
     """Return one row for each queue that has deferred keys, in sorted order."""
     return sorted(
-        (*key, tuple(sorted(queue.order.deferred.items())))
-        for key, queue in pops.queues()
+        (*group_queue, tuple(sorted(queue.order.deferred.items())))
+        for group_queue, queue in pops.queues()
         if queue.order.deferred
     )

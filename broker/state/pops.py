@@ -78,8 +78,8 @@ integer. A pop in RocketMQ returns at most 32 messages.
 # A heap is rebuilt when stale entries outnumber live ones by more than this margin.
 STALE_MAX: Final = 64
 
-PopKey = tuple[str, str, int]
-"""(group, topic, queue id)."""
+GroupQueue = tuple[str, str, int]
+"""(group, topic, queue id). A *key*, in contrast, is the hash of a message group."""
 
 Handle = tuple[int, int]
 """(first offset of the checkpoint, pop timestamp in ms)."""
@@ -316,8 +316,8 @@ class PopQueue:
         heapq.heappush(self._by_time, (checkpoint.until_ms, handle))
         limit = 2 * len(self.checkpoints) + STALE_MAX
         if len(self._by_time) > limit or len(self._by_lowest) > limit:
-            self._by_lowest = [(item.lowest, key) for key, item in self.checkpoints.items()]
-            self._by_time = [(item.until_ms, key) for key, item in self.checkpoints.items()]
+            self._by_lowest = [(item.lowest, other) for other, item in self.checkpoints.items()]
+            self._by_time = [(item.until_ms, other) for other, item in self.checkpoints.items()]
             heapq.heapify(self._by_lowest)
             heapq.heapify(self._by_time)
 
@@ -349,15 +349,15 @@ class Pops:
     """
     keyed_messages: int = 0
     """The number of unacknowledged messages that keyed pops have admitted."""
-    _queues: IndexedDict[PopKey, PopQueue] = field(factory=IndexedDict)
-    _lite_attempts: dict[str, set[PopKey]] = field(factory=dict, eq=False)
+    _queues: IndexedDict[GroupQueue, PopQueue] = field(factory=IndexedDict)
+    _lite_attempts: dict[str, set[GroupQueue]] = field(factory=dict, eq=False)
     """The lite topics in `_queues`, keyed by the attempt id of their latest pop."""
 
-    def get(self, key: PopKey) -> PopQueue | None:
+    def get(self, group_queue: GroupQueue) -> PopQueue | None:
         """Return the state of a queue, or None if the group has no messages in flight from it."""
-        return self._queues.get(key)
+        return self._queues.get(group_queue)
 
-    def queues(self) -> Iterable[tuple[PopKey, PopQueue]]:
+    def queues(self) -> Iterable[tuple[GroupQueue, PopQueue]]:
         """Return all queues with messages in flight. Do not keep the result across an await."""
         return self._queues.items()
 
@@ -365,15 +365,15 @@ class Pops:
         """Check whether a queue's failed messages should wait in the timer wheel instead."""
         return len(queue.failed) >= (1 if self.count >= CHECKPOINTS_MAX // 2 else FAILED_KEPT_MAX)
 
-    def lite_keys_of_attempt(self, attempt_id: str) -> list[PopKey]:
+    def lite_queues_of_attempt(self, attempt_id: str) -> list[GroupQueue]:
         """Return the lite topics whose in-flight messages were popped with this attempt id."""
         return sorted(self._lite_attempts.get(attempt_id, ()))
 
     def pop(
-        self, key: PopKey, claim: Claim, *, stamped_ms: int, invisible_ms: int
+        self, group_queue: GroupQueue, claim: Claim, *, stamped_ms: int, invisible_ms: int
     ) -> Reason | tuple[int, ...]:
         """Put a validated claim's messages in flight, or return the reason for declining it."""
-        queue = self._queues.get(key)
+        queue = self._queues.get(group_queue)
         count = count_offsets(claim.runs)
         if count and self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
@@ -381,10 +381,10 @@ class Pops:
             if queue.in_flight + count > IN_FLIGHT_MAX:
                 return Reason.TABLE_FULL
             if queue.order.is_active:
-                return self._take_over(key, queue, claim, stamped_ms, invisible_ms)
+                return self._take_over(group_queue, queue, claim, stamped_ms, invisible_ms)
             queue.next_offset = claim.next_offset
         elif count:
-            queue = self._queues[key] = PopQueue(claim.next_offset)
+            queue = self._queues[group_queue] = PopQueue(claim.next_offset)
         if queue is not None and count:
             offsets = runs_to_offsets(claim.runs)
             checkpoint = Checkpoint(offsets, (1 << count) - 1, stamped_ms + invisible_ms)
@@ -394,7 +394,7 @@ class Pops:
 
     def pop_in_order(
         self,
-        key: PopKey,
+        group_queue: GroupQueue,
         claim: Claim,
         *,
         stamped_ms: int,
@@ -407,7 +407,7 @@ class Pops:
         If the claim is declined, return the reason. If `exact_attempts` is false (feature levels 1
         and 2), every earlier pop of a message counts as an attempt.
         """
-        queue = self._queues.get(key)
+        queue = self._queues.get(group_queue)
         offsets = runs_to_offsets(claim.runs)
         if queue is not None and queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
@@ -416,7 +416,7 @@ class Pops:
         if self.count >= CHECKPOINTS_MAX:
             return Reason.TABLE_FULL
         if queue is None:
-            queue = self._queues[key] = PopQueue(claim.next_offset)
+            queue = self._queues[group_queue] = PopQueue(claim.next_offset)
             self.count += 1
         messages = queue.order.held
         if queue.order.is_active:
@@ -435,17 +435,17 @@ class Pops:
             queue.in_flight = len(offsets)
             for offset in offsets:
                 messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, 0)
-        self._unindex_attempt(key, queue)
+        self._unindex_attempt(group_queue, queue)
         queue.order.attempt_id = attempt_id
         for offset in offsets:  # A repeated keyed pop must not take these messages back.
-            if (message_key := messages[offset].key) is not None:
-                queue.order.by_key[message_key].attempt_id = ""
-        self._index_attempt(key, queue)
+            if (key := messages[offset].key) is not None:
+                queue.order.by_key[key].attempt_id = ""
+        self._index_attempt(group_queue, queue)
         return tuple(messages[offset].count for offset in offsets)
 
     def pop_keyed(
         self,
-        queue_key: PopKey,
+        group_queue: GroupQueue,
         claim: KeyedClaim,
         *,
         stamped_ms: int,
@@ -453,7 +453,7 @@ class Pops:
         attempt_id: str,
     ) -> Reason | tuple[int, ...]:
         """Admit and pop messages in order per key. The result is the same as for `pop_in_order`."""
-        queue = self._queues.get(queue_key) or PopQueue(claim.next_offset)
+        queue = self._queues.get(group_queue) or PopQueue(claim.next_offset)
         order, offsets = queue.order, runs_to_offsets(claim.runs)
         if queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
@@ -474,7 +474,7 @@ class Pops:
         if (added or passed) and not was_active:
             if self.count >= CHECKPOINTS_MAX:
                 return Reason.TABLE_FULL
-            self._queues[queue_key] = queue
+            self._queues[group_queue] = queue
         if refills:
             order.refill(refills, queue.next_offset)
         for offset, key in claim.admitted:
@@ -488,9 +488,9 @@ class Pops:
             offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
         )
 
-    def ack(self, key: PopKey, handle: Handle, offsets: Iterable[int]) -> int:
+    def ack(self, group_queue: GroupQueue, handle: Handle, offsets: Iterable[int]) -> int:
         """Acknowledge messages, and return how many of them were in flight under this handle."""
-        queue = self._queues.get(key)
+        queue = self._queues.get(group_queue)
         if queue is None:
             return 0
         held, checkpoint = queue.order.held, queue.checkpoints.get(handle)
@@ -512,7 +512,7 @@ class Pops:
 
     def change(
         self,
-        key: PopKey,
+        group_queue: GroupQueue,
         handle: Handle,
         offset: int,
         *,
@@ -525,7 +525,7 @@ class Pops:
         Return the timestamp of the new handle, or the reason for the failure. The new handle uses
         the message's offset as its first offset.
         """
-        queue = self._queues.get(key)
+        queue = self._queues.get(group_queue)
         suspended, failed = reason is Change.SUSPENSION, reason is Change.FAILURE
         message = queue.order.held.get(offset) if queue is not None else None
         if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
@@ -555,9 +555,9 @@ class Pops:
         self.count += needs_split
         return pop_ms
 
-    def redelivered(self, key: PopKey, handle: Handle, bits: int) -> None:
+    def redelivered(self, group_queue: GroupQueue, handle: Handle, bits: int) -> None:
         """Remove those messages of a checkpoint that have been stored for redelivery."""
-        queue = self._queues[key]
+        queue = self._queues[group_queue]
         checkpoint = queue.checkpoints[handle]
         checkpoint.pending ^= bits
         queue.in_flight -= bits.bit_count()
@@ -565,18 +565,18 @@ class Pops:
             queue.delete(handle)
             self.count -= 1
 
-    def complete(self, key: PopKey) -> int | None:
+    def complete(self, group_queue: GroupQueue) -> int | None:
         """Complete a change to a queue, and remove the queue if it has no messages in flight.
 
         Return the group's progress, or None if the queue is not in the table.
         """
-        queue = self._queues.get(key)
+        queue = self._queues.get(group_queue)
         if queue is None:
             return None
         self.recount_keyed(queue)
         if not queue.checkpoints and not queue.order.is_active:
-            del self._queues[key]
-            self._unindex_attempt(key, queue)
+            del self._queues[group_queue]
+            self._unindex_attempt(group_queue, queue)
         return queue.progress
 
     def recount_keyed(self, queue: PopQueue) -> None:
@@ -585,45 +585,47 @@ class Pops:
         self.keyed_messages += keyed - queue.counted_keyed
         queue.counted_keyed = keyed
 
-    def drop(self, key: PopKey) -> None:
+    def drop(self, group_queue: GroupQueue) -> None:
         """Remove all of a queue's in-flight messages. This invalidates their handles."""
-        queue = self._queues.pop(key, None)
+        queue = self._queues.pop(group_queue, None)
         if queue is not None:
             self.count -= len(queue.checkpoints) + queue.order.is_active
             self.keyed_messages -= queue.counted_keyed
-            self._unindex_attempt(key, queue)
+            self._unindex_attempt(group_queue, queue)
 
-    def _index_attempt(self, key: PopKey, queue: PopQueue) -> None:
-        if queue.order.attempt_id and key[1].startswith(QUEUE_NAME_PREFIX):
-            self._lite_attempts.setdefault(queue.order.attempt_id, set()).add(key)
+    def _index_attempt(self, group_queue: GroupQueue, queue: PopQueue) -> None:
+        if queue.order.attempt_id and group_queue[1].startswith(QUEUE_NAME_PREFIX):
+            self._lite_attempts.setdefault(queue.order.attempt_id, set()).add(group_queue)
 
-    def _unindex_attempt(self, key: PopKey, queue: PopQueue) -> None:
-        if keys := self._lite_attempts.get(queue.order.attempt_id):
-            keys.discard(key)
-            if not keys:
+    def _unindex_attempt(self, group_queue: GroupQueue, queue: PopQueue) -> None:
+        if group_queues := self._lite_attempts.get(queue.order.attempt_id):
+            group_queues.discard(group_queue)
+            if not group_queues:
                 del self._lite_attempts[queue.order.attempt_id]
 
     def trim(
         self, starts: Mapping[tuple[str, int], int], *, excuses: bool = False
-    ) -> tuple[PopKey, ...]:
+    ) -> tuple[GroupQueue, ...]:
         """Remove trimmed messages. `starts` contains the new first offset of each queue.
 
-        Return the keys of the queues that changed. The caller must call `complete` for each of
+        Return the queues that changed. The caller must call `complete` for each of
         them.
         """
-        keys = [
-            key for key, queue in self._queues.items() if queue.progress < starts.get(key[1:], 0)
+        group_queues = [
+            group_queue
+            for group_queue, queue in self._queues.items()
+            if queue.progress < starts.get(group_queue[1:], 0)
         ]
-        for key in keys:
-            self.trim_queue(key, starts[key[1:]], excuses=excuses)
-        return tuple(keys)
+        for group_queue in group_queues:
+            self.trim_queue(group_queue, starts[group_queue[1:]], excuses=excuses)
+        return tuple(group_queues)
 
-    def trim_queue(self, key: PopKey, first: int, *, excuses: bool = False) -> None:
+    def trim_queue(self, group_queue: GroupQueue, first: int, *, excuses: bool = False) -> None:
         """Remove a queue's messages below an offset. The caller must call `complete`.
 
         `excuses` applies `OrderedQueue.excuse_successors`, which older feature levels lack.
         """
-        queue = self._queues[key]
+        queue = self._queues[group_queue]
         self.count -= len(queue.checkpoints) + queue.order.is_active
         for handle, checkpoint in list(queue.checkpoints.items()):
             for offset in checkpoint.in_flight():
@@ -636,38 +638,46 @@ class Pops:
             queue.in_flight -= 1
         queue.next_offset = max(queue.next_offset, first)
         queue.order.deferred = {
-            deferred_key: max(offset, first)
-            for deferred_key, offset in queue.order.deferred.items()
+            key: max(offset, first)
+            for key, offset in queue.order.deferred.items()
             if first < queue.next_offset
         }
         self.count += len(queue.checkpoints) + queue.order.is_active
 
-    def keys_of_group(self, group: str) -> list[PopKey]:
+    def queues_of_group(self, group: str) -> list[GroupQueue]:
         """Return the queues from which a consumer group has messages in flight."""
         return self._queues.keys_with(0, group)
 
-    def of_topic(self, topic: str) -> list[tuple[PopKey, PopQueue]]:
+    def of_topic(self, topic: str) -> list[tuple[GroupQueue, PopQueue]]:
         """Return the queues of a topic from which any consumer group has messages in flight."""
-        return [(key, self._queues[key]) for key in self._queues.keys_with(1, topic)]
+        return [
+            (group_queue, self._queues[group_queue])
+            for group_queue in self._queues.keys_with(1, topic)
+        ]
 
     def drop_topic(self, topic: str) -> None:
         """Remove the in-flight messages of a deleted topic from every group."""
-        for key in self._queues.keys_with(1, topic):
-            self.drop(key)
+        for group_queue in self._queues.keys_with(1, topic):
+            self.drop(group_queue)
 
     def drop_group(self, group: str) -> None:
         """Remove the in-flight messages of a deleted group."""
-        for key in self._queues.keys_with(0, group):
-            self.drop(key)
+        for group_queue in self._queues.keys_with(0, group):
+            self.drop(group_queue)
 
-    def restore(self, key: PopKey, queue: PopQueue) -> None:
+    def restore(self, group_queue: GroupQueue, queue: PopQueue) -> None:
         """Restore one queue from a snapshot."""
-        self._queues[key] = queue
-        self._index_attempt(key, queue)
+        self._queues[group_queue] = queue
+        self._index_attempt(group_queue, queue)
         self.count += len(queue.checkpoints) + queue.order.is_active
 
     def _take_over(
-        self, key: PopKey, queue: PopQueue, claim: Claim, stamped_ms: int, invisible_ms: int
+        self,
+        group_queue: GroupQueue,
+        queue: PopQueue,
+        claim: Claim,
+        stamped_ms: int,
+        invisible_ms: int,
     ) -> Reason | tuple[int, ...]:
         """Let an unordered pop take over expired messages from an ordered pop."""
         offsets = runs_to_offsets(claim.runs)

@@ -26,7 +26,7 @@ from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
-from dledger_py.broker.state.pops import PopKey, Pops
+from dledger_py.broker.state.pops import GroupQueue, Pops
 from dledger_py.broker.state.put_messages import HEAD, PutMessages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.quotas import UserQuotas
@@ -131,14 +131,14 @@ class Tables:
         topics = dict.fromkeys((*self.offsets.topics_of(group), *self.subscribers.topics_of(group)))
         return [topic for topic in topics if topic in self.topics]
 
-    def progress(self, key: PopKey) -> int | None:
+    def progress(self, key: GroupQueue) -> int | None:
         """Return a consumer group's offset in a queue or a lite topic, or None if it has none."""
         group, topic, queue_id = key
         if lite_name := split_lite_queue_name(topic):
             return self.lite_topics.offset(group, *lite_name, queue_id)
         return self.offsets.get(group, topic, queue_id)
 
-    def put_progress(self, key: PopKey, offset: int) -> None:
+    def put_progress(self, key: GroupQueue, offset: int) -> None:
         """Store a consumer group's offset in a queue or a lite topic, which must exist."""
         group, topic, queue_id = key
         if lite_name := split_lite_queue_name(topic):

@@ -98,7 +98,7 @@ class PausableSelection(PopSelection):
     def select(
         self, query: QueueQuery, limit: int, bytes_max: int
     ) -> SelectedMessages | QueueBlocked | None:
-        group, _topic, _queue_id = query.key
+        group, _topic, _queue_id = query.group_queue
         return None if group in self._paused else super().select(query, limit, bytes_max)
 
 

@@ -17,7 +17,7 @@ from dledger_py.broker.state.lite_subscriptions import (
     Subscription,
 )
 from dledger_py.broker.state.lite_topics import split_row_key
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -255,7 +255,7 @@ def reset_lite_offset(
     row = tables.lite_topics.get(parent, name)
     if row is None:
         return []
-    key: PopKey = (group, lite_queue_name(parent, name), row.queue_id)
+    key: GroupQueue = (group, lite_queue_name(parent, name), row.queue_id)
     offset = max(0, min(offset, row.next_offset))
     if tables.progress(key) == offset:
         return []

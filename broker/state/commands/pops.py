@@ -37,8 +37,8 @@ from dledger_py.broker.state.pops import (
     Change,
     Claim,
     DeferringClaim,
+    GroupQueue,
     KeyedClaim,
-    PopKey,
     Run,
     offsets_to_runs,
 )
@@ -190,13 +190,16 @@ class AcknowledgeMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[GroupQueue, _StateBefore] = {}
         acked = 0
         for ack in self.acks:
-            key, handle = (ack.group, ack.topic, ack.queue_id), (ack.first_offset, ack.pop_ms)
-            if key not in previous_states:
-                previous_states[key] = _state_before(tables, key)
-            acked += tables.pops.ack(key, handle, _acknowledged_offsets(ack.runs))
+            group_queue, handle = (
+                (ack.group, ack.topic, ack.queue_id),
+                (ack.first_offset, ack.pop_ms),
+            )
+            if group_queue not in previous_states:
+                previous_states[group_queue] = _state_before(tables, group_queue)
+            acked += tables.pops.ack(group_queue, handle, _acknowledged_offsets(ack.runs))
         changed = _change_invisible_times(
             tables, self.changes, self.stamped_ms, previous_states, Change.UNSPECIFIED
         )
@@ -213,7 +216,7 @@ class SuspendMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[GroupQueue, _StateBefore] = {}
         # Older snapshot versions cannot store suspensions.
         reason = (
             Change.SUSPENSION if tables.feature_level.has(EXACT_ATTEMPTS) else Change.UNSPECIFIED
@@ -232,15 +235,15 @@ class FailMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[GroupQueue, _StateBefore] = {}
         reason = Change.FAILURE if tables.feature_level.has(WORK_QUEUES) else Change.UNSPECIFIED
         changed = _change_invisible_times(
             tables, self.changes, self.stamped_ms, previous_states, reason
         )
         effects = _complete_all(tables, previous_states)
-        for key in previous_states:
-            if (queue := tables.pops.get(key)) and tables.pops.has_too_many_failed(queue):
-                effects.append(DueTimeAdvanced(*key))
+        for group_queue in previous_states:
+            if (queue := tables.pops.get(group_queue)) and tables.pops.has_too_many_failed(queue):
+                effects.append(DueTimeAdvanced(*group_queue))
         return Applied(Completed(acked=0, changed=changed), effects)
 
 
@@ -295,12 +298,15 @@ class ExpirePops:
     pops: tuple[PopHandle, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[PopKey, _StateBefore] = {}
+        previous_states: dict[GroupQueue, _StateBefore] = {}
         for pop in self.pops:
-            key, handle = (pop.group, pop.topic, pop.queue_id), (pop.first_offset, pop.pop_ms)
-            queue = tables.pops.get(key)
+            group_queue, handle = (
+                (pop.group, pop.topic, pop.queue_id),
+                (pop.first_offset, pop.pop_ms),
+            )
+            queue = tables.pops.get(group_queue)
             if queue is not None and queue.has(handle):
-                previous_states.setdefault(key, _state_before(tables, key))
+                previous_states.setdefault(group_queue, _state_before(tables, group_queue))
                 queue.expire(handle, self.stamped_ms)
         return Applied(Done(changed=bool(previous_states)), _complete_all(tables, previous_states))
 
@@ -342,8 +348,8 @@ class RedeliverMessages:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         due = self.due
-        key = (due.group, due.topic, due.queue_id)
-        before = _state_before(tables, key)
+        group_queue = (due.group, due.topic, due.queue_id)
+        before = _state_before(tables, group_queue)
         error = self._error(tables)
         if error is not None:
             if self.messages.queues:
@@ -351,8 +357,10 @@ class RedeliverMessages:
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
         for first, pop_ms, pending in due.checkpoints:
-            tables.pops.redelivered(key, (first, pop_ms), pending)
-        return Applied(Done(changed=True), [*applied.effects, *_complete(tables, key, before)])
+            tables.pops.redelivered(group_queue, (first, pop_ms), pending)
+        return Applied(
+            Done(changed=True), [*applied.effects, *_complete(tables, group_queue, before)]
+        )
 
     def _error(self, tables: Tables) -> str | None:
         """Return the reason why the messages cannot be moved in the current state, or None."""
@@ -426,22 +434,22 @@ class SetRequestMode:
         return Applied(Done(changed=tables.request_modes.put(topic, group, mode)))
 
 
-def next_pop_offset(tables: Tables, key: PopKey) -> int | None:
+def next_pop_offset(tables: Tables, group_queue: GroupQueue) -> int | None:
     """Return the offset of the group's next pop, or None if it has never consumed the queue.
 
     The offset may be outside the queue's valid range, in which case the next pop moves it back into
     range.
     """
-    queue = tables.pops.get(key)
+    queue = tables.pops.get(group_queue)
     if queue is None:
-        return tables.progress(key)
+        return tables.progress(group_queue)
     return queue.order.first_offset(queue.next_offset)
 
 
-def next_admitted_offset(tables: Tables, key: PopKey) -> int | None:
+def next_admitted_offset(tables: Tables, group_queue: GroupQueue) -> int | None:
     """Like `next_pop_offset`, but return the offset of the next message that a keyed pop admits."""
-    queue = tables.pops.get(key)
-    return tables.progress(key) if queue is None else queue.next_offset
+    queue = tables.pops.get(group_queue)
+    return tables.progress(group_queue) if queue is None else queue.next_offset
 
 
 def trim_pops(tables: Tables, queues: Sequence[tuple[str, int]]) -> list[Effect]:
@@ -450,8 +458,8 @@ def trim_pops(tables: Tables, queues: Sequence[tuple[str, int]]) -> list[Effect]
     if tables.pops.count:
         first_offsets = {queue: tables.first_readable_offset(*queue) for queue in queues}
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
-        for key in tables.pops.trim(first_offsets, excuses=excuses):
-            effects += _complete(tables, key, (None, True))
+        for group_queue in tables.pops.trim(first_offsets, excuses=excuses):
+            effects += _complete(tables, group_queue, (None, True))
     return effects
 
 
@@ -459,8 +467,8 @@ _StateBefore = tuple[int | None, bool]
 """The state of a queue before a change: (earliest due time, whether it was consumed in order)."""
 
 
-def _state_before(tables: Tables, key: PopKey) -> _StateBefore:
-    queue = tables.pops.get(key)
+def _state_before(tables: Tables, group_queue: GroupQueue) -> _StateBefore:
+    queue = tables.pops.get(group_queue)
     return (None, False) if queue is None else (queue.due_ms, queue.order.is_active)
 
 
@@ -468,17 +476,17 @@ def _change_invisible_times(
     tables: Tables,
     changes: Sequence[HandleChange],
     stamped_ms: int,
-    previous_states: dict[PopKey, _StateBefore],
+    previous_states: dict[GroupQueue, _StateBefore],
     reason: Change,
 ) -> tuple[Reason | int, ...]:
     """Change invisible times and return the outcomes. Add each queue to `previous_states`."""
     outcomes = []
     for change in changes:
-        key = (change.group, change.topic, change.queue_id)
-        previous_states.setdefault(key, _state_before(tables, key))
+        group_queue = (change.group, change.topic, change.queue_id)
+        previous_states.setdefault(group_queue, _state_before(tables, group_queue))
         outcomes.append(
             tables.pops.change(
-                key,
+                group_queue,
                 (change.first_offset, change.pop_ms),
                 change.offset,
                 stamped_ms=stamped_ms,
@@ -489,28 +497,28 @@ def _change_invisible_times(
     return tuple(outcomes)
 
 
-def _complete_all(tables: Tables, previous_states: dict[PopKey, _StateBefore]) -> list[Effect]:
+def _complete_all(tables: Tables, previous_states: dict[GroupQueue, _StateBefore]) -> list[Effect]:
     return [
         effect
-        for key, before in previous_states.items()
-        for effect in _complete(tables, key, before)
+        for group_queue, before in previous_states.items()
+        for effect in _complete(tables, group_queue, before)
     ]
 
 
-def _complete(tables: Tables, key: PopKey, before: _StateBefore) -> list[Effect]:
+def _complete(tables: Tables, group_queue: GroupQueue, before: _StateBefore) -> list[Effect]:
     """Store the group's progress after a change to a queue, and return the effects."""
     effects: list[Effect] = []
-    queue = tables.pops.get(key)
-    progress = tables.pops.complete(key)
+    queue = tables.pops.get(group_queue)
+    progress = tables.pops.complete(group_queue)
     if queue is None or progress is None:
         return effects
-    tables.put_progress(key, progress)
+    tables.put_progress(group_queue, progress)
     due_before_ms, was_ordered = before
     due_ms = queue.due_ms
     if due_ms is not None and (due_before_ms is None or due_ms < due_before_ms):
-        effects.append(DueTimeAdvanced(*key))
+        effects.append(DueTimeAdvanced(*group_queue))
     if was_ordered:
-        effects.append(QueueFreed(*key))
+        effects.append(QueueFreed(*group_queue))
     return effects
 
 
@@ -518,29 +526,29 @@ def _claim(
     tables: Tables, pop: Pop, claim: Claim, stamped_ms: int, effects: list[Effect]
 ) -> Reason | tuple[int, ...]:
     """Pop the messages of one claim, or return the reason why the claim is declined."""
-    key = (pop.group, claim.topic, claim.queue_id)
-    before = _state_before(tables, key)
-    outcome = _pop(tables, key, pop, claim, stamped_ms)
+    group_queue = (pop.group, claim.topic, claim.queue_id)
+    before = _state_before(tables, group_queue)
+    outcome = _pop(tables, group_queue, pop, claim, stamped_ms)
     if isinstance(outcome, Reason):
         return outcome
-    reset = tables.resets.get(*key) if tables.resets.count else None
+    reset = tables.resets.get(*group_queue) if tables.resets.count else None
     if reset is not None:
-        tables.resets.end(*key, reset[0])
-    if tables.pops.get(key) is None:
-        tables.put_progress(key, claim.next_offset)
+        tables.resets.end(*group_queue, reset[0])
+    if tables.pops.get(group_queue) is None:
+        tables.put_progress(group_queue, claim.next_offset)
     else:
-        effects += _complete(tables, key, before)
+        effects += _complete(tables, group_queue, before)
     return outcome
 
 
 def _pop(
-    tables: Tables, key: PopKey, pop: Pop, claim: Claim, stamped_ms: int
+    tables: Tables, group_queue: GroupQueue, pop: Pop, claim: Claim, stamped_ms: int
 ) -> Reason | tuple[int, ...]:
     """Check a claim, and pass it to the table's method for its kind of pop."""
-    offset_range = readable_range(tables, key)
+    offset_range = readable_range(tables, group_queue)
     if isinstance(offset_range, Reason):
         return offset_range
-    queue = tables.pops.get(key)
+    queue = tables.pops.get(group_queue)
     times = {"stamped_ms": stamped_ms, "invisible_ms": pop.invisible_ms}
     is_lite = split_lite_queue_name(claim.topic) is not None
     if is_lite and (not pop.ordered or isinstance(claim, KeyedClaim)):
@@ -551,25 +559,25 @@ def _pop(
             return Reason.INVALID_SETTING
         if isinstance(claim, DeferringClaim) and not is_well_formed_deferring(tables, claim):
             return Reason.INVALID_SETTING
-        if not continues(claim, next_admitted_offset(tables, key), offset_range):
+        if not continues(claim, next_admitted_offset(tables, group_queue), offset_range):
             return Reason.OUTDATED
-        return tables.pops.pop_keyed(key, claim, attempt_id=pop.attempt_id, **times)
+        return tables.pops.pop_keyed(group_queue, claim, attempt_id=pop.attempt_id, **times)
     if not are_ascending(claim.runs, claim.first_offset):
         return Reason.INVALID_SETTING
     if claim.runs and claim.next_offset < sum(claim.runs[-1]):
         return Reason.OUTDATED
-    if not continues(claim, next_pop_offset(tables, key), offset_range):
+    if not continues(claim, next_pop_offset(tables, group_queue), offset_range):
         return Reason.OUTDATED
     if not pop.ordered:
         if tables.feature_level.has(ARCHIVE) and claims_deleted(tables, claim):
             return Reason.OUTDATED
-        return tables.pops.pop(key, claim, **times)
+        return tables.pops.pop(group_queue, claim, **times)
     if is_lite and queue is not None and not claim.runs:  # The pop skips trimmed messages.
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
-        tables.pops.trim_queue(key, claim.next_offset, excuses=excuses)
+        tables.pops.trim_queue(group_queue, claim.next_offset, excuses=excuses)
     exact = tables.feature_level.has(EXACT_ATTEMPTS)
     return tables.pops.pop_in_order(
-        key, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times
+        group_queue, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times
     )
 
 

@@ -21,7 +21,7 @@ from dledger_py.broker.state.pops import (
     IN_FLIGHT_MAX,
     MESSAGES_MAX,
     Claim,
-    PopKey,
+    GroupQueue,
     offsets_to_runs,
 )
 from dledger_py.migration.metadata import Metadata
@@ -44,7 +44,7 @@ class PopCommands:
     _metadata: Metadata
     _log: SurveyedLog
     _now_ms: int
-    offsets: dict[PopKey, int]
+    offsets: dict[GroupQueue, int]
     """The offsets that replace the saved ones."""
     message_count: int = field(default=0, init=False)
     notes: list[str] = field(factory=list, init=False)
@@ -53,7 +53,7 @@ class PopCommands:
     def __attrs_post_init__(self) -> None:
         self.offsets = {key: offset for key, offset in self.offsets.items() if self._exists(key)}
 
-    def add_unordered(self, key: PopKey, due_times_ms: Mapping[int, int]) -> None:
+    def add_unordered(self, key: GroupQueue, due_times_ms: Mapping[int, int]) -> None:
         """Put a queue's unacknowledged messages in flight, given their due times by offset."""
         if not self._exists(key):
             return  # Apache also discards the checkpoints of deleted topics and groups.
@@ -92,7 +92,7 @@ class PopCommands:
         for (invisible_ms, chunk), (_, following) in pairwise([*checkpoints, (0, [end])]):
             self._add_pop(key, chunk, following[0], invisible_ms=invisible_ms, ordered=False)
 
-    def add_ordered(self, key: PopKey, pop: OrderedPop) -> None:
+    def add_ordered(self, key: GroupQueue, pop: OrderedPop) -> None:
         """Skip the messages that were acknowledged after a queue's first unacknowledged one.
 
         Apache keeps the offset of an ordered consumer at its first unacknowledged message, so
@@ -126,13 +126,13 @@ class PopCommands:
             for start in range(0, len(self._pops), size)
         ]
 
-    def _exists(self, key: PopKey) -> bool:
+    def _exists(self, key: GroupQueue) -> bool:
         group, topic, queue_id = key
         config = self._metadata.topics.get(topic)
         return group in self._metadata.groups and config is not None and queue_id < config.queues
 
     def _add_pop(
-        self, key: PopKey, offsets: Sequence[int], end: int, *, invisible_ms: int, ordered: bool
+        self, key: GroupQueue, offsets: Sequence[int], end: int, *, invisible_ms: int, ordered: bool
     ) -> None:
         group, topic, queue_id = key
         claim = Claim(
@@ -157,6 +157,6 @@ def _chunks(offsets: list[int]) -> list[list[int]]:
     return [offsets[start : start + MESSAGES_MAX] for start in range(0, len(offsets), MESSAGES_MAX)]
 
 
-def _describe(key: PopKey) -> str:
+def _describe(key: GroupQueue) -> str:
     group, topic, queue_id = key
     return f"In queue {queue_id} of topic {topic!r}, consumer group {group!r}"

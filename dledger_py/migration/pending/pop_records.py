@@ -11,7 +11,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct, field
 
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.migration.errors import UnreadableStore
 from dledger_py.migration.metadata.apache_json import read_config
 from dledger_py.migration.metadata.rocksdb import is_database, open_database
@@ -28,7 +28,7 @@ class _Handle(Struct, frozen=True, kw_only=True):
     pop_ms: _Long = field(name="pt")
 
     @property
-    def key(self) -> PopKey:
+    def key(self) -> GroupQueue:
         return self.group, self.topic, self.queue_id
 
 
@@ -78,7 +78,7 @@ decode_checkpoint: Final = msgspec.json.Decoder(Checkpoint).decode
 decode_acknowledgement: Final = msgspec.json.Decoder(Acknowledgement).decode
 
 
-def read_rocksdb_pops(store: Path) -> Iterator[tuple[PopKey, int, int]]:
+def read_rocksdb_pops(store: Path) -> Iterator[tuple[GroupQueue, int, int]]:
     """Yield the queue, offset and due time of each unacknowledged message in `kvStore`.
 
     **Raises** `UnreadableStore`.
@@ -96,7 +96,7 @@ def read_rocksdb_pops(store: Path) -> Iterator[tuple[PopKey, int, int]]:
             yield key, message.offset, message.pop_time + message.invisible_time
 
 
-def read_ordered_pops(store: Path) -> dict[PopKey, OrderedPop]:
+def read_ordered_pops(store: Path) -> dict[GroupQueue, OrderedPop]:
     """Return the latest ordered pop of each queue.
 
     **Raises** `UnreadableStore`.

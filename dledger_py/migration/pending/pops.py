@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from dledger_py.broker.state import names
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.migration.metadata import Metadata
 from dledger_py.migration.pending.consume_queues import ConsumeQueues
 from dledger_py.migration.pending.destinations import Destinations
@@ -59,7 +59,7 @@ class Pops:
         self._store, self._offsets = store, metadata.offsets
         self._scratch, self._copies, self._destinations = scratch, copies, destinations
         self._consume_queues = ConsumeQueues(store)
-        self._queue_numbers: dict[PopKey, int] = {}
+        self._queue_numbers: dict[GroupQueue, int] = {}
         message = ("queue", "queue_offset", "first_offset", "pop_ms")
         self._popped = scratch.table("popped", *message, "due_ms", "position", "is_timer")
         self._acknowledged = scratch.table("acknowledged", *message)
@@ -99,7 +99,7 @@ class Pops:
         # Apache retries a message only after its checkpoint has reached the revive topic.
         return self._scratch.number("SELECT min(due_ms) FROM popped WHERE NOT is_timer")
 
-    def unsaved_offsets(self, log: SurveyedLog, stopped_ms: int) -> dict[PopKey, int]:
+    def unsaved_offsets(self, log: SurveyedLog, stopped_ms: int) -> dict[GroupQueue, int]:
         """Return the offsets that the last pops had reached if the broker was killed.
 
         An offset advances only across consecutive checkpoints, because a gap could be a pop whose
@@ -108,7 +108,7 @@ class Pops:
         if not (self._store / "abort").exists():
             return {}
         keys = list(self._queue_numbers)
-        offsets: dict[PopKey, int] = {}
+        offsets: dict[GroupQueue, int] = {}
         for queue, first_offset, next_offset, position in self._scratch.rows(
             "SELECT queue, first_offset, next_offset, position FROM ranges WHERE pop_ms >= ?"
             " ORDER BY first_offset",
@@ -124,7 +124,7 @@ class Pops:
                 offsets[key] = next_offset
         return offsets
 
-    def unacknowledged(self, log: SurveyedLog) -> Iterator[tuple[PopKey, dict[int, int]]]:
+    def unacknowledged(self, log: SurveyedLog) -> Iterator[tuple[GroupQueue, dict[int, int]]]:
         """Yield each queue with the due time of every unacknowledged offset.
 
         The table `waiting` must be final.
@@ -147,7 +147,7 @@ class Pops:
         for queue, queue_rows in groupby(rows, itemgetter(0)):
             yield keys[queue], {offset: due_ms for _queue, offset, due_ms in queue_rows}
 
-    def _was_retried(self, log: SurveyedLog, key: PopKey, offset: int, position: int) -> bool:
+    def _was_retried(self, log: SurveyedLog, key: GroupQueue, offset: int, position: int) -> bool:
         """Check whether a retry of a message follows the checkpoint at this log position."""
         group, topic, queue_id = key
         first_offset, next_offset = log.queue_range(topic, queue_id)
@@ -178,5 +178,5 @@ class Pops:
                     *(record.physical_offset, record.topic == names.TIMER_TOPIC),
                 )
 
-    def _queue_number(self, key: PopKey) -> int:
+    def _queue_number(self, key: GroupQueue) -> int:
         return self._queue_numbers.setdefault(key, len(self._queue_numbers))

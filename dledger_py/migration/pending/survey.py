@@ -13,7 +13,7 @@ from attrs import frozen
 
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import PopMessages
-from dledger_py.broker.state.pops import PopKey
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.state.topics import TopicConfig
@@ -47,7 +47,7 @@ class PendingSummary:
     notes: Sequence[str]
     topics: Sequence[TopicConfig]
     """The topics to create in addition to the metadata's."""
-    offsets: Mapping[PopKey, int]
+    offsets: Mapping[GroupQueue, int]
     """The offsets that replace the metadata's."""
     commands: Sequence[PopMessages]
     """The commands to append after all messages and offsets."""
