@@ -11,6 +11,8 @@ Invariants:
   would cost several times as much as all the other work in this module.
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
+* After the event loop was frozen, calls get `THAW_S` more, because their responses may be waiting
+  in the socket. Aborting the connection would tell the broker that its consumers have died.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
 * If a call times out after waiting at least `SILENCE_TIMEOUT_S`, and the server is silent, the
   connection is aborted. The server is silent if it has sent nothing since the call was made, or has
@@ -56,19 +58,17 @@ from dledger_py.client.errors import (
     MalformedAnswer,
     ResponseError,
     TlsFailed,
-    Unreachable,
     is_denial,
 )
 from dledger_py.client.transport import pending_call
-from dledger_py.client.transport.os_errors import describe_os_error
 from dledger_py.client.transport.other_protocols import detect_protocol
 from dledger_py.client.transport.software import Software
+from dledger_py.client.transport.streams import open_stream
 from dledger_py.client.transport.tasks import open_tasks
 from dledger_py.client.transport.tls import (
     CA_HINT,
     handshake_failure,
     is_client_certificate_alert,
-    start_tls,
 )
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import CLOSING, ResponseCode
@@ -89,6 +89,12 @@ CONNECT_TIMEOUT_S = 3.0
 
 CALL_TIMEOUT_S = 3.0
 """The default request timeout, which matches that of the Java and Go clients."""
+
+LATE_S_MAX = 0.25
+"""If the deadlines are checked this much later than planned, the event loop was frozen."""
+
+THAW_S = 1.0
+"""The time that is left for a call whose deadline passed while the event loop was frozen."""
 
 SILENCE_TIMEOUT_S = 2.0
 """A timeout aborts the connection only if the call has waited at least this long.
@@ -567,11 +573,16 @@ class Connection:
         while True:
             self._sweep_needed = anyio.Event()
             self._sweep_due = min((call.due for call in self._pending.values()), default=math.inf)
+            started_at = self._now()
             with anyio.move_on_after(self._sweep_due - self._now() - SWEEP_INTERVAL_S):
                 await self._sweep_needed.wait()
             self._sweep_due = -math.inf
             await anyio.sleep(SWEEP_INTERVAL_S)
             now = self._now()
+            first_due = min((call.due for call in self._pending.values()), default=math.inf)
+            if now - max(started_at, first_due) > SWEEP_INTERVAL_S + LATE_S_MAX:
+                for call in self._pending.values():
+                    call.due = max(call.due, now + THAW_S)
             expired_ids = [opaque for opaque, call in self._pending.items() if call.due <= now]
             is_silent = False
             for opaque in expired_ids:
@@ -623,34 +634,6 @@ async def open_connection(
                 connection.end(ClientClosed)
     finally:
         await anyio.aclose_forcefully(stream)
-
-
-async def open_stream(
-    dial: Dial, host: str, port: int, address: str, timeout_s: float, tls: ssl.SSLContext | None
-) -> ByteStream:
-    """Open a TCP or TLS stream. **Raises** Unreachable or TlsFailed if that fails."""
-    name, _, ip = host.partition("/")
-    try:
-        with anyio.fail_after(timeout_s):
-            stream = await dial(ip or name, port)
-            return stream if tls is None else await start_tls(stream, tls, name, address)
-    except TimeoutError as error:
-        connection_kind = "connection" if tls is None else "TLS connection"
-        raise Unreachable(
-            address, f"the {connection_kind} timed out after {timeout_s:g} s"
-        ) from error
-    except OSError as error:
-        reasons = error.__cause__ or error
-        if isinstance(reasons, BaseExceptionGroup):
-            reasons = reasons.exceptions[0]
-        hint = ""
-        if isinstance(reasons, ConnectionRefusedError):
-            hint = "is the server running?"
-        elif isinstance(reasons, socket.gaierror):
-            hint = "is the host name correct?"
-        raise Unreachable(
-            address, describe_os_error(reasons), hint=hint, at_once=bool(hint)
-        ) from error
 
 
 _HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")

@@ -21,10 +21,10 @@ from dledger_py.client.transport.connection import (
     Connection,
     OnRequest,
     open_connection,
-    open_stream,
     parse_address,
 )
 from dledger_py.client.transport.software import Software
+from dledger_py.client.transport.streams import open_stream
 from dledger_py.client.transport.tasks import Starter
 
 FLUSH_TIMEOUT_S = 1.0

@@ -23,6 +23,7 @@ from dledger_py.client.transport.connection import (
 )
 from dledger_py.remoting.wire.frame import Frame, encode_request, encode_response
 from tests.client.fake_servers import FakeServer, Peer, on_both_loops, running
+from tests.polling import wait_until
 
 ECHO, SILENT, REFUSE, CLOSE, GARBAGE = 901, 902, 903, 904, 905
 
@@ -351,3 +352,26 @@ def test_addresses_are_parsed_into_host_and_port(text: str, expected: tuple[str,
 def test_an_invalid_address_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="not in the form host:port"):
         parse_address(text)
+
+
+@on_both_loops
+async def test_a_frozen_event_loop_loses_neither_its_calls_nor_its_connection() -> None:
+    server, held = make_server(), []
+    server.handlers[SILENT] = lambda peer, frame: held.append((peer, frame))
+
+    async def thaw_and_respond() -> None:
+        [call], clock = connection._pending.values(), connection._now
+        connection._now = lambda: clock() + 60
+        await wait_until(lambda: connection.closed or call.due > clock() + 60)
+        await wait_until(lambda: held)
+        peer, frame = held[0]
+        await peer.send(echo(peer, frame))
+
+    async with (
+        running(server),
+        open_connection("127.0.0.1", server.port) as connection,
+        anyio.create_task_group() as tasks,
+    ):
+        await ask(connection, ECHO)
+        tasks.start_soon(thaw_and_respond)
+        assert b"late" == (await ask(connection, SILENT, b"late", timeout_s=0.2)).body
