@@ -1,13 +1,11 @@
 """Parses durations on the command line, such as `30s`, `1h30m` or a plain number of seconds."""
 
 import math
-import re
-from typing import Any, Final
+from typing import Any
 
 import click
 
-_UNITS_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
-_PART: Final = re.compile(r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h|d)")
+from dledger_py.client.durations import parse_seconds
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
@@ -22,7 +20,7 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only from 
     def convert(
         self, value: Any, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
-        seconds = _parse_seconds(str(value).strip())
+        seconds = parse_seconds(str(value).strip())
         if seconds is None:
             problem = (
                 "is not a valid duration; use a number of seconds, or a value such as 500ms, 30s,"
@@ -36,14 +34,3 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only from 
         else:
             return seconds
         self.fail(f"{value!r} {problem}", param, ctx)
-
-
-def _parse_seconds(text: str) -> float | None:
-    """Return the duration in seconds, or None if the text is not a duration."""
-    if re.fullmatch(f"(?:{_PART.pattern})+", text):
-        return sum(float(number) * _UNITS_MS[unit] for number, unit in _PART.findall(text)) / 1000
-    try:
-        seconds = float(text)
-    except ValueError:
-        return None
-    return None if math.isnan(seconds) else seconds
