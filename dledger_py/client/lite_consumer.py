@@ -111,6 +111,9 @@ class LiteConsumer(PopConsumer):
     def _may_pop_again(self) -> bool:
         return not self._is_unsubscribed and super()._may_pop_again()
 
+    def _shareable(self) -> Sequence[PoppedMessage]:
+        return ()  # An idle consumer may not subscribe to the same lite topics.
+
     def _release_lite_topics(self, names: Container[str]) -> None:
         self._outcomes.release(self._prefetch.remove_lite_topics(names))
 

@@ -1,6 +1,5 @@
 """Outgoing messages, receipts and received messages, and validation of their fields."""
 
-import logging
 import re
 from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -19,13 +18,14 @@ from dledger_py.client.bodies import (
     decompress_body,
     encode_body,
 )
+from dledger_py.client.logs import escaping_logger
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.trace_context import ProcessSpan
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.compression import Compression, compression_of
 from dledger_py.remoting.wire.message import COMPRESSED, Record, unpack_host
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
 
 EXTENSION_S_MAX = 12 * 3600
 """The longest invisible time that brokers accept."""

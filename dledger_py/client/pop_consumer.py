@@ -14,6 +14,7 @@ Invariants:
   another consumer.
 * A message does not expire before the application has seen it (see `pop_prefetch`). When the
   consumer returns an undelivered message, it asks the broker not to count a delivery attempt.
+* A message does not wait here while another consumer of the group is idle (see `pop_sharing`).
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
   rest of the queue meanwhile. A failed message is returned to the broker, together with the
   messages after it. If a pop's response is lost, the consumer recovers the messages by repeating
@@ -35,14 +36,16 @@ import anyio
 import anyio.lowlevel
 from attrs import frozen
 
-from dledger_py.client.consume.advice import StallDetector
+from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.consume.pop_order import PopOrder
-from dledger_py.client.consume.pop_outcomes import OutcomeReporter
+from dledger_py.client.consume.pop_outcomes import OutcomeReporter, retry_delay_s
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
+from dledger_py.client.consume.pop_routes import PopRoutes
+from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientClosed,
@@ -52,6 +55,7 @@ from dledger_py.client.errors import (
     consumer_not_admitted,
     subscription_refused,
 )
+from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
@@ -67,13 +71,14 @@ from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     FROM_FIRST,
     FROM_LAST,
+    HOLD_INTERVAL_FRACTION,
     PopMessage,
     PopReply,
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
 
 POP_BATCH_SIZE = 32
 """The maximum number of messages that brokers return for one pop."""
@@ -87,9 +92,6 @@ A second pop starts only if the handlers need another full batch while the first
 POLL_TIMEOUT_S = 15.0
 """How long the broker may suspend a pop that finds no messages. The Java client does the same."""
 
-ROUTE_CHECK_INTERVAL_S = 20.0
-"""How often to check whether a topic has new brokers."""
-
 CLOSE_TIMEOUT_S = 5.0
 
 RESPONSE_WAIT_S = 0.1
@@ -97,6 +99,9 @@ RESPONSE_WAIT_S = 0.1
 
 After this time, the consumer assumes that the broker is holding the pop as a long poll.
 """
+
+SHARE_INTERVAL_S = 0.25
+"""How long a prefetched message waits before it is offered to the group's idle consumers."""
 
 EMPTY_RESPONSE_PAUSE_S = 0.05
 PUT_BACK_DELAY_S = 1.0
@@ -140,12 +145,17 @@ class PopConsumer:
         now_s: Callable[[], float],
         metrics: ClientMetrics | None = None,
         keyed: bool = False,
+        hold_s: float = 0.0,
     ) -> None:
         self.group = group
         self._probe: Probe | None = None
         self._services = services
         self._subscriptions = subscriptions
         self._invisible_ms = int(invisible_s * 1000)
+        self._hold_s = hold_s
+        self._poll_s = POLL_TIMEOUT_S
+        if hold_s:  # The broker would mistake a longer poll for silence.
+            self._poll_s = min(POLL_TIMEOUT_S, invisible_s * HOLD_INTERVAL_FRACTION)
         self._concurrency = concurrency
         self._init_mode = FROM_FIRST if from_first else FROM_LAST
         self._now_s = now_s
@@ -154,6 +164,7 @@ class PopConsumer:
             requester=services.requester,
             tasks=tasks,
             group=group,
+            invisible_s=invisible_s,
             wait_changed=self._wait,
             on_reported=self._notify,
         )
@@ -172,13 +183,27 @@ class PopConsumer:
             keyed=keyed,
             on_renewed=self._notify,
         )
+        self._sharer = Sharer(
+            requester=services.requester,
+            tasks=tasks,
+            group=group,
+            interval_s=SHARE_INTERVAL_S,
+            waiting=self._shareable,
+            release=self._surrender,
+            count_own_pops=self._count_pops,
+        )
+        self._routes = PopRoutes(
+            services=services,
+            group=group,
+            subscriptions=subscriptions,
+            on_found=self._start_polling,
+            on_failure=self._fail,
+        )
         self._stall = StallDetector(group, concurrency)
-        self._warned_late = False
-        self._missing_topics: set[str] = set()
+        self._lateness = LateFinishDetector(group, invisible_s)
         self._receivers: dict[object, anyio.Event] = {}
         """The events that wake the tasks waiting for a message, longest wait first."""
         self._in_progress: dict[int, PoppedMessage] = {}
-        self._polled_queues: set[Queue] = set()
         self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
@@ -261,9 +286,10 @@ class PopConsumer:
         """Return how many more messages the application may receive.
 
         A message normally occupies its slot until the broker has confirmed its outcome. A keyed
-        consumer allows one unconfirmed outcome per slot, so that handlers do not wait for it.
+        consumer allows one unconfirmed outcome per slot, so that handlers do not wait for it. A
+        stalled report occupies no slot.
         """
-        reports = self._outcomes.pending
+        reports = self._outcomes.pending - len(self._outcomes.stalled)
         if self._keyed:
             reports = max(0, reports - self._concurrency)
         return self._concurrency - len(self._in_progress) - reports
@@ -297,7 +323,7 @@ class PopConsumer:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
         if (popped := self._end_delivery(message)) is not None:
             if after_s is None:
-                after_s = self._pause_s(message.reconsume_times)
+                after_s = retry_delay_s(message.reconsume_times, ordered=self._ordered)
             self._return_successors(popped)
             self._outcomes.retry(popped, after_s, reason)
 
@@ -367,87 +393,52 @@ class PopConsumer:
             self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
         popped = self._in_progress.pop(id(message), None)
-        if popped is not None and not self._warned_late and popped.until < anyio.current_time():
-            self._warned_late = True
-            logger.warning(
-                "consumer group %s finished message %s after its invisible time of %g s, so "
-                "another consumer may have received the message. Increase invisible_s= or call "
-                "message.extend() to give your handler more time",
-                self.group,
-                message.message_id,
-                self._invisible_ms / 1000,
-            )
+        if popped is not None and popped.expires_at < anyio.current_time():
+            self._lateness.record(message.message_id)
         return None if self._ended else popped
-
-    def _pause_s(self, reconsume_times: int) -> float:
-        """Return the redelivery delay. It is shorter in ordered mode, where it blocks the queue."""
-        if self._ordered:
-            return retry.REDELIVERY_BACK_OFF.pause_s(reconsume_times + 1, random.random())
-        return retry.DELAY_LEVELS_S[min(2 + reconsume_times, len(retry.DELAY_LEVELS_S) - 1)]
 
     def _release_next(self, popped: PoppedMessage) -> None:
         """In ordered mode, make the message after *popped* ready for delivery."""
         if self._ordered:
             self._prefetch.done(popped)
+            self._sharer.watch()
             self._notify()
 
     def _return_successors(self, popped: PoppedMessage) -> None:
         """In ordered mode, send back the successors of *popped* so that they cannot overtake it."""
         self._outcomes.release(self._prefetch.release(popped))
 
+    # --- sharing ---------------------------------------------------------------------------------
+
+    def _shareable(self) -> Sequence[PoppedMessage]:
+        return self._prefetch.ready()
+
+    def _surrender(self, ready: Sequence[PoppedMessage]) -> None:
+        self._outcomes.release(self._prefetch.surrender(ready))
+
+    def _count_pops(self, queue: Queue) -> int:
+        return sum(pop.queue == queue for pop in self._pending_pops)
+
     # --- popping ---------------------------------------------------------------------------------
 
     async def run(self) -> None:
         """Pop from every broker group that hosts a subscribed topic, until cancelled."""
         with self._loops:
-            await self._run()
-
-    async def _run(self) -> None:
-        async with anyio.create_task_group() as loops:
-            loops.start_soon(self._maintain_prefetched)
-            while True:
-                for subscription in self._subscriptions.values():
-                    for queue in await self._brokers(subscription.topic):
-                        if queue not in self._polled_queues:
-                            self._start_polling(queue, subscription)
-                missing = self._subscriptions.keys() - {q.topic for q in self._polled_queues}
-                with anyio.move_on_after(1.0 if missing else ROUTE_CHECK_INTERVAL_S):
-                    await anyio.sleep_forever()
+            async with anyio.create_task_group() as loops:
+                loops.start_soon(self._maintain_prefetched)
+                await self._routes.run()
 
     def _start_polling(self, queue: Queue, subscription: Subscription) -> None:
-        self._polled_queues.add(queue)
         loops = 1 + int(min(KEYED_POPS_MAX - 1, self._concurrency / POP_BATCH_SIZE))
         for _ in range(loops if self._keyed else 1):
             self._services.tasks.start_soon(self._pop_loop, queue, subscription)
+        self._notify()
 
     async def _maintain_prefetched(self) -> None:
         while True:
             await anyio.sleep(self._invisible_ms / 1000 * CHECK_FRACTION)
             self._outcomes.release(self._prefetch.overdue())
             self._prefetch.keep_invisible()
-
-    async def _brokers(self, topic: str) -> list[Queue]:
-        """Return one queue per broker group that hosts *topic*, for addressing pop requests."""
-        try:
-            route = await self._services.routes.get(topic)
-        except ClientClosed:
-            self._fail(ConsumerFailed("the client was closed before its consumer"))
-            return []
-        except AUTH_ERRORS as error:
-            self._fail(consumer_not_admitted(self.group, error))
-            return []
-        except ClientError as error:
-            level = logging.DEBUG if topic in self._missing_topics else logging.WARNING
-            self._missing_topics.add(topic)
-            logger.log(
-                level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
-            )
-            return []
-        if any(queue.topic == topic for queue in self._polled_queues):
-            await self._services.membership.register_with(route.addresses)
-        else:  # The client may be registered with the brokers, but not yet in this group.
-            await self._services.membership.heartbeat(route.addresses)
-        return [Queue(topic, name, 0) for name in sorted({q.broker for q in route.read_queues})]
 
     async def _pop_loop(self, queue: Queue, subscription: Subscription) -> None:
         """Pop until the consumer stops.
@@ -539,10 +530,14 @@ class PopConsumer:
                 self._notify()
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
+            if self._hold_s and not self._services.requester.is_apache(queue):
+                for popped in popped_messages:
+                    popped.hold_s = self._hold_s
             if self._is_leaving:
                 await self._outcomes.release_now(popped_messages)
             else:
                 self._accept(subscription, popped_messages)
+                await self._prefetch.detect_priorities(queue, popped_messages)
         elif anyio.current_time() - pop.started_at < EMPTY_RESPONSE_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
                 self._needs_client_time ^= {queue}
@@ -557,7 +552,7 @@ class PopConsumer:
             queue_id=ANY_QUEUE,
             max_msg_nums=count,
             invisible_time=self._invisible_ms,
-            poll_time=int(POLL_TIMEOUT_S * 1000),
+            poll_time=int(self._poll_s * 1000),
             born_time=born_ms,
             init_mode=self._init_mode,
             exp_type=subscription.expression_type,
@@ -565,6 +560,7 @@ class PopConsumer:
             order=self._ordered,
             attempt_id=attempt_id,
             by_message_group=self._keyed if self._ordered else None,
+            hold_time=int(self._hold_s * 1000) or None,
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
@@ -581,6 +577,7 @@ class PopConsumer:
             if self._metrics is not None:
                 self._metrics.record_received((popped.message for popped in messages), self.group)
             self._prefetch.add(key, messages)
+        self._sharer.watch()
         self._notify()
 
     def _fail(self, error: ConsumerFailed) -> None:
@@ -610,12 +607,20 @@ class PopConsumer:
         finally:
             await self.close()
 
+    @asynccontextmanager
+    async def _popping(self, tasks: Starter) -> AsyncIterator[None]:
+        """Join the consumer group, and pop for the duration of the block."""
+        async with self._in_group():
+            await self._routes.register()
+            tasks.start_soon(self.run, name=f"{self.group} pops")
+            yield
+
     async def close(self) -> None:
         """Return undelivered messages, wait for pending acknowledgements, and leave the group.
 
         If a broker still holds a long poll from this consumer, that poll would immediately pop the
         returned messages again. The messages therefore stay invisible until all pops have completed
-        or `POLL_TIMEOUT_S` has passed.
+        or timed out.
         """
         self.stop()
         self._loops.cancel()
@@ -627,7 +632,7 @@ class PopConsumer:
             ready, later = self._prefetch.remove_all()
             withheld_messages = ready if self._may_pop_again() else ()
             self._outcomes.release(later)
-            self._outcomes.release(ready, POLL_TIMEOUT_S if withheld_messages else 0.0)
+            self._outcomes.release(ready, self._poll_s if withheld_messages else 0.0)
             await self._outcomes.wait_reported()
         self._ended = True
         with anyio.move_on_after(CLOSE_TIMEOUT_S, shield=True):

@@ -3,7 +3,6 @@
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 
-import anyio
 from attrs import asdict
 
 from dledger_py.client.consume.assignment import Services
@@ -11,7 +10,6 @@ from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.pop_consumer import PopConsumer
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics
-from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.client.transport.tasks import open_tasks
 
 
@@ -30,9 +28,5 @@ async def open_pop_consumer(
         consumer = PopConsumer(
             services, tasks, group, subscriptions, now_s=now_s, metrics=metrics, **asdict(options)
         )
-        async with consumer._in_group():
-            with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
-                for topic in subscriptions:
-                    await consumer._brokers(topic)  # This sends the first heartbeats.
-            tasks.start_soon(consumer.run, name=f"{group} pops")
+        async with consumer._popping(tasks):
             yield consumer

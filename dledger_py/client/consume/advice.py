@@ -4,14 +4,13 @@ Each warning is logged once per consumer, and gives the cause and the remedy. Wa
 the consumer's behaviour.
 """
 
-import logging
-
 import anyio
 
 from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
+from dledger_py.client.logs import escaping_logger
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
 
 STALL_WARNING_S = 10.0
 """How long a consumer may be blocked at its concurrency limit before a warning is logged."""
@@ -76,6 +75,28 @@ class StallDetector:
                 self._concurrency,
             )
         await changed.wait()
+
+
+class LateFinishDetector:
+    """Reports an application that finishes popped messages after their invisible time."""
+
+    def __init__(self, group: str, invisible_s: float) -> None:
+        self._group = group
+        self._invisible_s = invisible_s
+        self._warned = False
+
+    def record(self, message_id: str) -> None:
+        """Record that a message was finished late."""
+        if not self._warned:
+            self._warned = True
+            logger.warning(
+                "consumer group %s finished message %s after its invisible time of %g s, so "
+                "another consumer may have received the message. Increase invisible_s= or call "
+                "message.extend() to give your handler more time",
+                self._group,
+                message_id,
+                self._invisible_s,
+            )
 
 
 class FilterMonitor:

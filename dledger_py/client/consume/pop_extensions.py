@@ -75,7 +75,7 @@ class Extender:
         self, popped: PoppedMessage, invisible_s: float, extension: _Extension
     ) -> None:
         try:
-            await popped.change_time(self.requester, self.group, invisible_s)
+            await popped.change_time(self.requester, self.group, invisible_s, retry=False)
             extension.error = None
         except ClientError as error:
             extension.error = error

@@ -57,6 +57,16 @@ class PoppedMessage:
     is_renewing: bool = False
     """Whether a request that replaces the handle is in flight."""
     is_renewable: bool = True
+    hold_s: float = 0.0
+    """How long the broker renews the lease by itself while this process is silent."""
+
+    @property
+    def expires_at(self) -> float:
+        """The time after which the lease has certainly expired.
+
+        Between `until` and this time, only the broker knows.
+        """
+        return self.until + self.hold_s
 
     async def change_time(
         self,
@@ -64,13 +74,14 @@ class PoppedMessage:
         group: str,
         invisible_s: float,
         *,
-        suspend: bool = False,
+        retry: bool | None,
         failed_attempt: int | None = None,
     ) -> bool:
         """Make the message invisible for another *invisible_s* seconds, and store its new handle.
 
-        With *suspend*, the next delivery does not count as another attempt. Return whether the
-        broker reports that *failed_attempt* was the last attempt.
+        *retry* is True for a failed message, whose handle is useless afterwards, and False for a
+        renewal. With None, the message is released, and its next delivery does not count as another
+        attempt. Return whether the broker reports that *failed_attempt* was the last attempt.
 
         **Raises** ClientError if the request fails.
         """
@@ -82,9 +93,11 @@ class PoppedMessage:
             extra_info=handle.encode(),
             offset=handle.offset,
             invisible_time=max(1, int(invisible_s * 1000)),
-            suspend=suspend,
+            suspend=retry is None,
             lite_topic=self.order_key.lite_topic,
             failed_attempt=failed_attempt,
+            retry=retry,
+            hold_time=int(self.hold_s * 1000) if self.hold_s and retry is False else None,
         )
         requested_at = anyio.current_time()
         try:

@@ -1,10 +1,18 @@
 """Reports the outcomes of popped messages to the brokers, in the background.
 
-If a report fails, the error is only logged, because the broker then redelivers the message.
+Invariants:
+
+* A report is repeated for as long as the message's invisible time lasts, so an outcome survives an
+  outage of the brokers. If it still fails, the error is only logged, because the broker then
+  redelivers the message.
+* A report that has failed for `REPORT_TIMEOUT_S` is *stalled*. It does not occupy a slot of the
+  consumer, so a broker group that is down does not stop the messages of the others.
 """
 
-import logging
+import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from typing import TypeVar
 
 import anyio
 from attrs import Factory, define, field
@@ -12,12 +20,17 @@ from attrs import Factory, define, field
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.errors import ClientError
+from dledger_py.client.logs import escaping_logger
+from dledger_py.client.messages import Message
+from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
+
+T = TypeVar("T")
 
 
 @define(eq=False, kw_only=True)
@@ -27,11 +40,16 @@ class OutcomeReporter:
     requester: QueueRequester
     tasks: Starter
     group: str
+    invisible_s: float
     wait_changed: Callable[[], Awaitable[None]]
     """Waits for a change in the consumer's state, such as the end of a renewal."""
     on_reported: Callable[[], None]
+    on_exhausted: Callable[[Message, str | None], None] | None = None
+    """Receives a failed message and its reason if the broker allows no further attempt."""
     pending: int = field(default=0, init=False)
     """The number of reports that have not completed."""
+    stalled: set[PoppedMessage] = field(factory=set, init=False)
+    """The messages whose pending reports are stalled."""
     _acknowledger: Acknowledger = field(
         default=Factory(lambda self: Acknowledger(self.requester, self.group), takes_self=True),
         init=False,
@@ -96,23 +114,47 @@ class OutcomeReporter:
             )
         finally:
             self.pending -= 1
+            self.stalled.discard(popped)
             self.on_reported()
 
-    async def _ack(self, popped: PoppedMessage) -> None:
-        await self._acknowledger.acknowledge(
-            popped.message.queue, popped.handle, popped.order_key.lite_topic
+    async def _repeat(self, popped: PoppedMessage, request: Callable[[], Awaitable[T]]) -> T:
+        """Repeat one *request* of a report. Each call of it takes `REPORT_TIMEOUT_S` to fail."""
+        deadline = None
+        while True:
+            try:
+                return await request()
+            except ClientError as error:
+                now = anyio.current_time()
+                if deadline is None:
+                    deadline = now + self.invisible_s - REPORT_TIMEOUT_S
+                if now >= deadline or not retry.is_transient(error):
+                    raise
+            self.stalled.add(popped)
+            self.on_reported()
+            await anyio.sleep(retry.SEND_BACK_OFF.pause_s(1, random.random()))
+
+    def _ack(self, popped: PoppedMessage) -> Awaitable[None]:
+        queue, lite_topic = popped.message.queue, popped.order_key.lite_topic
+        return self._repeat(
+            popped, partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
         )
 
     async def _retry(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         message = popped.message
-        has_reason = reason is not None and not self.requester.is_apache(message.queue)
-        attempt = message.delivery_attempt if has_reason else None
-        if await popped.change_time(self.requester, self.group, after_s, failed_attempt=attempt):
+        attempt = None
+        if (reason or self.on_exhausted) and not self.requester.is_apache(message.queue):
+            attempt = message.delivery_attempt
+        change = partial(popped.change_time, self.requester, self.group, after_s)
+        if await self._repeat(popped, partial(change, retry=True, failed_attempt=attempt)):
+            if self.on_exhausted is not None:
+                self.on_exhausted(message, reason)
             await self._dead_letter(popped, reason)
 
     async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
-        if popped.until > anyio.current_time():
-            await popped.change_time(self.requester, self.group, after_s, suspend=True)
+        if popped.expires_at > anyio.current_time():
+            await self._repeat(
+                popped, partial(popped.change_time, self.requester, self.group, after_s, retry=None)
+            )
 
     async def _dead_letter(self, popped: PoppedMessage, reason: str | None) -> None:
         message = popped.message
@@ -126,5 +168,14 @@ class OutcomeReporter:
             broker_name=message.queue.broker,
             reason=None if self.requester.is_apache(message.queue) else reason,
         )
-        await self.requester.request(message.queue, request, REPORT_TIMEOUT_S)
+        await self._repeat(
+            popped, partial(self.requester.request, message.queue, request, REPORT_TIMEOUT_S)
+        )
         await self._ack(popped)
+
+
+def retry_delay_s(reconsume_times: int, *, ordered: bool) -> float:
+    """Return the default retry delay. It is shorter in ordered mode, where it blocks the queue."""
+    if ordered:
+        return retry.REDELIVERY_BACK_OFF.pause_s(reconsume_times + 1, random.random())
+    return retry.DELAY_LEVELS_S[min(2 + reconsume_times, len(retry.DELAY_LEVELS_S) - 1)]

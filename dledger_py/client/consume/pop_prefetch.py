@@ -14,10 +14,10 @@ Invariants:
 * If the application does not ask for a message within the invisible time, the waiting
   messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
   the invisible time, the later messages of its queue are released too.
-* An expired message is never delivered, because another consumer may have received it.
+* An expired message is never delivered, because another consumer may have received it. If the
+  broker may have held the lease while this process was frozen, a renewal decides.
 """
 
-import logging
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 
@@ -26,11 +26,14 @@ from attrs import define, field
 
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage
 from dledger_py.client.consume.pop_order import PopOrder
+from dledger_py.client.consume.pop_settings import is_priority_topic, was_delayed
 from dledger_py.client.errors import ClientError
+from dledger_py.client.logs import escaping_logger
+from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
 
 FRESH_FRACTION = 0.05
 """The maximum fraction of the invisible time that may elapse before delivery.
@@ -84,6 +87,7 @@ class Prefetch:
     _recent_deliveries: deque[float] = field(factory=deque, init=False)
     """The times of a keyed consumer's deliveries within `KEYED_HORIZON_S`."""
     _received_topics: set[str] = field(factory=set, init=False)
+    _classified_topics: set[str] = field(factory=set, init=False)
     _has_priorities: bool = field(default=False, init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -140,6 +144,13 @@ class Prefetch:
             self._ready.append(popped[0])
         self._waiting.update(dict.fromkeys(popped))
 
+    async def detect_priorities(self, queue: Queue, popped: Sequence[PoppedMessage]) -> None:
+        """Ask for the topic's type if its first message was delayed, and so has no priority."""
+        if self.order is None and popped and queue.topic not in self._classified_topics:
+            self._classified_topics.add(queue.topic)
+            if was_delayed(popped[0].message) and await is_priority_topic(self.requester, queue):
+                self._has_priorities = True
+
     def take(self, advanced_to_ms: int) -> PoppedMessage | None:
         """Return the next message to deliver, or None if there is none or it is being renewed.
 
@@ -148,7 +159,8 @@ class Prefetch:
         now = anyio.current_time()
         while self._ready and not (popped := self._ready[0]).is_renewing:
             age_s = _age_s(popped, now, advanced_to_ms)
-            if popped.until <= now or advanced_to_ms - popped.since_ms >= self.invisible_s * 1000:
+            lease_ms = (self.invisible_s + popped.hold_s) * 1000
+            if popped.expires_at <= now or advanced_to_ms - popped.since_ms >= lease_ms:
                 del self._waiting[self._ready.popleft()]
                 self.release(popped)  # The messages after it also become visible.
                 continue
@@ -206,6 +218,20 @@ class Prefetch:
         self._waiting.clear()
         return ready, successors
 
+    def ready(self) -> list[PoppedMessage]:
+        """Return the messages that wait only for the application."""
+        return list(self._ready)
+
+    def surrender(self, ready: Sequence[PoppedMessage]) -> list[PoppedMessage]:
+        """Remove and return these *ready* messages and their successors, and stop prefetching."""
+        self._window = 0
+        removed = []
+        for popped in ready:
+            del self._waiting[popped]
+            removed += [popped, *self.release(popped)]
+        self._ready = deque(popped for popped in self._ready if popped in self._waiting)
+        return removed
+
     def remove_lite_topics(self, names: Container[str]) -> list[PoppedMessage]:
         """Remove and return the undelivered messages of these lite topics."""
         removed = [popped for popped in self._waiting if popped.order_key.lite_topic in names]
@@ -224,7 +250,9 @@ class Prefetch:
             ready, successors = self.remove_all()
             return ready + successors
         late_messages = [
-            delivered for delivered in self._delivered_by_key.values() if delivered.until <= now
+            delivered
+            for delivered in self._delivered_by_key.values()
+            if delivered.expires_at <= now
         ]
         return [waiting for delivered in late_messages for waiting in self.release(delivered)]
 
@@ -248,7 +276,7 @@ class Prefetch:
             if (
                 popped.is_renewable
                 and not popped.is_renewing
-                and now < popped.until
+                and now < popped.expires_at
                 and _age_s(popped, now, advanced_to_ms) > self.invisible_s * fraction
             ):
                 popped.is_renewing = True
@@ -261,10 +289,10 @@ class Prefetch:
 
     async def _renew_one(self, popped: PoppedMessage, advanced_to_ms: int) -> None:
         try:
-            await popped.change_time(self.requester, self.group, self.invisible_s)
+            await popped.change_time(self.requester, self.group, self.invisible_s, retry=False)
             popped.since_ms = max(popped.since_ms, advanced_to_ms)
         except ClientError as error:
-            popped.is_renewable = False
+            popped.is_renewable, popped.hold_s = False, 0.0
             logger.warning(
                 "consumer group %s could not renew the invisible time of prefetched message %s, "
                 "so it may be redelivered: %s",

@@ -109,6 +109,13 @@ def classify_read(code: int) -> RetryDecision:
     return RetryDecision.TRY_AGAIN if code in _READ_TRY_AGAIN else RetryDecision.GIVE_UP
 
 
+def is_transient(error: ClientError) -> bool:
+    """Check whether a request that is safe to repeat may succeed after *error*."""
+    if isinstance(error, ResponseError):
+        return classify_read(error.code) is not RetryDecision.GIVE_UP
+    return error.retryable
+
+
 @frozen
 class BackOff:
     """Exponential backoff from `first_s` to `longest_s`, with up to 50% jitter."""

@@ -31,6 +31,7 @@ class BrokerGroup:
 
     name: str
     members: Mapping[int, str]
+    cluster: str = ""
 
     @property
     def leader(self) -> str | None:
@@ -72,7 +73,7 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
     except MalformedBody as error:
         raise ValueError(f"malformed route for topic {topic!r}: {error}") from error
     groups = {
-        broker.broker_name: BrokerGroup(broker.broker_name, broker.broker_addrs)
+        broker.broker_name: BrokerGroup(broker.broker_name, broker.broker_addrs, broker.cluster)
         for broker in route_body.broker_datas
         if broker.broker_addrs
     }

@@ -1,5 +1,6 @@
 """Tests of prefetched pop messages, using Trio's mock clock and an in-memory broker."""
 
+import math
 from collections import Counter
 from contextlib import asynccontextmanager
 from itertools import count, cycle
@@ -10,16 +11,19 @@ import pytest
 import trio
 
 from dledger_py.client.consume.pop_options import pop_options
-from dledger_py.client.errors import ResponseError
+from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.pop_opening import open_pop_consumer
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import parse_subscriptions
 from dledger_py.client.transport.tasks import open_tasks
+from dledger_py.client.worker_consumer import open_worker_consumer
 from dledger_py.remoting.commands.pop import (
     AckMessage,
     AckMessages,
     InvisibleTimeReply,
+    PollingInfo,
+    PollingInfoReply,
     PopReply,
     decode_handle,
 )
@@ -41,12 +45,33 @@ class Broker:
         self.handles: dict[tuple[str, int], int] = {}
         self.attempts: Counter[tuple[str, int]] = Counter()
         self.renewals = 0
+        self.polls: Counter[str] = Counter()
+        self.polling_requests = 0
+        self.changes = []
+        self.down_until = {}
         self.refuses_changes = 0
         self.takes_zero_for_now = True
         self._stamps = count(1)
 
-    async def request_once(self, queue, pop, _timeout_s, _accepted):
+    def software(self, _queue):
+        return None
+
+    def is_apache(self, _queue):
+        return False
+
+    async def request_once(self, queue, pop, _timeout_s, _accepted=()):
         await trio.sleep(LATENCY_S)
+        if isinstance(pop, PollingInfo):
+            self.polling_requests += 1
+            return SimpleNamespace(header=PollingInfoReply(polling_num=self.polls[queue.topic]))
+        self.last_pop = pop
+        self.polls[queue.topic] += 1
+        try:
+            return await self._poll(queue, pop)
+        finally:
+            self.polls[queue.topic] -= 1
+
+    async def _poll(self, queue, pop):
         born_ms = pop.born_time or (EPOCH_MS if self.takes_zero_for_now else 0)
         deadline = trio.current_time() + (born_ms + pop.poll_time - EPOCH_MS) / 1000
         while trio.current_time() < deadline:
@@ -71,7 +96,11 @@ class Broker:
         )
         return SimpleNamespace(code=0, header=header, body=b"".join(map(record_of, keys)))
 
-    async def request(self, _queue, request, _timeout_s, body=b""):
+    async def request(self, queue, request, timeout_s, body=b""):
+        if (down_s := self.down_until.get(queue.topic, 0) - trio.current_time()) > 0:
+            await trio.sleep(min(down_s, timeout_s))
+            if down_s > timeout_s:
+                raise CallTimedOut("the broker is down")
         await trio.sleep(LATENCY_S)
         if isinstance(request, AckMessages):
             raise ResponseError(3, "not supported")
@@ -80,6 +109,7 @@ class Broker:
         is_valid &= trio.current_time() < self.visible_at.get(key, 0)
         if isinstance(request, AckMessage):
             return self.visible_at.pop(key) if is_valid else None
+        self.changes.append(request)
         if self.refuses_changes or not is_valid:
             raise ResponseError(self.refuses_changes or 208, "refused")
         self.visible_at[key] = trio.current_time() + request.invisible_time / 1000
@@ -126,13 +156,23 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
             routes=SimpleNamespace(get=route),
             membership=AsyncMock(join=Mock()),
         )
-        yield lambda topics="a", ordered=False: open_pop_consumer(
-            services,
-            "workers",
-            parse_subscriptions(list(topics), checked_topic),
-            pop_options(invisible_s=INVISIBLE_S, concurrency=16, ordered=ordered),
-            now_s=lambda: EPOCH_MS / 1000 + clock_error_s,
-        )
+
+        def now_s():
+            return EPOCH_MS / 1000 + clock_error_s
+
+        def consumer(topics="a", ordered=False, hold_s=0, **options):
+            options = {"invisible_s": INVISIBLE_S, "concurrency": 16, "ordered": ordered, **options}
+            if hold_s:
+                mq = SimpleNamespace(_services=services, _now_s=now_s, _metrics=None)
+                return open_worker_consumer(
+                    mq, "workers", list(topics), from_="first", hold_s=hold_s, **options
+                )
+            subscriptions = parse_subscriptions(list(topics), checked_topic)
+            return open_pop_consumer(
+                services, "workers", subscriptions, pop_options(**options), now_s=now_s
+            )
+
+        yield consumer
 
 
 async def handle(messages, number: int, durations_s) -> None:
@@ -244,3 +284,84 @@ async def test_pops_use_the_clients_clock_only_if_the_broker_needs_it(
     async with client(broker, clock_error_s=error_s) as consumer, consumer() as messages:
         with trio.fail_after(0.2):
             await anext(messages)
+
+
+async def test_the_broker_can_tell_a_retry_from_a_renewal_and_a_release(autojump_clock) -> None:
+    broker = Broker(a=3)
+    async with client(broker) as consumer, consumer() as messages:
+        first = await anext(messages)
+        await first.extend()
+        first.nack(100)
+        await trio.sleep(INVISIBLE_S / 2)
+
+    kinds = [(change.offset, change.retry, change.suspend) for change in broker.changes]
+    assert [(0, False, False), (0, True, False)] == kinds[:2]
+    assert [(1, False, False), (1, None, True)] == [kind for kind in kinds if kind[0] == 1]
+    assert {None} == {change.hold_time for change in broker.changes}
+
+
+@pytest.mark.parametrize("outcome", ["ack", "nack"])
+async def test_an_outcome_survives_an_outage_within_the_lease(autojump_clock, outcome) -> None:
+    broker = Broker(a=1)
+    async with client(broker) as consumer, consumer(invisible_s=40) as messages:
+        message = await anext(messages)
+        broker.down_until["a"] = trio.current_time() + 25
+        message.ack() if outcome == "ack" else message.nack(100)
+        await trio.sleep(60)
+
+        assert {("a", 0): 1} == broker.attempts
+
+
+async def test_stalled_reports_block_neither_other_brokers_nor_the_exit(autojump_clock) -> None:
+    broker = Broker(a=1)
+    async with client(broker) as consumer:
+        async with consumer("a", invisible_s=300, concurrency=1) as messages:
+            message = await anext(messages)
+            broker.down_until["a"] = math.inf
+            broker.visible_at["a", 1] = 0
+            message.ack()
+            assert 1 == (await anext(messages)).queue_offset
+            assert trio.current_time() < 6
+        assert trio.current_time() < 20
+
+
+@pytest.mark.parametrize("topics", ["a", "ab"])
+async def test_waiting_messages_go_to_an_idle_consumer(autojump_clock, topics) -> None:
+    broker = Broker(a=8)
+    async with client(broker) as consumer, consumer(topics, invisible_s=300) as busy:
+        await anext(busy)
+        await trio.sleep(5)
+        async with consumer(topics, invisible_s=300) as idle:
+            with trio.fail_after(2):
+                await handle(idle, 7, [0])
+
+    assert {1} == set(broker.attempts.values())
+
+
+async def test_a_lone_consumer_keeps_its_messages_and_an_empty_one_asks_nothing(autojump_clock):
+    broker = Broker(a=8)
+    async with client(broker) as consumer, consumer(invisible_s=300) as messages:
+        await handle(messages, 8, [1])
+        await trio.sleep(1)
+        requests = broker.polling_requests
+        await trio.sleep(60)
+
+        assert [] == broker.changes
+        assert 0 < requests == broker.polling_requests
+
+
+async def test_held_leases_are_still_used_after_a_freeze(autojump_clock, caplog) -> None:
+    broker = Broker(a=3)
+    async with client(broker) as consumer, consumer(hold_s=100) as messages:
+        first = await anext(messages)
+        await trio.sleep(0.1)
+        autojump_clock.jump(60)
+        broker.visible_at = dict.fromkeys(broker.visible_at, trio.current_time() + INVISIBLE_S)
+        await first.extend()
+        first.ack()
+        with trio.fail_after(1):
+            await handle(messages, 2, [0])
+
+    assert ({}, {1}, "") == (broker.visible_at, set(broker.attempts.values()), caplog.text)
+    assert (100_000, 1200) == (broker.last_pop.hold_time, broker.last_pop.poll_time)
+    assert {100_000} == {change.hold_time for change in broker.changes if not change.suspend}

@@ -1,0 +1,78 @@
+"""Finds the broker groups that host the topics of a pop consumer, and registers with them."""
+
+import logging
+from collections.abc import Callable, Mapping
+
+import anyio
+from attrs import define, field
+
+from dledger_py.client.consume.assignment import Services
+from dledger_py.client.errors import (
+    AUTH_ERRORS,
+    ClientClosed,
+    ClientError,
+    ConsumerFailed,
+    consumer_not_admitted,
+)
+from dledger_py.client.queues import Queue
+from dledger_py.client.subscriptions import Subscription
+from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
+
+logger = logging.getLogger(__name__)
+
+ROUTE_CHECK_INTERVAL_S = 20.0
+"""How often to check whether a topic has new brokers."""
+
+
+@define(eq=False, kw_only=True)
+class PopRoutes:
+    """Watches the routes of one consumer's topics."""
+
+    services: Services
+    group: str
+    subscriptions: Mapping[str, Subscription]
+    on_found: Callable[[Queue, Subscription], None]
+    on_failure: Callable[[ConsumerFailed], None]
+    queues: set[Queue] = field(factory=set, init=False)
+    """The queues that have been passed to `on_found`."""
+    _missing_topics: set[str] = field(factory=set, init=False)
+
+    async def register(self) -> None:
+        """Send the first heartbeats to the brokers of the topics that exist."""
+        with anyio.move_on_after(SUBSCRIBE_TIMEOUT_S):
+            for topic in self.subscriptions:
+                await self._find(topic)
+
+    async def run(self) -> None:
+        """Report each broker group of each topic once, until cancelled."""
+        while True:
+            for subscription in self.subscriptions.values():
+                for queue in await self._find(subscription.topic):
+                    if queue not in self.queues:
+                        self.queues.add(queue)
+                        self.on_found(queue, subscription)
+            missing = self.subscriptions.keys() - {queue.topic for queue in self.queues}
+            await anyio.sleep(1.0 if missing else ROUTE_CHECK_INTERVAL_S)
+
+    async def _find(self, topic: str) -> list[Queue]:
+        """Return one queue per broker group that hosts *topic*, for addressing pop requests."""
+        try:
+            route = await self.services.routes.get(topic)
+        except ClientClosed:
+            self.on_failure(ConsumerFailed("the client was closed before its consumer"))
+            return []
+        except AUTH_ERRORS as error:
+            self.on_failure(consumer_not_admitted(self.group, error))
+            return []
+        except ClientError as error:
+            level = logging.DEBUG if topic in self._missing_topics else logging.WARNING
+            self._missing_topics.add(topic)
+            logger.log(
+                level, "consumer group %s is waiting for topic %r: %s", self.group, topic, error
+            )
+            return []
+        if any(queue.topic == topic for queue in self.queues):
+            await self.services.membership.register_with(route.addresses)
+        else:  # The client may be registered with the brokers, but not yet in this group.
+            await self.services.membership.heartbeat(route.addresses)
+        return [Queue(topic, name, 0) for name in sorted({q.broker for q in route.read_queues})]

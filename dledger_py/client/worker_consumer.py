@@ -1,0 +1,149 @@
+"""The pop consumer of `dledger_py.worker`. This module is not part of the public API.
+
+Unlike an application that iterates over a `PopConsumer`, the worker keeps a message for as long as
+its process lives. It therefore asks the broker to hold its leases while the process is frozen.
+"""
+
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from typing import Final, Literal
+
+import anyio
+from attrs import asdict, evolve, frozen
+
+from dledger_py.client.client import Client
+from dledger_py.client.consume.pop_handles import PoppedMessage
+from dledger_py.client.consume.pop_options import PopOptions, pop_options
+from dledger_py.client.consume.pop_settings import read_retries_max
+from dledger_py.client.messages import Message, checked_topic
+from dledger_py.client.pop_consumer import PopConsumer
+from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
+from dledger_py.client.transport.tasks import Starter, open_tasks
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
+from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
+
+SLOT_SHARE_INTERVAL_S: Final = 1.0
+"""How long a message waits for its handler before it is offered to the group's other workers.
+
+This is longer than for a prefetched message, because a worker that pops for one of its handlers may
+have no free slot for this one.
+"""
+
+
+@frozen(kw_only=True)
+class RetryLimit:
+    """How often the brokers of a cluster deliver an unordered message to a consumer group."""
+
+    attempts: int
+    cluster: str
+
+
+class WorkerConsumer(PopConsumer):
+    """A `PopConsumer` with the additional operations that a worker needs."""
+
+    def __init__(
+        self,
+        client: Client,
+        tasks: Starter,
+        group: str,
+        subscriptions: Mapping[str, Selection],
+        options: PopOptions,
+        hold_s: float,
+    ) -> None:
+        super().__init__(
+            client._services,
+            tasks,
+            checked_group(group),
+            parse_subscriptions(subscriptions, checked_topic),
+            now_s=client._now_s,
+            metrics=client._metrics,
+            hold_s=hold_s,
+            **asdict(options),
+        )
+        self._slot_waits: dict[PoppedMessage, anyio.CancelScope] = {}
+        self._slot_sharer = evolve(
+            self._sharer,
+            interval_s=SLOT_SHARE_INTERVAL_S,
+            waiting=lambda: list(self._slot_waits),
+            release=self._release_waiting,
+        )
+
+    def on_retries_exhausted(self, callback: Callable[[Message, str | None], None]) -> None:
+        """Pass a message and its reason to *callback* when a `nack` makes it a dead letter."""
+        self._outcomes.on_exhausted = callback
+
+    async def retry_limit(self) -> RetryLimit | None:
+        """Return the group's lowest limit, or None if it is unknown.
+
+        **Blocks** until one of the topics exists.
+        """
+        while not self._routes.queues:
+            await self._wait()
+        limits = []
+        for queue in {queue.broker: queue for queue in self._routes.queues}.values():
+            retries = await read_retries_max(self._services.requester, queue, self.group)
+            route = self._services.routes.get_cached(queue.topic)
+            if retries is not None and route and (brokers := route.groups.get(queue.broker)):
+                limits.append(RetryLimit(attempts=retries + 1, cluster=brokers.cluster))
+        return min(limits, key=lambda limit: limit.attempts, default=None)
+
+    async def acquire_or_release(self, message: Message, slots: anyio.Semaphore) -> bool:
+        """Acquire a slot for *message*, or return False if it was released to an idle worker."""
+        try:
+            slots.acquire_nowait()
+        except anyio.WouldBlock:
+            return await self._wait_for_slot(self._in_progress[id(message)], slots)
+        return True
+
+    async def _wait_for_slot(self, popped: PoppedMessage, slots: anyio.Semaphore) -> bool:
+        with anyio.CancelScope() as wait:
+            self._slot_waits[popped] = wait
+            self._slot_sharer.watch()
+            try:
+                await slots.acquire()
+            finally:
+                self._slot_waits.pop(popped, None)
+            if not wait.cancel_called:
+                return True
+            slots.release()  # The slot became free just as the message was released.
+        return False
+
+    def _release_waiting(self, messages: Sequence[PoppedMessage]) -> None:
+        for popped in messages:
+            self._slot_waits.pop(popped).cancel()
+            if self._end_delivery(popped.message) is not None:
+                self._return_successors(popped)
+                self._outcomes.release([popped])
+
+
+@asynccontextmanager
+async def open_worker_consumer(
+    client: Client,
+    group: str,
+    subscriptions: Mapping[str, Selection],
+    *,
+    concurrency: int,
+    from_: Literal["first", "last"],
+    invisible_s: float,
+    ordered: bool,
+    hold_s: float,
+) -> AsyncIterator[WorkerConsumer]:
+    """Run a consumer whose leases survive a freeze of *hold_s*. See `Client.pop_consumer`."""
+    options = pop_options(
+        concurrency=concurrency,
+        invisible_s=invisible_s,
+        from_=from_,
+        ordered=ordered,
+        order_by="message_group" if ordered else "queue",
+    )
+    async with open_tasks() as tasks:
+        consumer = WorkerConsumer(client, tasks, group, subscriptions, options, hold_s)
+        async with consumer._popping(tasks):
+            yield consumer
+
+
+def proven_deaths(message: Message) -> int:
+    """Return how many consumers died with *message*, or 0 if none died while it held only this."""
+    text = message.properties.get(CONSUMER_DEATHS, "")
+    deaths = int(text) if text.isascii() and text.isdecimal() and len(text) < 10 else 0
+    return deaths if deaths > SUSPECT_DEATHS else 0
