@@ -13,10 +13,17 @@ from attrs import evolve
 from dledger_py.client import Sql, connect
 from dledger_py.worker.handlers import Handler, check_compatible
 from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, surround
-from dledger_py.worker.options import checked_count, checked_name, checked_seconds, parse_tags
+from dledger_py.worker.options import (
+    checked_count,
+    checked_delay,
+    checked_name,
+    checked_seconds,
+    parse_tags,
+)
 from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX
 from dledger_py.worker.running import RunningWorker, open_worker
 from dledger_py.worker.signatures import Function, UnresolvedAnnotation, is_async, name_of
+from dledger_py.worker.watchdog import Watchdog
 
 F = TypeVar("F", bound=Callable[..., object])
 L = TypeVar("L", bound=Callable[..., AsyncIterator[None]])
@@ -43,6 +50,8 @@ class Worker:
         self._handlers: list[Handler] = []
         self._hooks: list[Hook] = []
         self._around: list[Function] = []
+        self._watchdog: Watchdog | None = None
+        """Set by `dledger worker`. Inside another program, a worker must not end the process."""
 
     @property
     def handlers(self) -> tuple[Handler, ...]:
@@ -57,7 +66,7 @@ class Worker:
         tags: str | Sequence[str] | Sql = "*",
         concurrency: int = 16,
         attempts: int | None = ATTEMPTS,
-        backoff: float | timedelta | Sequence[float | timedelta] = (),
+        backoff: float | str | timedelta | Sequence[float | str | timedelta] = (),
         timeout_s: float | None = None,
         ordered: bool = False,
         batch: int | None = None,
@@ -75,7 +84,8 @@ class Worker:
         - *concurrency*: the maximum number of simultaneous calls in each process.
         - *attempts*: how many deliveries may fail before the message becomes a dead letter. With
           None, only the group's limit on the broker applies, and an ordered handler has no limit.
-        - *backoff*: the delay before each retry, or a list of delays whose last item repeats.
+        - *backoff*: the delay before each retry, or a list of delays whose last item repeats. A
+          delay is a number of seconds, a `timedelta`, or a text such as `"30s"` or `"1h30m"`.
         - *timeout_s*: the time limit of a call. An async handler is cancelled at the limit. A plain
           handler cannot be interrupted, so it continues while its message is retried.
         - *ordered*: handle the messages that were sent with the same `group=` one at a time.
@@ -95,7 +105,9 @@ class Worker:
             raise ValueError(f"from_ must be 'first' or 'last', not {from_!r}")
         if timeout_s is not None:
             timeout_s = checked_seconds("timeout_s", timeout_s, least=WAIT_S_MIN)
-        delays = backoff if isinstance(backoff, Sequence) else (backoff,)
+        delays = (
+            (backoff,) if isinstance(backoff, str) or not isinstance(backoff, Sequence) else backoff
+        )
         create_handler = partial(
             Handler,
             topic=checked_name("topic", topic),
@@ -105,7 +117,7 @@ class Worker:
             concurrency=checked_count("concurrency", concurrency),
             attempts=None if attempts is None else checked_count("attempts", attempts),
             backoff_s=tuple(
-                checked_seconds("backoff", delay, most=RETRY_DELAY_S_MAX) for delay in delays
+                checked_delay("backoff", delay, most=RETRY_DELAY_S_MAX) for delay in delays
             ),
             timeout_s=timeout_s,
             ordered=ordered,
@@ -188,6 +200,7 @@ class Worker:
             [hook if hook.kind == "lifespan" else self._surrounded(hook) for hook in self._hooks],
             invisible_s=self.invisible_s,
             drain_timeout_s=self.drain_timeout_s,
+            watchdog=self._watchdog,
         )
         options.setdefault("startup_wait_s", 0)  # The worker waits, and warns only once.
         return open_worker(create_worker, partial(connect, name_servers, **options), connect_wait_s)

@@ -4,6 +4,7 @@ Invariants:
 
 * A message is acknowledged only after its handler has returned.
 * A message whose handler is cancelled is returned to the broker without counting an attempt.
+* A message that has used up its attempts by killing its consumers is rejected without a call.
 * A thread that exceeds its time limit keeps its slot until it returns, so the number of threads
   never exceeds the handler's concurrency.
 """
@@ -19,18 +20,21 @@ from typing import Any
 import anyio
 
 from dledger_py.client import Message
+from dledger_py.client.logs import escaping_logger
+from dledger_py.client.worker_consumer import proven_deaths
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, describe
 from dledger_py.worker.statistics import Counters
+from dledger_py.worker.watchdog import Watchdog
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
 
 
 class HandlerRunner:
     """Runs one handler. The caller limits how many deliveries are in progress."""
 
-    def __init__(self, handler: Handler, caller: Caller) -> None:
+    def __init__(self, handler: Handler, caller: Caller, watchdog: Watchdog | None) -> None:
         self.handler = handler
         self.counters = Counters(
             name=handler.name,
@@ -39,12 +43,15 @@ class HandlerRunner:
             concurrency=handler.concurrency,
         )
         self._caller = caller
+        self._watchdog = watchdog
         self._signature = handler.signature
         self._decode = handler.signature.decode
 
     async def handle(self, message: Message) -> None:
         """Deliver one message."""
         async with message.ack_on_success():  # Only the first outcome of a delivery takes effect.
+            if message.reconsume_times and self._reject_if_fatal(message):
+                return
             try:
                 body = self._decode(message) if self._decode else None
             except Exception as error:
@@ -56,6 +63,8 @@ class HandlerRunner:
         """Deliver the messages that can be decoded in one call."""
         bodies, decoded = [], []
         for message in messages:
+            if message.reconsume_times and self._reject_if_fatal(message):
+                continue
             try:
                 bodies.append(self._decode(message) if self._decode else None)
                 decoded.append(message)
@@ -66,10 +75,43 @@ class HandlerRunner:
         for message in decoded:
             message.ack()
 
+    def record_exhausted(self, message: Message, reason: str | None) -> None:
+        """Record that the broker has refused to retry a failed message."""
+        self.counters.dead_lettered += 1
+        logger.error(
+            "message %s of handler %s becomes a dead letter after all, because the brokers allow "
+            "consumer group %s no more than %d attempts (retryMaxTimes): %s",
+            message.message_id,
+            self.handler.name,
+            self.handler.group,
+            message.delivery_attempt,
+            reason or "no reason was given",
+        )
+
+    def _reject_if_fatal(self, message: Message) -> bool:
+        """Reject *message* if its consumer died on its last attempt, and return whether it did."""
+        attempts = self.handler.attempts
+        if attempts is None or message.delivery_attempt <= attempts:
+            return False
+        if not (deaths := proven_deaths(message)):
+            return False
+        reason = f"its consumer died {deaths} times in a row while it held this message"
+        message.reject(reason=reason)
+        self.counters.dead_lettered += 1
+        logger.error(
+            "message %s of handler %s becomes a dead letter: %s",
+            message.message_id,
+            self.handler.name,
+            reason,
+        )
+        return True
+
     async def _run(self, body: object, argument: Any, messages: Sequence[Message]) -> None:
         """Call the handler, and report a failure. The caller acknowledges the messages."""
         counters, started_at = self.counters, perf_counter()
         counters.in_progress += 1
+        if self._watchdog is not None and counters.in_progress == 1:
+            self._watchdog.add(self.handler)
         try:
             if self.handler.timeout_s is None:
                 error = await self._call(body, argument)
@@ -80,6 +122,8 @@ class HandlerRunner:
             self._report(messages, error)
         finally:
             counters.in_progress -= 1
+            if self._watchdog is not None and not counters.in_progress:
+                self._watchdog.remove(self.handler)
             counters.record_duration(perf_counter() - started_at)
 
     async def _call(self, body: object, argument: Any) -> BaseException | None:

@@ -4,21 +4,24 @@ Invariants:
 
 * A fixed number of tasks iterate over the group's consumer. A message needs no task or timer of its
   own unless its handler has a time limit.
-* The invisible time of a message is extended from its delivery until its outcome is known.
+* The invisible time of a message is extended from its delivery until its outcome is known. While
+  the process is frozen, the broker extends it.
 """
 
-import logging
+import shlex
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Final
 
 import anyio
 
-from dledger_py.client import Client, ClientError, Message, PopConsumer
+from dledger_py.client import Client, ClientError, Message
+from dledger_py.client.logs import escaping_logger
+from dledger_py.client.worker_consumer import WorkerConsumer, open_worker_consumer
 from dledger_py.worker.deliveries import HandlerRunner, put_back
 from dledger_py.worker.handlers import Handler, subscriptions
 
-logger = logging.getLogger(__name__)
+logger = escaping_logger(__name__)
 
 EXTENSION_FRACTION: Final = 0.2
 """How often messages are extended, as a fraction of the invisible time.
@@ -27,20 +30,33 @@ A message is first extended after one to two intervals. The remaining time is en
 extension that fails during a leader election.
 """
 
+HOLD_S_MAX: Final = 12 * 3600.0
+"""The longest time for which brokers hold the leases of a silent consumer."""
+
+HOLD_MARGIN_S: Final = 10.0
+"""This exceeds the watchdog's margin, so a frozen process exits before it loses its messages."""
+
+
+def hold_time_s(handlers: Sequence[Handler]) -> float:
+    """Return how long any of a worker's *handlers* may freeze its process."""
+    longest_s = max(handler.timeout_s or HOLD_S_MAX for handler in handlers)
+    return min(HOLD_S_MAX, longest_s + HOLD_MARGIN_S)
+
 
 def open_consumer(
-    client: Client, handlers: Sequence[Handler], invisible_s: float
-) -> AbstractAsyncContextManager[PopConsumer]:
+    client: Client, handlers: Sequence[Handler], *, invisible_s: float, hold_s: float
+) -> AbstractAsyncContextManager[WorkerConsumer]:
     """Return a context manager for the consumer that the *handlers* of one group share."""
     first = handlers[0]
-    return client.pop_consumer(
+    return open_worker_consumer(
+        client,
         first.group,
         subscriptions(handlers),
         concurrency=sum(handler.concurrency * (handler.batch or 1) for handler in handlers),
         from_=first.from_,
         invisible_s=invisible_s,
         ordered=first.ordered,
-        order_by="message_group" if first.ordered else "queue",
+        hold_s=hold_s,
     )
 
 
@@ -48,7 +64,7 @@ class GroupRunner:
     """Runs the handlers of one consumer group."""
 
     def __init__(
-        self, consumer: PopConsumer, runners: Sequence[HandlerRunner], invisible_s: float
+        self, consumer: WorkerConsumer, runners: Sequence[HandlerRunner], invisible_s: float
     ) -> None:
         self.consumer = consumer
         self.runners = runners
@@ -56,11 +72,12 @@ class GroupRunner:
         self._held: dict[int, Message] = {}
         """The messages that have been delivered and not finished, by `id`."""
         self._batch_lock = anyio.Lock()
-        self._routes = {}
+        self._routes: dict[tuple[str, str], tuple[HandlerRunner, anyio.Semaphore]] = {}
         for runner in runners:
             slots = anyio.Semaphore(runner.handler.concurrency, fast_acquire=True)
             for tag in runner.handler.tags or ("*",):
                 self._routes[runner.handler.topic, tag] = (runner, slots)
+        consumer.on_retries_exhausted(self._record_exhausted)
 
     async def run(self) -> None:
         """Handle messages until the consumer has stopped and every handler has returned."""
@@ -70,6 +87,7 @@ class GroupRunner:
             work = self._handle_batches if self.runners[0].handler.batch else self._handle_messages
         async with anyio.create_task_group() as background:
             background.start_soon(self._extend_periodically)
+            background.start_soon(self._check_attempts)
             async with anyio.create_task_group() as tasks:
                 for _ in range(sum(runner.handler.concurrency for runner in self.runners)):
                     tasks.start_soon(work, name=f"{self.consumer.group} handler")
@@ -82,14 +100,20 @@ class GroupRunner:
             await handle(message)
             del held[id(message)]
 
+    def _route(self, message: Message) -> tuple[HandlerRunner, anyio.Semaphore]:
+        topic = message.queue.topic  # A dead letter's own `topic` is its original topic.
+        return self._routes.get((topic, "*")) or self._routes[topic, message.tag or ""]
+
     async def _route_messages(self) -> None:
         async for message in self.consumer:
-            topic = message.queue.topic  # A dead letter's own `topic` is its original topic.
-            runner, slots = self._routes.get((topic, "*")) or self._routes[topic, message.tag or ""]
+            runner, slots = self._route(message)
             self._held[id(message)] = message
             try:
-                async with slots:
-                    await runner.handle(message)
+                if await self.consumer.acquire_or_release(message, slots):
+                    try:
+                        await runner.handle(message)
+                    finally:
+                        slots.release()
             except anyio.get_cancelled_exc_class() as cancellation:
                 await put_back([message], cancellation)
             del self._held[id(message)]
@@ -119,6 +143,30 @@ class GroupRunner:
                 batch.append(message)
                 if len(batch) == handler.batch:
                     return
+
+    def _record_exhausted(self, message: Message, reason: str | None) -> None:
+        runner, _ = self._route(message)
+        runner.record_exhausted(message, reason)
+
+    async def _check_attempts(self) -> None:
+        """Warn if the brokers allow fewer attempts than a handler asks for."""
+        handlers = (runner.handler for runner in self.runners)
+        handler = max(handlers, key=lambda handler: handler.attempts or 0)
+        if handler.ordered or handler.attempts is None:
+            return
+        limit = await self.consumer.retry_limit()
+        if limit is not None and limit.attempts < handler.attempts:
+            logger.warning(
+                "handler %s has attempts=%d, but the brokers allow consumer group %s only %d. To "
+                "raise their limit, run: dledger admin updateSubGroup -c %s -g %s -r %d",
+                handler.name,
+                handler.attempts,
+                handler.group,
+                limit.attempts,
+                shlex.quote(limit.cluster),
+                shlex.quote(handler.group),
+                handler.attempts - 1,
+            )
 
     async def _extend_periodically(self) -> None:
         while True:

@@ -6,6 +6,7 @@ from datetime import timedelta
 from typing import Final
 
 from dledger_py.client import Sql
+from dledger_py.client.durations import parse_seconds
 
 _NAME: Final = re.compile(r"[%|\w-]+", re.ASCII)
 
@@ -21,6 +22,18 @@ def checked_seconds(
         expected = f"at least {least:g}" if most == math.inf else f"between {least:g} and {most:g}"
         raise ValueError(f"{name} must be {expected} seconds, got {value}")
     return seconds
+
+
+def checked_delay(name: str, value: float | str | timedelta, *, most: float) -> float:
+    """Like `checked_seconds`, but also accept a text such as `"30s"`."""
+    if not isinstance(value, str):
+        return checked_seconds(name, value, most=most)
+    if (seconds := parse_seconds(value)) is None:
+        raise ValueError(
+            f"{name} is not a valid duration: {value!r}; use a number of seconds, or a text such "
+            "as '500ms', '30s', '5m' or '1h30m'"
+        )
+    return checked_seconds(name, seconds, most=most)
 
 
 def checked_count(name: str, value: object) -> int:

@@ -4,7 +4,7 @@ from datetime import timedelta
 from traceback import format_exception_only
 from typing import Final
 
-from dledger_py.worker.options import checked_seconds
+from dledger_py.worker.options import checked_delay
 
 RETRY_DELAY_S_MAX: Final = 12 * 3600
 """A retry delay is an invisible time, which brokers limit to 12 hours."""
@@ -23,18 +23,22 @@ class Reject(Exception):
 class Retry(Exception):
     """Raise this in a handler to retry the message without logging a traceback.
 
-    *after* is the delay, in seconds or as a `timedelta`. The default is the handler's backoff. The
-    delivery counts as an attempt, and *reason* is stored on the dead letter if it was the last one.
+    *after* is the delay, in seconds, as a `timedelta` or as a text such as `"30s"`. The default is
+    the handler's backoff. The delivery counts as an attempt, and *reason* is stored on the dead
+    letter if it was the last one.
     """
 
     def __init__(
-        self, reason: str = "retried by the handler", *, after: float | timedelta | None = None
+        self,
+        reason: str = "retried by the handler",
+        *,
+        after: float | str | timedelta | None = None,
     ) -> None:
         if not isinstance(reason, str):
             raise TypeError(f"reason must be a str, not {reason!r}; pass a delay as after=")
         super().__init__(reason)
         self.after_s = (
-            None if after is None else checked_seconds("after", after, most=RETRY_DELAY_S_MAX)
+            None if after is None else checked_delay("after", after, most=RETRY_DELAY_S_MAX)
         )
 
 

@@ -20,11 +20,12 @@ from dledger_py.client import Client, NoNameServer, open_tasks
 from dledger_py.client.bridge import open_bridge
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.deliveries import HandlerRunner
-from dledger_py.worker.groups import GroupRunner, open_consumer
+from dledger_py.worker.groups import GroupRunner, hold_time_s, open_consumer
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook, start_hooks
 from dledger_py.worker.options import checked_seconds
 from dledger_py.worker.statistics import WorkerStatistics
+from dledger_py.worker.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
 
@@ -52,11 +53,13 @@ class RunningWorker:
         *,
         invisible_s: float,
         drain_timeout_s: float,
+        watchdog: Watchdog | None = None,
     ) -> None:
         self._handlers = handlers
         self._hooks = hooks
         self._invisible_s = invisible_s
         self._drain_timeout_s = drain_timeout_s
+        self._watchdog = watchdog
         self._groups: list[GroupRunner] = []
         self._scope = anyio.CancelScope()
         self._drain = anyio.CancelScope()
@@ -142,14 +145,17 @@ class RunningWorker:
                 event.set()
 
     async def _consume(self, caller: Caller) -> None:
+        invisible_s, hold_s = self._invisible_s, hold_time_s(self._handlers)
         async with AsyncExitStack() as consumers:
+            if self._watchdog is not None:
+                consumers.callback(self._watchdog.reset)  # A shutdown hook may block the loop.
             for name in dict.fromkeys(handler.group for handler in self._handlers):
                 handlers = [handler for handler in self._handlers if handler.group == name]
                 consumer = await consumers.enter_async_context(
-                    open_consumer(self.client, handlers, self._invisible_s)
+                    open_consumer(self.client, handlers, invisible_s=invisible_s, hold_s=hold_s)
                 )
-                runners = [HandlerRunner(handler, caller) for handler in handlers]
-                self._groups.append(GroupRunner(consumer, runners, self._invisible_s))
+                runners = [HandlerRunner(handler, caller, self._watchdog) for handler in handlers]
+                self._groups.append(GroupRunner(consumer, runners, invisible_s))
             self._started.set()
             for handler in self._handlers:
                 logger.info(

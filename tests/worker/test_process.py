@@ -1,7 +1,9 @@
 """Tests the parts of `dledger worker` that need no separate process."""
 
+import faulthandler
 import sys
 import time
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +13,7 @@ from dledger_py.worker.process.loading import load_application
 from dledger_py.worker.process.options import ProgramFailed
 from dledger_py.worker.process.stopping import StopRequest
 from dledger_py.worker.process.supervisor import restart_delay_s
+from dledger_py.worker.watchdog import Watchdog
 
 IMPORT = "from dledger_py.worker import Worker\n"
 
@@ -79,3 +82,20 @@ async def test_one_blocked_event_loop_fails_the_liveness_probe():
     status, [reason] = await Endpoint([healthy, blocked]).respond("/livez")
     assert 503 == status
     assert reason.startswith(b"process 2: the event loop has been blocked for")
+
+
+def test_the_watchdog_follows_the_shortest_limit_and_is_not_set_for_each_call(monkeypatch):
+    timers = []
+    monkeypatch.setattr(faulthandler, "dump_traceback_later", lambda s, **_: timers.append(s))
+    monkeypatch.setattr(faulthandler, "cancel_dump_traceback_later", lambda: timers.append(None))
+    limited, unlimited, watchdog = Mock(timeout_s=10), Mock(timeout_s=None), Watchdog()
+
+    for _ in range(3):
+        watchdog.add(limited)
+        watchdog.remove(limited)
+    assert [15] == timers
+
+    watchdog.add(unlimited)
+    watchdog.add(limited)
+    watchdog.remove(limited)
+    assert [15, None, 15, None] == timers

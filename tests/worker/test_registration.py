@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import attrs
 import msgspec
@@ -16,6 +17,7 @@ from dledger_py.client import Client, Message, Sql, sync
 from dledger_py.client.bodies import decode_json
 from dledger_py.worker import Retry, Worker
 from dledger_py.worker.decoding import decoder_for
+from dledger_py.worker.groups import hold_time_s
 
 if TYPE_CHECKING:
     from decimal import Context
@@ -190,3 +192,22 @@ def test_unsuitable_hooks_and_an_empty_worker_are_refused():
         app.on_startup(good)
     with pytest.raises(ValueError, match="has no handlers"):
         app.running()
+
+
+def test_a_delay_can_be_a_duration():
+    app = Worker()
+
+    async def bill(order: str): ...
+
+    app.handler("Orders", group="one", backoff="30s")(bill)
+    app.handler("Orders", group="list", backoff=["500ms", 2, "1h30m"])(bill)
+
+    assert [(30,), (0.5, 2, 5400)] == [handler.backoff_s for handler in app.handlers]
+    assert 300 == Retry(after="5m").after_s
+    with pytest.raises(ValueError, match="backoff is not a valid duration: 'soon'"):
+        app.handler("Orders", group="wrong", backoff="soon")
+
+
+@pytest.mark.parametrize("limits_s, hold_s", [((5, 60), 70), ((5, None), 43200), ((1e9,), 43200)])
+def test_leases_are_held_for_the_longest_time_limit(limits_s, hold_s):
+    assert hold_s == hold_time_s([Mock(timeout_s=limit_s) for limit_s in limits_s])

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial, wraps
 from itertools import pairwise
+from unittest.mock import AsyncMock, Mock
 
 import anyio
 import pytest
@@ -16,6 +17,7 @@ from dledger_py.client import Client, ConsumerFailed, Message, NoNameServer, Sql
 from dledger_py.worker import Reject, Retry, Worker
 from dledger_py.worker import app as app_module
 from dledger_py.worker import running as running_module
+from dledger_py.worker.deliveries import HandlerRunner
 from tests.polling import wait_until
 
 WAIT_S = 30
@@ -424,3 +426,94 @@ async def test_the_worker_waits_for_a_name_server(rocketmq, monkeypatch, caplog)
         assert running.is_ready
 
     assert 1 == caplog.text.count("cannot connect and will keep trying")
+
+
+async def test_the_brokers_retry_limit_is_announced_and_its_dead_letters_count(rocketmq, caplog):
+    app = Worker()
+    await rocketmq.create_topic("Orders")
+
+    @app.handler("Orders", group="billing", attempts=25, backoff="0s")
+    async def bill(order: str):
+        raise Retry("the bank is down")
+
+    async with app.running(rocketmq.address) as running:
+        await wait_until(lambda: "attempts=25" in caplog.text)
+        await running.client.send("Orders", "a")
+        await wait_until(lambda: counters(running, "bill").dead_lettered)
+        assert ["the bank is down"] == await reasons(rocketmq, b"a")
+
+    assert "dledger admin updateSubGroup -c DefaultCluster -g billing -r 24" in caplog.text
+    [error] = [record.message for record in caplog.records if record.levelname == "ERROR"]
+    assert "no more than 17 attempts" in error
+
+
+async def test_a_message_cannot_forge_a_log_line(rocketmq, caplog):
+    app = Worker()
+    await rocketmq.create_topic("Orders")
+
+    @app.handler("Orders", group="billing", attempts=1)
+    async def bill(order: str):
+        raise (Reject if order.startswith("reject") else ValueError)(order)
+
+    async with app.running(rocketmq.address) as running:
+        for kind in ("reject", "fail"):
+            await running.client.send("Orders", f"{kind}\nFORGED\r\x1b[2J\x9b\u2028FORGED")
+        await wait_until(lambda: counters(running, "bill").dead_lettered == 2)
+
+    assert r"reject\nFORGED\r\x1b[2J\x9b\u2028FORGED" in caplog.text
+    assert "Traceback" in caplog.text
+    assert all(line.isprintable() for line in caplog.text.split("\n"))
+    assert "\nFORGED" not in caplog.text
+
+
+@on_both_loops
+async def test_a_message_that_waits_for_its_handler_goes_to_an_idle_worker(rocketmq):
+    attempts, release = [], anyio.Event()
+
+    def worker(is_slow):
+        async def bill(message: Message):
+            attempts.append(message.delivery_attempt)
+            if is_slow:
+                await release.wait()
+
+        app = Worker()
+        app.handler("Orders", group="billing", tags="paid", concurrency=1)(bill)
+        app.handler("Orders", group="billing", tags="new", concurrency=2)(bill)
+        return app.running(rocketmq.address)
+
+    async with worker(is_slow=True) as busy:
+        for _ in range(3):
+            await busy.client.send("Orders", "a", tag="paid")
+        await wait_until(lambda: len(busy._groups[0]._held) == 3)
+        async with worker(is_slow=False) as idle:
+            await wait_until(lambda: counters(idle, "bill").succeeded == 2)
+        release.set()
+
+    assert [1, 1, 1] == attempts
+
+
+@on_asyncio
+async def test_delayed_messages_of_a_priority_topic_end_prefetching(rocketmq):
+    async with connect(rocketmq.address) as mq:
+        await mq.create_topic("Jobs", queues=4, message_type="PRIORITY")
+        await mq.send("Jobs", "later", delay=60)
+        await rocketmq.clock.advance(minutes=2)
+        async with mq.pop_consumer("billing", "Jobs") as messages:
+            assert (await anext(messages)).priority is None
+            await wait_until(lambda: messages._prefetch.is_limited)
+
+
+@pytest.mark.parametrize("attempt, deaths, is_called", [(4, 5, False), (3, 4, True), (4, 2, True)])
+async def test_a_batch_omits_a_message_that_has_killed_its_consumers(attempt, deaths, is_called):
+    app = Worker()
+
+    @app.handler("Orders", group="billing", attempts=3, batch=2)
+    async def bill(messages: list[Message]): ...
+
+    caller, properties = AsyncMock(), {"CONSUMER_DEATHS": str(deaths)}
+    message = Mock(reconsume_times=attempt - 1, delivery_attempt=attempt, properties=properties)
+    runner = HandlerRunner(app.handlers[0], caller, None)
+    await runner.handle_batch([message])
+
+    assert (is_called, not is_called) == (caller.call.called, message.reject.called)
+    assert int(not is_called) == runner.counters.dead_lettered

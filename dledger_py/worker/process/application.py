@@ -19,11 +19,12 @@ from dledger_py.worker.process.options import FAILED, UNREACHABLE, USAGE, Option
 from dledger_py.worker.process.reports import Report
 from dledger_py.worker.process.stopping import StopRequest, exit_immediately
 from dledger_py.worker.running import SHUTDOWN_TIMEOUT_S
+from dledger_py.worker.watchdog import Watchdog
 
 HEARTBEAT_INTERVAL_S: Final = 1.0
 
 BLOCKED_S_MAX: Final = 30.0
-"""An event loop that is blocked for this long has lost its messages to other workers by default."""
+"""An event loop that is blocked for this long fails the liveness probe."""
 
 EXIT_MARGIN_S: Final = 10.0
 """The time that a stop may take in addition to the limits of the drain and the shutdown hooks."""
@@ -42,6 +43,7 @@ class Application:
     _worker: Worker | None = field(default=None, init=False)
     _connection: dict[str, Any] = field(factory=dict, init=False)
     _running: RunningWorker | None = field(default=None, init=False)
+    _watchdog: Watchdog = field(factory=Watchdog, init=False)
     _heartbeat_s: float | None = field(default=None, init=False)
 
     @property
@@ -89,6 +91,8 @@ class Application:
     async def _run(self, on_started: Callable[[], None]) -> None:
         assert self._worker is not None, "`load` precedes `run`"
         options = self._options
+        if any(handler.timeout_s for handler in self._worker.handlers):
+            self._worker._watchdog = self._watchdog
         try:
             context = self._worker.running(**self._connection)
         except (TypeError, ValueError) as error:
@@ -114,6 +118,7 @@ class Application:
     async def _beat(self) -> None:
         while True:
             self._heartbeat_s = time.monotonic()
+            self._watchdog.reset()
             await anyio.sleep(HEARTBEAT_INTERVAL_S)
 
     def _limit_stop(self) -> None:

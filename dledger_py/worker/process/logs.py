@@ -6,20 +6,29 @@ import sys
 import traceback
 from typing import Final
 
+from dledger_py.client.logs import as_continuation, escape
+
 logger: Final = logging.getLogger("dledger_py.worker")
 
 _CALLERS: Final = ("dledger_py", "importlib", "contextlib", "anyio", "asyncio", "trio", "outcome")
 """The packages whose frames precede the application's code in a traceback."""
 
 
+class _EscapingFormatter(logging.Formatter):
+    """Escapes the entries of all loggers, because handlers also log the contents of messages."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        first, _, rest = super().format(record).partition("\n")
+        return f"{escape(first)}\n{as_continuation(rest)}" if rest else escape(first)
+
+
 def configure_logging(level: str, process_name: str | None = None) -> None:
     """Log readable lines to standard error, unless the application has configured logging."""
     prefix = f"[{process_name}] " if process_name else ""
-    logging.basicConfig(
-        level=level.upper(),
-        format=f"%(asctime)s.%(msecs)03d %(levelname)-7s {prefix}%(name)s: %(message)s",
-        datefmt="%Y-%m-%d %H:%M:%S",
-    )
+    layout = f"%(asctime)s.%(msecs)03d %(levelname)-7s {prefix}%(name)s: %(message)s"
+    handler = logging.StreamHandler()
+    handler.setFormatter(_EscapingFormatter(layout, datefmt="%Y-%m-%d %H:%M:%S"))
+    logging.basicConfig(level=level.upper(), handlers=[handler])
     library_log = logging.getLogger("dledger_py")
     if library_log.level == logging.NOTSET:
         library_log.setLevel(level.upper())
