@@ -145,6 +145,7 @@ class InboundConnection:
         "framer",
         "id",
         "is_local",
+        "is_watched",
         "last_active_tick",
         "local",
         "out",
@@ -171,6 +172,7 @@ class InboundConnection:
         self.socket = sock
         self.tls: AcceptedTls | None = None  # the same object as `socket` after a TLS handshake
         self.is_local = False  # whether `socket` is a `LocalSocket`
+        self.is_watched = False  # whether keepalive probes replace the idle timeout
         self.unauthenticated = False  # whether the server is waiting for a valid signature
         self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages
         self.remote = unpack_host(self.packed_remote)
@@ -273,7 +275,8 @@ class InboundConnection:
             self._close_callbacks.append(callback)
 
     def watch_peer(self) -> None:
-        """Close the connection soon if the client's machine stops responding."""
+        """Close the connection if the client's machine stops responding, but never when idle."""
+        self.is_watched = True
         options = (
             (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
             (socket.IPPROTO_TCP, system.TCP_KEEPIDLE, PROBE_INTERVAL_S),

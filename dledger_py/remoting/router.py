@@ -125,7 +125,7 @@ class Connection(Protocol):
         """Call *callback* once when the connection closes, or immediately if it has closed."""
 
     def watch_peer(self) -> None:
-        """Close the connection soon if the client's machine stops responding."""
+        """Close the connection if the client's machine stops responding, but never when idle."""
 
     def mark_authenticated(self) -> None:
         """Exempt the connection from the limits on unauthenticated connections."""

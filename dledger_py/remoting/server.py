@@ -282,7 +282,8 @@ class Server(ConnectionTable):
             await trio.sleep(tick_s)
             self._tick += 1
             for connection in list(self._connections.values()):
-                if self._tick - connection.last_active_tick > ticks_max:
+                is_idle = self._tick - connection.last_active_tick > ticks_max
+                if is_idle and not connection.is_watched:
                     self.close(connection, "idle")
             self._close_overdue()
             self._resume_accepting()

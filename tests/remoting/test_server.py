@@ -552,6 +552,18 @@ async def test_an_idle_connection_is_closed() -> None:
         assert [line["reason"] for line in logs if "reason" in line] == ["idle"]
 
 
+async def test_a_watched_connection_is_probed_instead_of_being_closed_when_idle() -> None:
+    async with serving(ServerLimits(idle_timeout_s=0.5)) as served:
+        watched = await served.connect()
+        await watched.works()
+        (connection,) = served.server._connections.values()
+        connection.watch_peer()
+        await (await served.connect()).wait_closed()
+
+        await watched.works()
+        assert connection.socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+
 async def test_main_and_vip_ports_behave_the_same() -> None:
     async with serving(listen=(("127.0.0.1", 0), ("127.0.0.1", 0))) as served:
         assert len(set(served.server.addresses)) == 2
