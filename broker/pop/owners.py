@@ -155,6 +155,13 @@ class PopOwners(Scheduler[Owner]):
         queue, now_ms = self.broker.state.pops.get(pop[0]), self.broker.now_ms()
         return queue is not None and any(lease.until_ms > now_ms for lease in queue.leases(pop[1]))
 
+    def is_leased_or_renewed(self, pop: OwnedPop) -> bool:
+        """Like `is_leased` for a pop of one message, whose handle a renewal may have replaced."""
+        key, (offset, _pop_ms) = pop
+        queue = self.broker.state.pops.get(key)
+        renewed = [handle for handle in queue.checkpoints if handle[0] == offset] if queue else []
+        return any(self.is_leased((key, handle)) for handle in (pop[1], *renewed))
+
     def all_keys(self) -> Iterable[Owner]:
         return list(self._owned_pops)
 

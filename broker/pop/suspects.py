@@ -71,7 +71,8 @@ class SuspectGate:
             return Allowed.ALL
         now_ms = self._owners.broker.monotonic_ms()
         if self._taken_ms is not None:
-            if self.claims if self._suspect is None else self._owners.is_leased(self._suspect):
+            suspect = self._suspect
+            if self.claims if suspect is None else self._owners.is_leased_or_renewed(suspect):
                 is_alone = now_ms < self._taken_ms + ALONE_MS_MAX
                 return Allowed.NONE if is_alone else Allowed.NO_SUSPECTS
             self._taken_ms = self._suspect = None

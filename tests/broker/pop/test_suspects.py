@@ -128,3 +128,17 @@ def test_the_death_of_a_consumer_that_has_renewed_a_message_is_not_an_attempt(ha
     got = harness.pop(**how)
 
     assert 0 == got.counts[0] + got.times[0]
+
+
+@pytest.mark.parametrize("how", MODES.values(), ids=MODES)
+def test_a_suspect_stays_alone_after_its_lease_is_renewed(harness, how):
+    make_suspects(harness, "X0", **how)
+    handle = harness.pop(**how).handles[0]
+    harness.send_keyed("a0")
+    harness.send(b"other", queue_id=1)
+    harness.advance(1)
+    harness.change(handle, 1_000, retry=False)
+    assert [] == harness.pop(**how).bodies
+
+    harness.advance(1_000)
+    assert [] != harness.pop(**how).bodies
