@@ -144,6 +144,15 @@ async def open_worker_consumer(
 
 def proven_deaths(message: Message) -> int:
     """Return how many consumers died with *message*, or 0 if none died while it held only this."""
-    text = message.properties.get(CONSUMER_DEATHS, "")
-    deaths = int(text) if text.isascii() and text.isdecimal() and len(text) < 10 else 0
+    deaths = _deaths(message)
     return deaths if deaths > SUSPECT_DEATHS else 0
+
+
+def is_suspect(message: Message) -> bool:
+    """Check whether the broker withholds other messages until *message* is finished."""
+    return _deaths(message) >= SUSPECT_DEATHS
+
+
+def _deaths(message: Message) -> int:
+    text = message.properties.get(CONSUMER_DEATHS, "")
+    return int(text) if text.isascii() and text.isdecimal() and len(text) < 10 else 0

@@ -17,7 +17,7 @@ import anyio
 
 from dledger_py.client import Client, ClientError, Message
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.worker_consumer import WorkerConsumer, open_worker_consumer
+from dledger_py.client.worker_consumer import WorkerConsumer, is_suspect, open_worker_consumer
 from dledger_py.worker.deliveries import HandlerRunner, put_back
 from dledger_py.worker.handlers import Handler, subscriptions
 
@@ -141,7 +141,7 @@ class GroupRunner:
                     wait.deadline = anyio.current_time() + handler.batch_wait_s
                 self._held[id(message)] = message
                 batch.append(message)
-                if len(batch) == handler.batch:
+                if len(batch) == handler.batch or is_suspect(message):  # Nothing follows a suspect.
                     return
 
     def _record_exhausted(self, message: Message, reason: str | None) -> None:

@@ -517,3 +517,15 @@ async def test_a_batch_omits_a_message_that_has_killed_its_consumers(attempt, de
 
     assert (is_called, not is_called) == (caller.call.called, message.reject.called)
     assert int(not is_called) == runner.counters.dead_lettered
+
+
+@on_asyncio
+async def test_a_suspect_does_not_wait_for_its_batch_to_fill(rocketmq):
+    app = Worker()
+
+    @app.handler("Orders", group="billing", batch=100, batch_wait_s=600)
+    async def bill(texts: list[str]): ...
+
+    async with app.running(rocketmq.address) as running:
+        await running.client.send("Orders", b"a", properties={"CONSUMER_DEATHS": "2"})
+        await rocketmq.assert_delivered("Orders", b"a", to="billing")
