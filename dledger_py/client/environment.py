@@ -8,9 +8,10 @@ import os
 import secrets
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 
 import anyio
-from anyio.abc import ByteStream
+from anyio.abc import ByteStream, SocketAttribute
 from attrs import frozen
 
 Dial = Callable[[str, int], Awaitable[ByteStream]]
@@ -18,10 +19,37 @@ Dial = Callable[[str, int], Awaitable[ByteStream]]
 `SocketAttribute.local_address`, and every failure must be an OSError.
 """
 
+_CAN_FORK = hasattr(os, "register_at_fork")
+
+_sockets: dict[int, os.stat_result] = {}
+"""The last socket that `dial` opened for each file descriptor. It may have been closed since."""
+
 
 async def dial(host: str, port: int) -> ByteStream:
     """Open a TCP connection. **Raises** OSError if that fails."""
-    return await anyio.connect_tcp(host, port)
+    stream = await anyio.connect_tcp(host, port)
+    if _CAN_FORK:
+        descriptor = stream.extra(SocketAttribute.raw_socket).fileno()
+        _sockets[descriptor] = os.fstat(descriptor)
+    return stream
+
+
+def _drop_inherited_sockets() -> None:
+    """Keep a forked child from holding its parent's connections open after the parent has died.
+
+    A broker would take the dead consumer for a silent one, and continue to renew its leases. The
+    descriptors stay in use, because the inherited socket objects may still close them.
+    """
+    for descriptor, identity in _sockets.items():
+        with suppress(OSError):
+            if os.path.samestat(os.fstat(descriptor), identity):
+                with open(os.devnull, "rb") as placeholder:
+                    os.dup2(placeholder.fileno(), descriptor, inheritable=False)
+    _sockets.clear()
+
+
+if _CAN_FORK:
+    os.register_at_fork(after_in_child=_drop_inherited_sockets)
 
 
 @frozen(kw_only=True)

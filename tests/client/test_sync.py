@@ -295,3 +295,28 @@ def test_ctrl_c_interrupts_the_wait_and_commits(servers: Servers) -> None:
     )
 
     assert (done.returncode, done.stdout) == (0, "interrupted 1\n"), done.stderr
+
+
+OUTLIVES_ITS_PARENT = """
+import os, socket
+import anyio
+from dledger_py.client.environment import dial
+
+async def main():
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        stream = await dial(*listener.getsockname())
+        accepted, _ = listener.accept()
+    if os.fork():
+        os._exit(0)
+    accepted.settimeout(10)
+    print(accepted.recv(1), flush=True)
+    os._exit(0)
+
+anyio.run(main)
+"""
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
+def test_a_forked_child_does_not_keep_the_connections_of_its_dead_parent_open() -> None:
+    command = [sys.executable, "-W", "ignore", "-c", OUTLIVES_ITS_PARENT]
+    assert b"b''\n" == subprocess.check_output(command, timeout=30)
