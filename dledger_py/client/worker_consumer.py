@@ -1,16 +1,17 @@
-"""The pop consumer of `dledger_py.worker`. This module is not part of the public API.
+"""The pop consumer of `dledger_py.worker` and of Celery. It is not part of the public API.
 
 Unlike an application that iterates over a `PopConsumer`, the worker keeps a message for as long as
 its process lives. It therefore asks the broker to hold its leases while the process is frozen.
 """
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager
 from typing import Final, Literal
 
 import anyio
 from attrs import asdict, evolve, frozen
 
+from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.consume.pop_options import PopOptions, pop_options
@@ -21,6 +22,9 @@ from dledger_py.client.subscriptions import Selection, checked_group, parse_subs
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
 from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
+
+HOLD_S_MAX: Final = 12 * 3600.0
+"""The longest time for which brokers hold the leases of a silent consumer."""
 
 SLOT_SHARE_INTERVAL_S: Final = 1.0
 """How long a message waits for its handler before it is offered to the group's other workers.
@@ -140,6 +144,23 @@ async def open_worker_consumer(
         consumer = WorkerConsumer(client, tasks, group, subscriptions, options, hold_s)
         async with consumer._popping(tasks):
             yield consumer
+
+
+def open_blocking_worker_consumer(
+    client: sync.Client, group: str, topic: str, *, concurrency: int, invisible_s: float
+) -> AbstractContextManager[sync.PopConsumer]:
+    """Like `open_worker_consumer`, for an unordered consumer whose tasks have no time limit."""
+    manager = open_worker_consumer(
+        client._client,
+        group,
+        {topic: "*"},
+        concurrency=concurrency,
+        from_="first",
+        invisible_s=invisible_s,
+        ordered=False,
+        hold_s=HOLD_S_MAX,
+    )
+    return client._open_consumer(manager, sync.PopConsumer)
 
 
 def proven_deaths(message: Message) -> int:

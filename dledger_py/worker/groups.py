@@ -17,7 +17,12 @@ import anyio
 
 from dledger_py.client import Client, ClientError, Message
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.worker_consumer import WorkerConsumer, is_suspect, open_worker_consumer
+from dledger_py.client.worker_consumer import (
+    HOLD_S_MAX,
+    WorkerConsumer,
+    is_suspect,
+    open_worker_consumer,
+)
 from dledger_py.worker.deliveries import HandlerRunner, put_back
 from dledger_py.worker.handlers import Handler, subscriptions
 
@@ -29,9 +34,6 @@ EXTENSION_FRACTION: Final = 0.2
 A message is first extended after one to two intervals. The remaining time is enough to repeat an
 extension that fails during a leader election.
 """
-
-HOLD_S_MAX: Final = 12 * 3600.0
-"""The longest time for which brokers hold the leases of a silent consumer."""
 
 HOLD_MARGIN_S: Final = 10.0
 """This exceeds the watchdog's margin, so a frozen process exits before it loses its messages."""

@@ -1,6 +1,7 @@
 """Tests the Kombu transport with real Celery workers."""
 
 import base64
+import ctypes
 import fcntl
 import json
 import os
@@ -546,3 +547,14 @@ def test_an_invalid_url_is_rejected_without_its_secret(url, complaint):
     with pytest.raises(ValueError, match=complaint) as caught:
         _ = Connection(url).transport
     assert "hunter2" not in str(caught.value)
+
+
+def test_a_message_stays_invisible_while_its_consumer_holds_the_gil(address):
+    url = f"dledger://{address}?invisible_s=1"
+    with Connection(url) as connection, connection.SimpleQueue("frozen") as queue:
+        queue.put("first")
+        message = queue.get(timeout=WAIT_S)
+        ctypes.PyDLL(None).sleep(2)  # Real time must pass, because the broker is another process.
+        message.ack()
+    with Connection(url) as connection, connection.SimpleQueue("frozen") as queue:
+        assert 0 == queue.qsize()

@@ -3,7 +3,8 @@
 Invariants:
 
 * A received message stays invisible until it is settled, however long that takes. Renewals run in
-  their own thread, so they do not depend on Celery's main loop.
+  their own thread, so they do not depend on Celery's main loop. While a task holds the GIL, the
+  broker renews the leases.
 * The transport has no buffer. A message stays in the pop consumer, which can return it to the
   broker for an idle worker, until the channel can deliver it.
 * A consumer that closes returns its unsettled messages without counting an attempt.
@@ -27,6 +28,7 @@ from dledger_py.client import (
     UnsupportedCompression,
 )
 from dledger_py.client.sync import Client, Message
+from dledger_py.client.worker_consumer import open_blocking_worker_consumer
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.settings import Settings
@@ -150,7 +152,8 @@ class WorkConsumer:
         with ExitStack() as stack:
             client = settings.new_client()
             stack.callback(client.close)
-            consumer = client.pop_consumer(
+            consumer = open_blocking_worker_consumer(
+                client,
                 formats.worker_group(topic),
                 topic,
                 invisible_s=settings.invisible_s,
