@@ -369,7 +369,10 @@ class QueueStatisticsHandler:
             topics = [] if has_unsubscribed(online_group, topic) else [topic]
         else:
             subscriptions = online_group.subscriptions if online_group else {}
-            topics = sorted({*broker.state.subscribed_topics(group), *subscriptions})
+            subscribed = {*broker.state.subscribed_topics(group), *subscriptions}
+            # The group has no offset in a pop retry topic until it has popped from it.
+            retries = {names.pop_retry_topic_name(group, name) for name in subscribed}
+            topics = sorted(subscribed | retries)
             retry_topic = names.retry_topic_name(group)
             if retry_topic in broker.state.topics and retry_topic not in topics:
                 topics.append(retry_topic)

@@ -255,3 +255,12 @@ async def test_lag_is_measured_per_priority(broker):
 
     name = "dledger_consumer_priority_lag_messages"
     assert [1, 0, 3] == [values[name, "jobs", priority] for priority in "012"]
+
+
+async def test_a_groups_progress_includes_retries_before_it_has_popped_any(broker):
+    broker.send(b"a")
+    broker.pop()
+    broker.advance(INVISIBLE_MS)
+    stats = await query(broker, GetConsumeStats(consumer_group=GROUP), ConsumeStats)
+
+    assert 1 == sum(row.broker_offset - row.consumer_offset for row in stats.offset_table.values())
