@@ -398,6 +398,8 @@ class PopOperation:
         self.owners.record_pops(self.context.connection, self.request, pops)
         if self._search.has_suspect:
             self.gate.record_suspect(pops[0])
+            if self.request.confirms_suspects:
+                self.owners.await_confirmation(self.context.connection, pops[0])
         self.broker.cold_reads.read(self._read_records, self._on_read, self._on_read_failed)
 
     def _on_read_failed(self, error: Exception) -> None:

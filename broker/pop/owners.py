@@ -72,6 +72,8 @@ class _OwnedPops:
     prune_threshold: int
     pops: dict[OwnedPop, bool] = field(factory=dict)
     """Whether the consumer has renewed each pop."""
+    unconfirmed: OwnedPop | None = None
+    """The suspect that the consumer has not started to process."""
     invisible_ms: int = 0
     """The invisible time of the consumer's last request that had a `hold_time`."""
     silent_at_ms: int = 0
@@ -103,6 +105,11 @@ class PopOwners(Scheduler[Owner]):
         """Record that a connection has popped messages."""
         self._record(connection, request, dict.fromkeys(pops, False))
 
+    def await_confirmation(self, connection: Connection, suspect: OwnedPop) -> None:
+        """Do not blame a recorded suspect for a death until its consumer has renewed it."""
+        if owned_pops := self._owned_pops.get((connection.id, suspect[0][0])):
+            owned_pops.unconfirmed = suspect
+
     def record_renewal(
         self, connection: Connection, request: ChangeInvisibleTime, pop_ms: int
     ) -> None:
@@ -112,6 +119,10 @@ class PopOwners(Scheduler[Owner]):
         if queue is not None and (message := queue.order.held.get(request.offset)) is not None:
             first_offset = message.first_offset or 0
         self._record(connection, request, {(group_queue, (first_offset, pop_ms)): True})
+        owned_pops = self._owned_pops.get((connection.id, request.consumer_group))
+        suspect = owned_pops.unconfirmed if owned_pops else None
+        if owned_pops and suspect and (suspect[0], suspect[1][0]) == (group_queue, request.offset):
+            owned_pops.unconfirmed = None
 
     def _record(
         self,
@@ -157,10 +168,10 @@ class PopOwners(Scheduler[Owner]):
 
     def is_leased_or_renewed(self, pop: OwnedPop) -> bool:
         """Like `is_leased` for a pop of one message, whose handle a renewal may have replaced."""
-        key, (offset, _pop_ms) = pop
-        queue = self.broker.state.pops.get(key)
+        group_queue, (offset, _pop_ms) = pop
+        queue = self.broker.state.pops.get(group_queue)
         renewed = [handle for handle in queue.checkpoints if handle[0] == offset] if queue else []
-        return any(self.is_leased((key, handle)) for handle in (pop[1], *renewed))
+        return any(self.is_leased((group_queue, handle)) for handle in (pop[1], *renewed))
 
     def all_keys(self) -> Iterable[Owner]:
         return list(self._owned_pops)
@@ -198,6 +209,9 @@ class PopOwners(Scheduler[Owner]):
         """
         due_ms = self.broker.monotonic_ms() + RECONNECT_GRACE_MS
         for owner in self._owned_pops.keys_with(0, connection.id):
+            suspect = self._owned_pops[owner].unconfirmed
+            if suspect is not None and self.is_leased(suspect):
+                self.release_undelivered([suspect])
             owned_pops = self._owned_pops.pop(owner).pops
             for rows in self._rows(filter(self.is_leased, owned_pops), WORK_QUEUES):
                 self.broker.proposer.propose(

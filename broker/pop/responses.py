@@ -105,6 +105,7 @@ def build_response(
         start_offset_info=start_offsets(queues),
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,
+        suspect=(results[0].part.is_suspect and request.confirms_suspects) or None,
     )
     return Response(
         header,

@@ -18,14 +18,8 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.pop.owners import OwnedPop, PopOwners, is_tracked
-from dledger_py.remoting.commands.pop import PopMessage
+from dledger_py.remoting.commands.pop import SUSPECT_ALONE_MS_MAX, SUSPECT_DRAIN_MS_MAX, PopMessage
 from dledger_py.remoting.router import Connection
-
-DRAIN_MS_MAX: Final = 5_000
-"""How long a suspect waits for the consumer's other messages. Most fatal ones act sooner."""
-
-ALONE_MS_MAX: Final = 60_000
-"""How long a consumer that has a suspect receives no other messages."""
 
 RECHECK_MS: Final = 20
 """How often a pop that may not receive messages checks again."""
@@ -73,7 +67,7 @@ class SuspectGate:
         if self._taken_ms is not None:
             suspect = self._suspect
             if self.claims if suspect is None else self._owners.is_leased_or_renewed(suspect):
-                is_alone = now_ms < self._taken_ms + ALONE_MS_MAX
+                is_alone = now_ms < self._taken_ms + SUSPECT_ALONE_MS_MAX
                 return Allowed.NONE if is_alone else Allowed.NO_SUSPECTS
             self._taken_ms = self._suspect = None
         if self._drain is not None and now_ms > self._drain.found_ms + ABANDONED_MS:
@@ -89,7 +83,9 @@ class SuspectGate:
         drain = self._drain = self._drain or _Drain(_source(request), now_ms, now_ms)
         drain.found_ms = now_ms
         is_busy = self.claims or self._owners.has_leases(self._connection)
-        if self._taken_ms is not None or (is_busy and now_ms < drain.started_ms + DRAIN_MS_MAX):
+        if self._taken_ms is not None or (
+            is_busy and now_ms < drain.started_ms + SUSPECT_DRAIN_MS_MAX
+        ):
             return False
         self._drain, self._taken_ms = None, now_ms
         return True

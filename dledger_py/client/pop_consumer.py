@@ -29,6 +29,7 @@ import random
 import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -39,6 +40,7 @@ from attrs import frozen
 from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
+from dledger_py.client.consume.pop_errors import fatal_pop_error
 from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.consume.pop_order import PopOrder
@@ -46,14 +48,13 @@ from dledger_py.client.consume.pop_outcomes import OutcomeReporter, retry_delay_
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.consume.pop_routes import PopRoutes
 from dledger_py.client.consume.pop_sharing import Sharer
+from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
 from dledger_py.client.errors import (
     AUTH_ERRORS,
     ClientClosed,
     ClientError,
     ConsumerFailed,
-    ResponseError,
     consumer_not_admitted,
-    subscription_refused,
 )
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
@@ -198,6 +199,9 @@ class PopConsumer:
             subscriptions=subscriptions,
             on_found=self._start_polling,
             on_failure=self._fail,
+        )
+        self._suspects = SuspectGuard(
+            extender=self._extender, outcomes=self._outcomes, is_busy=self._has_messages
         )
         self._stall = StallDetector(group, concurrency)
         self._lateness = LateFinishDetector(group, invisible_s)
@@ -361,9 +365,13 @@ class PopConsumer:
         remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, remaining_s)
 
+    def _has_messages(self) -> bool:
+        return bool(self._prefetch or self._in_progress)
+
     def _activity(self) -> Activity:
         return Activity(
-            handling=self._prefetch.ready_count > 0 or bool(self._in_progress),
+            handling=self._prefetch.ready_count > 0
+            or bool(self._in_progress or self._suspects.waiting),
             reporting=self._outcomes.pending + self._prefetch.renewing + self._extender.pending > 0,
         )
 
@@ -460,6 +468,9 @@ class PopConsumer:
                 await self._wait()
             if self._stopping:
                 return
+            if self._suspects.is_paused:
+                await anyio.sleep(CHECK_S)
+                continue
             if self._ordered and not failures:
                 attempt_id = uuid.uuid4().hex
             try:
@@ -471,7 +482,7 @@ class PopConsumer:
                 self._fail(consumer_not_admitted(self.group, error))
                 return
             except ClientError as error:
-                if (failure := self._fatal_error(subscription, error)) is not None:
+                if (failure := fatal_pop_error(subscription, error)) is not None:
                     self._fail(failure)
                     return
                 failures += 1
@@ -484,20 +495,6 @@ class PopConsumer:
                     error,
                 )
                 await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
-
-    def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
-        """Return the consumer's failure if repeating the pop cannot help."""
-        if isinstance(error, ConsumerFailed):
-            return error
-        code = error.code if isinstance(error, ResponseError) else None
-        if isinstance(error, ResponseError) and code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
-            return subscription_refused(subscription.expression, error)
-        if code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
-            return ConsumerFailed(
-                f"a broker of topic {subscription.topic!r} does not support pop mode: {error}",
-                hint="pop mode requires RocketMQ 5 or later; use consumer() instead",
-            )
-        return None
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
@@ -536,7 +533,9 @@ class PopConsumer:
             if self._is_leaving:
                 await self._outcomes.release_now(popped_messages)
             else:
-                self._accept(subscription, popped_messages)
+                accept = partial(self._accept, subscription, popped_messages)
+                is_suspect = bool(reply.header.suspect and popped_messages)
+                self._suspects.screen(popped_messages, accept, is_suspect=is_suspect)
                 await self._prefetch.detect_priorities(queue, popped_messages)
         elif anyio.current_time() - pop.started_at < EMPTY_RESPONSE_PAUSE_S:
             if reply.code == ResponseCode.POLLING_TIMEOUT:
@@ -561,6 +560,7 @@ class PopConsumer:
             attempt_id=attempt_id,
             by_message_group=self._keyed if self._ordered else None,
             hold_time=int(self._hold_s * 1000) or None,
+            confirms_suspects=True,
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:
@@ -629,6 +629,7 @@ class PopConsumer:
             last_pop_at = max((pop.started_at for pop in self._pending_pops), default=0.0)
             await self._wait_for_pops(last_pop_at + RESPONSE_WAIT_S)
             self._is_leaving = True
+            self._suspects.close()
             ready, later = self._prefetch.remove_all()
             withheld_messages = ready if self._may_pop_again() else ()
             self._outcomes.release(later)

@@ -61,6 +61,46 @@ def test_only_the_message_that_kills_the_process_becomes_a_dead_letter(start, ro
     assert [b"fatal"] == [letter.body for letter in rocketmq.messages("%DLQ%billing")]
 
 
+TWO_CONNECTIONS = """
+import anyio, os
+from dledger_py.worker import Worker
+
+app, second = Worker(invisible_s=1), Worker(invisible_s=1)
+running = set()
+
+async def run(order: str):
+    running.add(order)
+    with anyio.move_on_after(0.5):  # The two messages overlap whenever they are allowed to.
+        await anyio.sleep_forever()
+    if "fatal" in running:
+        print("dying")
+        os._exit(9)
+    running.discard(order)
+
+app.handler("Orders", group="billing", attempts=1)(run)
+second.handler("Mails", group="mail", attempts=1)(run)
+
+@app.lifespan
+async def run_second():
+    async with second.running("{address}"):
+        yield
+"""
+
+
+def test_a_fatal_message_does_not_harm_a_suspect_on_another_connection(rocketmq, tmp_path):
+    with connect(rocketmq.address) as mq, open_programs(rocketmq, tmp_path) as start:
+        (tmp_path / "shop.py").write_text(TWO_CONNECTIONS.format(address=rocketmq.address))
+        mq.send("Orders", "fatal")
+        mq.send("Mails", "good")
+        while (program := start()).expect("dying|becomes a dead letter") == "dying":
+            assert 9 == program.wait()
+            rocketmq.clock.advance(seconds=2)  # Both leases expire before the next start.
+
+        assert b"fatal" == rocketmq.assert_dead_letter("billing").body
+        rocketmq.assert_delivered("Mails", b"good", to="mail")
+    assert not rocketmq.messages("%DLQ%mail")
+
+
 def test_a_handler_that_holds_the_gil_beyond_its_lease_runs_once(start, rocketmq):
     program = start("attempts=1")
     send(rocketmq, "3")

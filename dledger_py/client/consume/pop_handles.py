@@ -57,6 +57,8 @@ class PoppedMessage:
     is_renewing: bool = False
     """Whether a request that replaces the handle is in flight."""
     is_renewable: bool = True
+    is_reported: bool = False
+    """Whether the report of the message's outcome has ended."""
     hold_s: float = 0.0
     """How long the broker renews the lease by itself while this process is silent."""
 

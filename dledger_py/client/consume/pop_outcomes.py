@@ -114,6 +114,7 @@ class OutcomeReporter:
             )
         finally:
             self.pending -= 1
+            popped.is_reported = True
             self.stalled.discard(popped)
             self.on_reported()
 

@@ -52,6 +52,12 @@ SUSPECT_DEATHS: Final = 2
 The broker delivers a suspect alone, and only its further deaths count as attempts.
 """
 
+SUSPECT_DRAIN_MS_MAX: Final = 5_000
+"""How long a suspect waits for the consumer's other messages. Most fatal ones act sooner."""
+
+SUSPECT_ALONE_MS_MAX: Final = 60_000
+"""How long a consumer that has a suspect receives no other messages."""
+
 FROM_FIRST, FROM_LAST = 0, 1
 """The values of `init_mode`, which sets a consumer group's initial position in a queue."""
 
@@ -263,6 +269,7 @@ class PopReply(Reply):
     start_offset_info: str | None = None
     msg_offset_info: str | None = None
     order_count_info: str | None = None
+    suspect: bool | None = None  # Extension: see `PopMessage.confirms_suspects`.
 
 
 @frozen(kw_only=True)
@@ -298,6 +305,11 @@ class PopMessage(Request[PopReply]):
     This field is an extension.
 
     The consumer must send a pop or a renewal every `HOLD_INTERVAL_FRACTION` of its invisible time.
+    """
+    confirms_suspects: bool | None = None
+    """Whether the consumer renews a suspect before it starts to process it. This is an extension.
+
+    The response then identifies a suspect, and a death before that renewal is not held against it.
     """
 
 

@@ -2,9 +2,10 @@
 
 import pytest
 
-from dledger_py.broker.pop.suspects import ALONE_MS_MAX, DRAIN_MS_MAX, RECHECK_MS
+from dledger_py.broker.pop.suspects import RECHECK_MS
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.pop import SUSPECT_ALONE_MS_MAX, SUSPECT_DRAIN_MS_MAX
 from dledger_py.remoting.wire import properties as props
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop
 from tests.broker.pop.work_queue_harness import WorkQueueHarness
@@ -79,7 +80,7 @@ def test_a_consumer_finishes_its_other_messages_before_it_receives_a_suspect(har
     if finishes:
         harness.ack(earlier.handles[0])
     else:
-        for _ in range(DRAIN_MS_MAX // 500 - 1):
+        for _ in range(SUSPECT_DRAIN_MS_MAX // 500 - 1):
             harness.advance(500)
             assert [] == harness.pop().bodies
         harness.advance(500)
@@ -88,13 +89,15 @@ def test_a_consumer_finishes_its_other_messages_before_it_receives_a_suspect(har
 
 def test_a_slow_suspect_stops_neither_other_consumers_nor_its_own_for_long(harness):
     make_suspects(harness, "X0")
-    harness.pop(invisible_time=10 * ALONE_MS_MAX)
+    harness.pop(invisible_time=10 * SUSPECT_ALONE_MS_MAX)
     harness.send_keyed("a0 b0")
     assert ([], [b"a0"]) == (
         harness.pop().bodies,
-        harness.pop(by=harness.connect(), max_msg_nums=1, invisible_time=10 * ALONE_MS_MAX).bodies,
+        harness.pop(
+            by=harness.connect(), max_msg_nums=1, invisible_time=10 * SUSPECT_ALONE_MS_MAX
+        ).bodies,
     )
-    harness.advance(ALONE_MS_MAX)
+    harness.advance(SUSPECT_ALONE_MS_MAX)
 
     assert [b"b0"] == harness.pop().bodies
 
@@ -142,3 +145,18 @@ def test_a_suspect_stays_alone_after_its_lease_is_renewed(harness, how):
 
     harness.advance(1_000)
     assert [] != harness.pop(**how).bodies
+
+
+@pytest.mark.parametrize("how", MODES.values(), ids=MODES)
+@pytest.mark.parametrize("confirms", [False, True])
+def test_a_death_counts_only_after_the_consumer_has_confirmed_the_suspect(harness, how, confirms):
+    make_suspects(harness, "a0", **how)
+    got = harness.pop(confirms_suspects=True, **how)
+    assert got.reply.suspect
+    if confirms:
+        harness.change(got.handles[0], 1_000, retry=False)
+    crash(harness)
+    got = harness.pop(**how)
+
+    assert confirms == got.counts[0] + got.times[0]
+    assert str(2 + confirms) == got.records[0].property(props.CONSUMER_DEATHS)
