@@ -5,7 +5,7 @@ from typing import Any
 
 import click
 
-from dledger_py.client.durations import parse_seconds
+from dledger_py.durations import parse_seconds
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3

@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Final
 
 from dledger_py.client import Sql
-from dledger_py.client.durations import parse_seconds
+from dledger_py.durations import parse_seconds
 
 _NAME: Final = re.compile(r"[%|\w-]+", re.ASCII)
 
