@@ -145,7 +145,9 @@ def _add_python_client_scenarios(
     semantics_parser.set_defaults(prepare=_semantics)
 
     workers_parser = scenarios.add_parser(
-        "workers", parents=[_common(5)], help="kill `dledger worker` processes and the leader"
+        "workers",
+        parents=[_common(3)],
+        help="send bad jobs to workers, and kill them and the leader",
     )
     workers_parser.set_defaults(prepare=_workers)
 
@@ -297,7 +299,9 @@ def _semantics(options: argparse.Namespace) -> tuple[str, Run]:
 
 def _workers(options: argparse.Namespace) -> tuple[str, Run]:
     plan = workers.Plan(times=options.times, nodes=options.nodes)
-    title = f"{plan.nodes} nodes, workers and the leader killed in {plan.times} rounds"
+    title = (
+        f"{plan.nodes} nodes, bad jobs, then workers and the leader killed in {plan.times} rounds"
+    )
     return title, lambda directory, say: workers.run(directory, plan, say=say)
 
 

@@ -4,7 +4,8 @@ All processes append to one file, so the journal's order is the order in which t
 value has the form `key-number`, and the numbers of a key increase in the order of the sends.
 """
 
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from attrs import frozen
 
@@ -17,6 +18,15 @@ class Step:
     pid: int
     value: str
     is_finish: bool
+
+
+@frozen(kw_only=True)
+class DeadLetter:
+    """A message in the dead-letter topic of a handler's consumer group."""
+
+    handler: str
+    value: str
+    reason: str
 
 
 def unhandled(journal: Sequence[Step], handler: str, acknowledged: Collection[str]) -> list[str]:
@@ -63,4 +73,34 @@ def abandoned(journal: Sequence[Step], graceful_pids: Collection[int]) -> list[s
         f"abandoned: process {pid} received SIGTERM, and {handler} did not finish {value}"
         for (pid, handler, value), count in in_progress.items()
         if count
+    ]
+
+
+def repeated(journal: Sequence[Step], handler: str) -> list[str]:
+    """Check that a handler whose processes all survived started each message only once."""
+    starts = Counter(s.value for s in journal if s.handler == handler and not s.is_finish)
+    return [
+        f"repeated: {handler} started {value} {count} times"
+        for value, count in starts.items()
+        if count > 1
+    ]
+
+
+def misjudged(letters: Iterable[DeadLetter], poison: Mapping[tuple[str, str], str]) -> list[str]:
+    """Check that each poison message, and no other, became a dead letter.
+
+    `poison` maps a handler and a value to a text that the reason must contain. A dead letter
+    may be repeated, because a worker can die before it acknowledges the original.
+    """
+    findings, missing = [], dict(poison)
+    for letter in letters:
+        expected = poison.get((letter.handler, letter.value))
+        missing.pop((letter.handler, letter.value), None)
+        subject = f"misjudged: {letter.value} became a dead letter of {letter.handler}"
+        if expected is None:
+            findings.append(f"{subject} although it is good")
+        elif expected not in letter.reason:
+            findings.append(f"{subject} with the reason {letter.reason!r} (expected {expected!r})")
+    return findings + [
+        f"misjudged: {value} never became a dead letter of {handler}" for handler, value in missing
     ]

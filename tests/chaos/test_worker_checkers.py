@@ -1,6 +1,14 @@
 """Tests that the checks of the `workers` scenario accept correct journals and find each fault."""
 
-from chaos.checkers.workers import Step, abandoned, overtaken, unhandled
+from chaos.checkers.workers import (
+    DeadLetter,
+    Step,
+    abandoned,
+    misjudged,
+    overtaken,
+    repeated,
+    unhandled,
+)
 
 
 def journal(text: str, handler: str = "h", pid: int = 1) -> list[Step]:
@@ -37,3 +45,21 @@ def test_only_a_killed_process_may_abandon_a_message():
     assert ["abandoned: process 1 received SIGTERM, and h did not finish a-2"] == abandoned(
         steps, {1}
     )
+
+
+def test_a_message_that_a_handler_starts_twice_is_repeated():
+    steps = journal("+a-1 +a-2 +a-1 =a-1 =a-1 =a-2") + journal("+a-2 =a-2", handler="other")
+
+    assert ["repeated: h started a-1 2 times"] == repeated(steps, "h")
+
+
+def test_only_poison_becomes_a_dead_letter_and_it_has_the_right_reason():
+    poison = {("h", value): "died" for value in ("right", "twice", "wrong", "missing")}
+    reasons = [("right", "it died"), ("twice", "died"), ("twice", "died"), ("wrong", ""), ("a", "")]
+    letters = [DeadLetter(handler="h", value=value, reason=reason) for value, reason in reasons]
+
+    assert [
+        "misjudged: wrong became a dead letter of h with the reason '' (expected 'died')",
+        "misjudged: a became a dead letter of h although it is good",
+        "misjudged: missing never became a dead letter of h",
+    ] == misjudged(letters, poison)
