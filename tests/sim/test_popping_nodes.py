@@ -22,7 +22,7 @@ def test_attempts_are_counted_exactly_despite_faults(seed: int) -> None:
 
 def forget_suspensions(monkeypatch: pytest.MonkeyPatch) -> None:
     change = Pops.change
-    monkeypatch.setattr(Pops, "change", lambda *args, suspended, **times: change(*args, **times))
+    monkeypatch.setattr(Pops, "change", lambda *args, reason, **times: change(*args, **times))
 
 
 def charge_all_messages(monkeypatch: pytest.MonkeyPatch) -> None:

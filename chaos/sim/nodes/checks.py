@@ -14,8 +14,8 @@
 - W12: The leader's time is close to the true time.
 
 `pop_clients` checks W13, `lite_checks` checks W14 to W16, and `transaction_clients` checks W17.
-`archive_checks`, `archive_run` and `archive_churn` list W18 to W25, `server_logs` checks W26, and
-`settling` checks W27.
+`archive_checks`, `archive_run` and `archive_churn` list W18 to W25, `server_logs` checks W26,
+`settling` checks W27, and `lease_clients` checks W28 to W31.
 
 With asynchronous flush, W5, W7 and W10 do not apply, and W4 permits the loss of the half second
 before a power failure. After a restore or a rescue, the new group's log replaces the old one.

@@ -51,6 +51,12 @@ class Feature(StrEnum):
     DRILL = "drill"
     DEAD_MEMBER = "dead-member"
     LOST_CHUNK = "lost-chunk"
+    # A failed message has moved to the timer wheel, or a deferred key has been refilled.
+    OUTAGE = "outage"
+    HOT_KEY = "hot-key"
+    # A consumer has received a suspect, or the leader has extended a silent consumer's lease.
+    POISON = "poison"
+    SILENCE = "silence"
 
 
 class Workload(StrEnum):
@@ -70,6 +76,9 @@ STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.VERDICTS, Wo
 LOSSES = frozenset({Feature.ASYNC_FLUSH, Feature.RESTORE, Feature.RESCUE})
 """The features with which acknowledged writes may be lost."""
 
+BAD_JOBS = (Feature.OUTAGE, Feature.HOT_KEY, Feature.POISON, Feature.SILENCE)
+"""The troubles of a work queue. They all need pop consumers."""
+
 _NOT_STRICT = LOSSES | {Feature.DRILL, Feature.DEAD_MEMBER, Feature.LOST_CHUNK}
 _NEED_TRIMMING = {Feature.RULES, Feature.BUCKET, Feature.DRILL, Feature.LOST_CHUNK}
 
@@ -77,6 +86,7 @@ DENSITIES = (0.25, 0.5, 0.75)
 """The probabilities from which a run chooses the one with which it uses each feature."""
 TRIMMING_PROBABILITY = 0.8  # Most other features interact with trimming.
 STRICT_PROBABILITY = 0.25
+BAD_JOB_PROBABILITY = 0.75
 
 
 @frozen
@@ -92,6 +102,10 @@ class Mix:
         features = {part for part in parts if isinstance(part, Feature)}
         if Feature.DRILL in features:
             features.add(Feature.BUCKET)
+        if features.intersection(BAD_JOBS):
+            features.add(Feature.POPS)
+        if Feature.HOT_KEY in features:
+            features.add(Feature.MESSAGE_GROUPS)
         if Workload.ARCHIVE in parts or features & _NEED_TRIMMING:
             features.add(Feature.TRIMMING)
         workloads = frozenset(part for part in parts if isinstance(part, Workload))
@@ -114,7 +128,9 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
-    features = {feature for feature in Feature if random.random() < density}
+    features = {
+        feature for feature in Feature if feature not in BAD_JOBS and random.random() < density
+    }
     if random.random() < TRIMMING_PROBABILITY:
         features.add(Feature.TRIMMING)
     else:
@@ -125,4 +141,6 @@ def draw_mix(random: Random) -> Mix:
         features -= _NOT_STRICT
     if Workload.SEQUENCES in workloads:  # It lets lite subscriptions lapse within seconds.
         features.discard(Feature.LITE_TOPICS)
+    if Feature.POPS in features:  # Otherwise, nearly every run would have pop consumers.
+        features.update(feature for feature in BAD_JOBS if random.random() < BAD_JOB_PROBABILITY)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

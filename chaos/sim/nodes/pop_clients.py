@@ -12,18 +12,19 @@ from collections.abc import Callable
 from random import Random
 
 import trio
-from attrs import define, evolve, field
+from attrs import define, field, frozen
 
 from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients, wait_for_level
 from chaos.sim.nodes.event_log import Violation
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
-from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.connection import Connection, Reply
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     AckMessage,
     ChangeInvisibleTime,
     Handle,
     PopMessage,
+    PopReply,
     parse_popped,
 )
 from dledger_py.remoting.wire import properties as props
@@ -33,6 +34,41 @@ from dledger_py.remoting.wire.message import Record, decode_records
 INVISIBLE_MS = 3_000
 REDELIVERY_DELAY_MS = 1_000  # Long enough for snapshots and restarts to occur in the meantime.
 ACCEPTED_CODES = (ResponseCode.SUCCESS, ResponseCode.POLLING_TIMEOUT)
+
+
+@frozen(kw_only=True)
+class Delivery:
+    """A popped message, with its failed attempts and the deaths of its consumers."""
+
+    name: str
+    attempts: int
+    deaths: int
+    group: str = field(repr=False)
+    handle: Handle = field(repr=Handle.encode)
+
+    def acknowledgement(self) -> AckMessage:
+        return AckMessage(
+            consumer_group=self.group,
+            topic=self.handle.real_topic(self.group, TOPIC),
+            queue_id=self.handle.queue_id,
+            extra_info=self.handle.encode(),
+            offset=self.handle.offset,
+        )
+
+    def change(
+        self, invisible_ms: int, *, suspend: bool = False, retry: bool | None = None
+    ) -> ChangeInvisibleTime:
+        ack = self.acknowledgement()
+        return ChangeInvisibleTime(
+            consumer_group=ack.consumer_group,
+            topic=ack.topic,
+            queue_id=ack.queue_id,
+            extra_info=ack.extra_info,
+            offset=ack.offset,
+            invisible_time=invisible_ms,
+            suspend=suspend,
+            retry=retry,
+        )
 
 
 @define(eq=False)
@@ -77,17 +113,9 @@ class PopClient:
         self._lost_pops += 1
         reply = await connection.call(request, accept=ACCEPTED_CODES)
         self._lost_pops -= 1
-        header = reply.header
-        locations = [
-            (queue, offset, count)
-            for queue in parse_popped(header).values()
-            for offset, count in zip(queue.offsets, queue.counts, strict=True)
-        ]
-        deliveries: list[tuple[str, Handle]] = []
-        for record, (queue, offset, count) in zip(
-            decode_records(reply.body), locations, strict=True
-        ):
-            name, attempts = _name_of(record), count + record.reconsume_times
+        deliveries = deliveries_of(reply, self.group)
+        for delivery in deliveries:
+            name, attempts = delivery.name, delivery.attempts
             attempts_max = self._failures[name] + self._lost_pops
             if attempts > attempts_max:
                 self.fail(
@@ -97,7 +125,47 @@ class PopClient:
                     )
                 )
             self._failures[name] += 1
-            handle = Handle(
+        await self._complete(connection, deliveries)
+        if not deliveries:
+            await trio.sleep(RETRY_DELAY_S)
+
+    async def _complete(self, connection: Connection, deliveries: list[Delivery]) -> None:
+        stopped_queues: set[int] = set()
+        for delivery in deliveries:
+            name, handle = delivery.name, delivery.handle
+            if self.ordered and handle.queue_id in stopped_queues:
+                # Once a message fails, the consumer skips the remaining messages.
+                self._failures[name] -= 1
+                await connection.call(delivery.change(REDELIVERY_DELAY_MS))
+                continue
+            outcome = self.random.choice(("ack", "ack", "fail", "suspend"))
+            if outcome == "ack":
+                await connection.call(delivery.acknowledgement())
+                continue
+            stopped_queues.add(handle.queue_id)
+            await connection.call(
+                delivery.change(REDELIVERY_DELAY_MS, suspend=outcome == "suspend")
+            )
+            if outcome == "suspend":
+                self._failures[name] -= 1
+                self.suspended += 1
+
+
+def deliveries_of(reply: Reply[PopReply], group: str) -> list[Delivery]:
+    """Return the messages in the response to a pop."""
+    header = reply.header
+    locations = [
+        (queue, offset, count)
+        for queue in parse_popped(header).values()
+        for offset, count in zip(queue.offsets, queue.counts, strict=True)
+    ]
+    return [
+        Delivery(
+            name=_name_of(record),
+            attempts=count + record.reconsume_times,
+            deaths=int(record.property(props.CONSUMER_DEATHS) or 0),
+            group=group,
+            handle=Handle(
                 first_offset=queue.first_offset,
                 pop_ms=header.pop_time,
                 invisible_ms=header.invisible_time,
@@ -106,44 +174,12 @@ class PopClient:
                 broker_name="sim",
                 queue_id=queue.queue_id,
                 offset=offset,
-            )
-            deliveries.append((name, handle))
-        await self._complete(connection, deliveries)
-        if not deliveries:
-            await trio.sleep(RETRY_DELAY_S)
-
-    async def _complete(self, connection: Connection, deliveries: list[tuple[str, Handle]]) -> None:
-        stopped_queues: set[int] = set()
-        for name, handle in deliveries:
-            ack = AckMessage(
-                consumer_group=self.group,
-                topic=handle.real_topic(self.group, TOPIC),
-                queue_id=handle.queue_id,
-                extra_info=handle.encode(),
-                offset=handle.offset,
-            )
-            change = ChangeInvisibleTime(
-                consumer_group=ack.consumer_group,
-                topic=ack.topic,
-                queue_id=ack.queue_id,
-                extra_info=ack.extra_info,
-                offset=ack.offset,
-                invisible_time=REDELIVERY_DELAY_MS,
-            )
-            if self.ordered and handle.queue_id in stopped_queues:
-                # Once a message fails, the consumer skips the remaining messages.
-                self._failures[name] -= 1
-                await connection.call(change)
-                continue
-            outcome = self.random.choice(("ack", "ack", "fail", "suspend"))
-            if outcome == "ack":
-                await connection.call(ack)
-                continue
-            stopped_queues.add(handle.queue_id)
-            await connection.call(evolve(change, suspend=outcome == "suspend"))
-            if outcome == "suspend":
-                self._failures[name] -= 1
-                self.suspended += 1
+            ),
+        )
+        for record, (queue, offset, count) in zip(
+            decode_records(reply.body), locations, strict=True
+        )
+    ]
 
 
 def _name_of(record: Record) -> str:

@@ -55,6 +55,8 @@ class Result:
     losses: int
     """The number of times that acknowledged writes were lost."""
     suspended: int
+    lease_checks: dict[str, int]
+    """How often the conditions of each invariant in `lease_clients` were met."""
     transactions: int
     """The number of transactions whose verdict was acknowledged."""
     leases: int
@@ -199,6 +201,7 @@ async def _run(
         deliveries=deliveries.count_due(applications.context.history()) if applications else 0,
         losses=len(world.checks.losses),
         suspended=sum(client.suspended for client in world.pop_clients),
+        lease_checks=dict(world.lease_clients.checked) if world.lease_clients else {},
         transactions=len(world.transaction_client.succeeded) if world.transaction_client else 0,
         leases=sum(1 for _ in history.of(Leased)),
         expirations=sum(event.key is not None for event in history.of(Discarded)),

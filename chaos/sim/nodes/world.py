@@ -21,7 +21,7 @@ from attrs import define, evolve, field
 from chaos.checkers.delivery_events import WritesLost
 from chaos.recorder import Recorder
 from chaos.sim.mutants.mutant import apply_patches
-from chaos.sim.nodes import scale
+from chaos.sim.nodes import bad_jobs, scale
 from chaos.sim.nodes.applications.context import Context
 from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.archive_run import ArchiveRun
@@ -31,6 +31,7 @@ from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.host import Machine
+from chaos.sim.nodes.lease_clients import LeaseClients
 from chaos.sim.nodes.lite_checks import LiteChecks
 from chaos.sim.nodes.members import (
     NAME_SERVER,
@@ -47,6 +48,7 @@ from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
+from chaos.sim.nodes.steadiness import Steadiness
 from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.settings.config import LedgerSettings
@@ -81,6 +83,7 @@ class World:
     """The number of faults of each kind."""
     applications: Applications | None = None
     pop_clients: list[PopClient] = field(factory=list)
+    lease_clients: LeaseClients | None = None
     transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
     members: dict[str, Member] = field(factory=dict)
@@ -200,7 +203,11 @@ class World:
     def patched(self) -> Iterator[LiteChecks]:
         """Scale the brokers down and observe them for the duration of the block."""
         lite_checks = LiteChecks(self.recorder, self.fail)
-        patches = scale.patches_of(self.mix, random_source(self.seed, "secrets"))
+        patches = (
+            *scale.patches_of(self.mix, random_source(self.seed, "secrets")),
+            *bad_jobs.limits_of(self.mix, random_source(self.seed, "limits")),
+            *bad_jobs.observers(self.mix, self.exercised),
+        )
         with ExitStack() as stack:
             stack.enter_context(apply_patches(patches))
             if Workload.SEQUENCES in self.mix:
@@ -225,6 +232,14 @@ class World:
             rng = random_source(self.seed, f"pops {ordered}")
             self.pop_clients.append(PopClient(clients, self.names, rng, ordered, self.fail))
             self.nursery.start_soon(self.pop_clients[-1].run)
+        if Workload.ATTEMPTS in self.mix:
+            self.lease_clients = LeaseClients(
+                machines=self.clients,
+                steadiness=Steadiness(self.leader),
+                random=random_source(self.seed, "leases"),
+                fail=self.fail,
+            )
+            self.nursery.start_soon(self.lease_clients.run)
         if Workload.VERDICTS in self.mix:
             rng = random_source(self.seed, "transactions")
             self.transaction_client = TransactionClient(self.clients[0], self.names, rng)

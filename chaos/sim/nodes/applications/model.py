@@ -115,6 +115,8 @@ class Group:
     name: str
     topic: Topic
     mode: Mode
+    has_retries_last: bool = False
+    """Whether retries lose their priority."""
 
     @property
     def separates_keys(self) -> bool:
@@ -129,6 +131,8 @@ class Group:
             attributes[f"+{names.LITE_PARENT}"] = self.topic.name
         if self.mode is Mode.KEYED_GRPC:
             attributes[f"+{names.ORDER_SCOPE}"] = "message_group"
+        if self.has_retries_last:
+            attributes[f"+{names.PRIORITY_RETRIES}"] = "last"
         return GroupConfig(
             group_name=self.name,
             consume_message_orderly=self.mode.is_ordered,
@@ -168,7 +172,17 @@ def draw_groups(mix: Mix, random: Random, topics: list[Topic]) -> list[Group]:
         for number in range(max(2, len(topics), len(modes)))
     ]
     pairs += [(topic, Mode.LITE) for topic in topics if topic.shape is Shape.LITE]
+    by_shape = {topic.shape: topic for topic in topics}
+    if Feature.HOT_KEY in mix:
+        pairs.append((by_shape[Shape.KEYED], Mode.KEYED_POP))
+    if Feature.OUTAGE in mix and Shape.PRIORITY in by_shape:
+        pairs.append((by_shape[Shape.PRIORITY], Mode.POP))
     return [
-        Group(name=f"{topic.name}-{mode.name.lower()}-{number}", topic=topic, mode=mode)
+        Group(
+            name=f"{topic.name}-{mode.name.lower()}-{number}",
+            topic=topic,
+            mode=mode,
+            has_retries_last=topic.shape is Shape.PRIORITY and random.random() < 0.25,
+        )
         for number, (topic, mode) in enumerate(pairs)
     ]

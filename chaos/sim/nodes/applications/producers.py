@@ -12,7 +12,7 @@ from attrs import define
 
 from chaos.checkers.delivery_events import Published
 from chaos.sim.nodes.applications.context import Context
-from chaos.sim.nodes.applications.model import LITE_NAMES, Shape, Topic
+from chaos.sim.nodes.applications.model import FAILING_KEY, LITE_NAMES, Shape, Topic
 from chaos.sim.nodes.applications.proxy import Proxy
 from chaos.sim.nodes.mix import Feature
 from dledger_py.client import Client, ClientError, CommitUncertain, NoQueue, Outgoing, SendRefused
@@ -24,6 +24,8 @@ DELAY_LEVEL = "3"  # 10 s
 ROLLBACK_PROBABILITY = 0.25
 MESSAGES_PER_KEY = 6
 """The number of sends after which a compacted topic stops overwriting its oldest key."""
+HOT_KEYS = ("key0", FAILING_KEY)
+BURST_SIZE = 8
 
 
 @define(eq=False)
@@ -59,6 +61,8 @@ class Producer:
             kinds += [feature for feature in optional if feature in self.context.mix]
         if self.proxy is not None and shape is Shape.PLAIN:
             kinds.append(Feature.GRPC)
+        if Feature.HOT_KEY in self.context.mix and shape is Shape.KEYED:
+            kinds.append(Feature.HOT_KEY)
         self._all_queues_at_s = trio.current_time() + random.choice((0.0, 8.0, 20.0))
         async with trio.open_nursery() as transactions:
             while self.context.is_producing:
@@ -67,6 +71,8 @@ class Producer:
                         transactions.start_soon(self._transact)
                     case Feature.BATCHES:
                         await self._send_batch()
+                    case Feature.HOT_KEY:
+                        await self._send_burst()
                     case Feature.GRPC:
                         await self._send_over_grpc()
                     case kind:
@@ -95,6 +101,13 @@ class Producer:
             receipts = await self.client.send_batch(
                 self.topic.name, batch, **self._destination(send.key)
             )
+            send.is_stored, send.queue_id = True, receipts[0].queue_id
+
+    async def _send_burst(self) -> None:
+        with self._sending(None, count=BURST_SIZE) as send:
+            send.key = self.random.choice(HOT_KEYS)
+            bodies = [f"{value}." for value in send.values]
+            receipts = await self.client.send_batch(self.topic.name, bodies, group=send.key)
             send.is_stored, send.queue_id = True, receipts[0].queue_id
 
     async def _transact(self) -> None:

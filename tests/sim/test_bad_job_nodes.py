@@ -1,0 +1,36 @@
+"""Tests the simulation of outages, hot keys, poison and silent consumers."""
+
+import pytest
+
+from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.nodes.mix import BAD_JOBS, Feature, Mix, Workload
+from chaos.sim.nodes.run import run
+from dledger_py.broker.pop import redelivered_copies
+from dledger_py.broker.state.pops import Checkpoint, PopQueue
+
+APPLICATIONS = Mix.of(Workload.APPLICATIONS, Feature.PRIORITIES, *BAD_JOBS)
+LEASES = Mix.of(Workload.ATTEMPTS, Workload.APPLICATIONS)
+SEED = 1
+
+
+PLANTED_BUGS = {
+    "W28": (redelivered_copies, "queue_for_time", lambda *_args: None),
+    "W29": (PopQueue, "extend", lambda *_args: None),
+    "W13": (Checkpoint, "interrupt", lambda *_args: None),
+    "W30": (redelivered_copies, "_number", lambda _text: None),
+    "W31": (redelivered_copies, "SUSPECTS", 0),
+}
+
+
+def test_applications_skip_nothing_despite_bad_jobs() -> None:
+    result = run(SEED, 3, 20.0, (), mix=APPLICATIONS)
+
+    assert not result.violation, result.event_log
+    assert set(BAD_JOBS) <= result.exercised
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("invariant", PLANTED_BUGS)
+def test_a_broken_promise_about_leases_is_caught(invariant: str) -> None:
+    with apply_patches((PLANTED_BUGS[invariant],)):
+        assert run(SEED, 3, 30.0, (), mix=LEASES).violation.startswith(invariant)
