@@ -77,12 +77,12 @@ MUTANTS = (
     _mutant("offsets are reused after a loss", 8, (machine, "leave_gaps", leave_no_gaps)),
     _mutant(
         "a copy of the group deletes the original's objects",
-        3260,
+        3269,
         (Claim, "keeps", lambda *_args: False),
     ),
     _mutant(
         "a copy of the group overwrites the original's objects",
-        879,
+        1112,
         (claims.Claims, "writer", writer_of_all_copies),
         (MemoryStore, "put", overwrite),
     ),
