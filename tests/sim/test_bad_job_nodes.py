@@ -6,6 +6,7 @@ from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes.mix import BAD_JOBS, Feature, Mix, Workload
 from chaos.sim.nodes.run import run
 from dledger_py.broker.pop import redelivered_copies
+from dledger_py.broker.pop.keyed_selection import KeyedSelection
 from dledger_py.broker.state.pops import Checkpoint, PopQueue
 
 APPLICATIONS = Mix.of(Workload.APPLICATIONS, Feature.PRIORITIES, *BAD_JOBS)
@@ -27,6 +28,13 @@ def test_applications_skip_nothing_despite_bad_jobs() -> None:
 
     assert not result.violation, result.event_log
     assert set(BAD_JOBS) <= result.exercised
+
+
+def test_a_failing_hot_key_that_blocks_the_other_keys_is_caught() -> None:
+    mix = Mix.of(Workload.APPLICATIONS, Feature.HOT_KEY, Feature.FAILING_KEY)
+
+    with apply_patches(((KeyedSelection, "_share", lambda *_args: float("inf")),)):
+        assert run(SEED, 3, 25.0, (), mix=mix).violation.startswith("skipped: AppKeyed")
 
 
 @pytest.mark.sampled(1)
