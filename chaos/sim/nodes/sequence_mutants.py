@@ -11,12 +11,12 @@ from chaos.sim.nodes.plan import Fault
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.pop.keyed_selection import KeyedSelection
 from dledger_py.broker.pop.lite_cleanup import LiteCleanup
+from dledger_py.broker.state import pop_rows
 from dledger_py.broker.state.commands.lite import ChangeLiteSubscription
 from dledger_py.broker.state.effects import Effect, IndexMessages
 from dledger_py.broker.state.lite_topics import LiteTopic, LiteTopics
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue
-from dledger_py.broker.state.pops import Pops
 from dledger_py.broker.store import rebuild
 
 original_deliver, original_find = OrderedMessage.deliver, KeyedSelection._find_free_keys
@@ -95,7 +95,7 @@ MUTANTS = (
     ),
     _mutant(
         "a snapshot forgets the keys",
-        (Pops, "key_rows", lambda _pops: []),
+        (pop_rows, "key_rows", lambda _pops: []),
         faults=RESTARTS,
         seconds=10.0,
     ),
