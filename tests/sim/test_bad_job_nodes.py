@@ -3,6 +3,7 @@
 import pytest
 
 from chaos.sim.mutants.mutant import apply_patches
+from chaos.sim.nodes.applications import run as applications
 from chaos.sim.nodes.mix import BAD_JOBS, Feature, Mix, Workload
 from chaos.sim.nodes.run import run
 from dledger_py.broker.pop import redelivered_copies
@@ -30,7 +31,8 @@ def test_applications_skip_nothing_despite_bad_jobs() -> None:
     assert set(BAD_JOBS) <= result.exercised
 
 
-def test_a_failing_hot_key_that_blocks_the_other_keys_is_caught() -> None:
+def test_a_failing_hot_key_that_blocks_the_other_keys_is_caught(monkeypatch) -> None:
+    monkeypatch.setattr(applications, "DRAIN_TIMEOUT_S", 15.0)
     mix = Mix.of(Workload.APPLICATIONS, Feature.HOT_KEY, Feature.FAILING_KEY)
 
     with apply_patches(((KeyedSelection, "_share", lambda *_args: float("inf")),)):
