@@ -11,7 +11,7 @@ from contextlib import suppress
 import trio
 from attrs import evolve
 
-from chaos.doubles.fault_injection import FaultyFiles
+from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from chaos.sim.nodes.archive_checks import folder_of
 from chaos.sim.nodes.members import Member, config_of, peer_address_of
 from chaos.sim.nodes.mix import Feature
@@ -85,7 +85,7 @@ async def _fill(world: World, copy: Member) -> None:
     topics = world.applications.administrator.topics if world.applications else []
     while not world.clients[0].stopped:
         await trio.sleep(COPY_SEND_INTERVAL_S)
-        with suppress(ClientError):
+        with suppress(ClientError, PowerCut):  # The run may end during a request.
             async with world.clients[0].dial(copy.name) as connection:
                 await connection.call(request, b"drill".ljust(4000, b"."))
                 world.exercised.add(Feature.DRILL)
