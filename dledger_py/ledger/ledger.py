@@ -690,17 +690,14 @@ class Ledger:
             raise FailStop(f"{self.config.node} cannot reach its peers: {error}") from error
         except FellBehind:
             # Raft has stopped, but this ledger still holds the lock on the data directory.
-            await self._host.run_in_thread(mark_for_replacement, self._files, config.data_dir)
+            await self._write_before_stopping(mark_for_replacement)
             raise
         except MemberRejected as error:
             if error.permanent:
-                message = str(error)
-                await self._host.run_in_thread(
-                    write_refusal_file, self._files, config.data_dir, message
-                )
+                await self._write_before_stopping(write_refusal_file, str(error))
             raise
         except Reopen:
-            await self._host.run_in_thread(remove_all_summaries, self._files, config.data_dir)
+            await self._write_before_stopping(remove_all_summaries)
             raise
         finally:
             self._pending_proposals.abandon()
@@ -713,6 +710,13 @@ class Ledger:
                     if self._parts is None or self._parts.writer.is_synced:
                         await self._losses.close()
                     await self._host.run_in_thread(recovered.close)
+
+    async def _write_before_stopping(self, write: Callable[..., object], *args: str) -> None:
+        """Prepare the data directory for the next start. **Raises** FailStop if that fails."""
+        try:
+            await self._host.run_in_thread(write, self._files, self.config.data_dir, *args)
+        except OSError as error:
+            raise FailStop(f"cannot write to {self.config.data_dir}: {error}") from error
 
     async def _open(self, inbox: Inbox[Never]) -> RecoveryResult | None:
         """Open the data directory. Return None if the ledger is stopped in the meantime."""

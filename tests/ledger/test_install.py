@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from itertools import count
 
 import pytest
@@ -130,6 +131,21 @@ async def test_member_that_fell_behind_installs_a_log_copy_and_rejoins(open_grou
         assert 60 == machine.restored
         others = others_than(group, name)
         assert 1 == len({group.members[other].ledger.log.first_index for other in others})
+
+
+async def test_member_that_cannot_record_that_it_fell_behind_stops(open_group, monkeypatch):
+    def fail(*_args):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    disks = TrimmableDisks()
+    async with open_group(3, files=disks, **SETTINGS) as group:
+        name = await left_behind(group, disks)
+        monkeypatch.setattr("dledger_py.ledger.ledger.mark_for_replacement", fail)
+
+        stop = await fall_behind(group, name)
+
+        assert "No space left on device" in str(stop)
+        assert not isinstance(stop, Reopen)
 
 
 async def test_new_member_of_a_trimmed_group_gets_a_log_copy_and_becomes_a_voter(open_group):
