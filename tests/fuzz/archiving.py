@@ -10,6 +10,7 @@ import pytest
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.store.chunk_runs import run_of
+from dledger_py.broker.store.message_reader import _count_leading
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import RECORD_OVERHEAD
 from dledger_py.storage.chunk_format import _sorted
@@ -30,7 +31,10 @@ def check(data: bytes) -> None:
         if len(data) >= RECORD_OVERHEAD:
             window = Window(POSITION, bytearray(data))
             both.agree(window.records, UNIT.pack(POSITION, len(data), 0), 7, raising=(Reopen,))
-        both.agree(columns_of, record_with(data))
+        record = record_with(data)
+        unit = UNIT.pack(POSITION, len(record), 0)
+        both.agree(_count_leading, bytearray(record), unit, range(1), "KEYS", {b"", b"a  b"})
+        both.agree(columns_of, record)
 
 
 def columns_of(record: bytes) -> tuple[list[int], list[int]]:

@@ -553,7 +553,7 @@ def test_an_ordered_acknowledgement_wakes_only_the_requests_for_its_queue(
     searched, check = set(), pop_selection.PopSelection.available_at_ms
 
     def recording_check(selection, query):
-        searched.add(query.key)
+        searched.add(query.group_queue)
         return check(selection, query)
 
     monkeypatch.setattr(pop_selection.PopSelection, "available_at_ms", recording_check)

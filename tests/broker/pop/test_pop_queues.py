@@ -25,7 +25,7 @@ def resize(harness: PopHarness, queues: int) -> None:
 
 
 def looked_at(harness: PopHarness, request: PopMessage) -> list[int]:
-    return sorted(query.key[2] for query in harness.pop_queues.queries(request, None))
+    return sorted(query.group_queue[2] for query in harness.pop_queues.queries(request, None))
 
 
 def test_a_pop_searches_only_queues_with_messages(harness) -> None:
@@ -65,7 +65,7 @@ def test_a_long_search_yields_to_other_requests_and_continues(harness, monkeypat
 
     def slow(choice, query, *limits):
         harness.ticks_ms += SEARCH_MS_MAX
-        searched.append(query.key[2])
+        searched.append(query.group_queue[2])
         return choose(choice, query, *limits)
 
     monkeypatch.setattr(PopSelection, "select", slow)

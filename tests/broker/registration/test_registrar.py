@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.registration import registrar
+from dledger_py.broker.state.timer_wheel import COMMON_LANE
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
@@ -131,7 +133,11 @@ async def test_topic_creation_completes_once_the_name_server_knows_the_topic(
     async with running(server), brokers(tmp_path, 1, namesrv=(server.address,)) as group:
         await group.start()
         member = await group.wait_leader()
-        await group.wait_until(lambda: member.broker.context.registrar.statistics().registered)
+        # Raising the feature level extends the timer topic. That registration must not be held.
+        context = member.broker.context
+        await group.wait_until(lambda: timer_lane(context.state, topic) != COMMON_LANE)
+        accepted = context.registrar._accepted_changes
+        await group.wait_until(lambda: context.registrar._changes in accepted.values())
         async with dial(member) as client, trio.open_nursery() as nursery:
 
             async def ask() -> None:
