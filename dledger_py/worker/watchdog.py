@@ -25,7 +25,7 @@ FREEZE_MARGIN_S: Final = 5.0
 _LIMIT_S_MAX: Final = 30 * 86_400.0
 """Longer limits are not enforced, because they would overflow the timer on Windows."""
 
-_STDERR: Final = 2  # The application may have replaced `sys.stderr` with an object that is no file.
+_STDERR: Final = 2  # The application may have replaced `sys.stderr` with a non-file object.
 
 
 @define(eq=False)
