@@ -5,6 +5,8 @@ Invariants:
 * At most one request is in flight to each broker group. Acknowledgements made in the meantime go
   into the next batch (request code 200151). The client never waits for a batch to fill. A single
   acknowledgement is sent as an ordinary request.
+* One task for each broker group sends the requests, because a task for each message would cost a
+  fifth of the consumer's CPU time.
 * Each caller receives the result of the request that carried its acknowledgement. The broker skips
   expired handles in a batch without reporting them, because the client could not act on the error.
 * If a broker does not support batches (before RocketMQ 5.1), the client falls back to one request
@@ -13,7 +15,7 @@ Invariants:
 """
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
 import anyio
@@ -23,6 +25,7 @@ from attrs import define, field
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import QueueRequester
+from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import (
     BATCH_BYTES_MAX,
@@ -64,7 +67,7 @@ class _PendingAck:
     queue: Queue
     handle: Handle
     lite_topic: str | None
-    is_complete: bool = False
+    on_result: Callable[[ClientError | None], None]
     error: ClientError | None = None
 
     @property
@@ -86,9 +89,8 @@ class _PendingAck:
 class _BrokerAcks:
     """The pending acknowledgements for one broker group."""
 
-    request_done: anyio.Event | None = None
-    """Set when the request in flight completes. A lock would release its waiters one at a time."""
     pending_acks: deque[_PendingAck] = field(factory=deque)
+    """A task is sending as long as this is not empty. The request in flight is at the front."""
     supports_batches: bool = True
 
 
@@ -97,32 +99,51 @@ class Acknowledger:
     """Sends one consumer group's acknowledgements to the brokers."""
 
     requester: QueueRequester
+    tasks: Starter
     group: str
     _brokers: dict[str, _BrokerAcks] = field(factory=dict, init=False)
+
+    def submit(
+        self,
+        queue: Queue,
+        handle: Handle,
+        lite_topic: str | None,
+        on_result: Callable[[ClientError | None], None],
+    ) -> None:
+        """Acknowledge the message identified by *queue* and *handle*, in the background.
+
+        *on_result* receives an error if the broker does not confirm within `REPORT_TIMEOUT_S`.
+        """
+        if (broker := self._brokers.get(queue.broker)) is None:
+            broker = self._brokers[queue.broker] = _BrokerAcks()
+        if not broker.pending_acks:
+            self.tasks.start_soon(self._send_pending, broker)
+        broker.pending_acks.append(_PendingAck(queue, handle, lite_topic, on_result))
 
     async def acknowledge(
         self, queue: Queue, handle: Handle, lite_topic: str | None = None
     ) -> None:
-        """Acknowledge the message identified by *queue* and *handle*, and wait for confirmation.
+        """Submit an acknowledgement and wait for its result. **Raises** its ClientError."""
+        results: list[ClientError | None] = []
+        done = anyio.Event()
 
-        **Raises** ClientError if the broker does not confirm within `REPORT_TIMEOUT_S`.
-        """
-        ack = _PendingAck(queue, handle, lite_topic)
-        broker = self._brokers.setdefault(queue.broker, _BrokerAcks())
-        broker.pending_acks.append(ack)
-        while not ack.is_complete:
-            if broker.request_done is not None:
-                await broker.request_done.wait()
-                continue
-            done = broker.request_done = anyio.Event()
-            try:
-                await anyio.lowlevel.checkpoint()  # Other runnable tasks can join the batch.
-                await self._send(broker, list(islice(broker.pending_acks, BATCH_MAX)))
-            finally:
-                broker.request_done = None
-                done.set()
-        if ack.error is not None:
-            raise ack.error
+        def on_result(error: ClientError | None) -> None:
+            results.append(error)
+            done.set()
+
+        self.submit(queue, handle, lite_topic, on_result)
+        await done.wait()
+        if results[0] is not None:
+            raise results[0]
+
+    async def _send_pending(self, broker: _BrokerAcks) -> None:
+        while broker.pending_acks:
+            await anyio.lowlevel.checkpoint()  # Other runnable tasks can join the batch.
+            batch = list(islice(broker.pending_acks, BATCH_MAX))
+            await self._send(broker, batch)
+            for ack in batch:
+                ack.on_result(ack.error)
+                broker.pending_acks.popleft()
 
     async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
         batchable_acks = [pending for pending in batch if pending.is_batchable]
@@ -133,9 +154,6 @@ class Acknowledger:
         async with anyio.create_task_group() as calls:
             for ack in individual_acks:
                 calls.start_soon(self._send_one, ack)
-        for ack in batch:
-            ack.is_complete = True
-            broker.pending_acks.popleft()
 
     async def _send_batch(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> bool:
         """Send *batch* in one request. Return False if the broker does not support batches."""

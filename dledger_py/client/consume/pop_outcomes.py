@@ -15,7 +15,7 @@ from functools import partial
 from typing import TypeVar
 
 import anyio
-from attrs import Factory, define, field
+from attrs import define, field
 
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.consume.pop_handles import PoppedMessage
@@ -50,14 +50,21 @@ class OutcomeReporter:
     """The number of reports that have not completed."""
     stalled: set[PoppedMessage] = field(factory=set, init=False)
     """The messages whose pending reports are stalled."""
-    _acknowledger: Acknowledger = field(
-        default=Factory(lambda self: Acknowledger(self.requester, self.group), takes_self=True),
-        init=False,
-    )
+    _acknowledger: Acknowledger = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._acknowledger = Acknowledger(self.requester, self.tasks, self.group)
 
     def acknowledge(self, popped: PoppedMessage) -> None:
-        """Report that a message was handled."""
-        self._start(popped, self._ack)
+        """Report that a message was handled. This needs a task only if something goes wrong."""
+        if popped.is_renewing:
+            self._start(popped, self._ack)
+            return
+        self.pending += 1
+        on_result = partial(self._on_ack_result, popped)
+        self._acknowledger.submit(
+            popped.message.queue, popped.handle, popped.order_key.lite_topic, on_result
+        )
 
     def retry(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         """Report a failed attempt. The message becomes visible after *after_s* seconds.
@@ -113,32 +120,49 @@ class OutcomeReporter:
                 error,
             )
         finally:
-            self.pending -= 1
-            popped.is_reported = True
             self.stalled.discard(popped)
-            self.on_reported()
+            self._finish(popped)
+
+    def _on_ack_result(self, popped: PoppedMessage, error: ClientError | None) -> None:
+        if error is None:
+            self._finish(popped)
+        else:
+            arguments = (self._ack_request(popped), error)
+            self.tasks.start_soon(self._report, popped, self._repeat_after, arguments)
+
+    def _finish(self, popped: PoppedMessage) -> None:
+        self.pending -= 1
+        popped.is_reported = True
+        self.on_reported()
 
     async def _repeat(self, popped: PoppedMessage, request: Callable[[], Awaitable[T]]) -> T:
         """Repeat one *request* of a report. Each call of it takes `REPORT_TIMEOUT_S` to fail."""
-        deadline = None
-        while True:
-            try:
-                return await request()
-            except ClientError as error:
-                now = anyio.current_time()
-                if deadline is None:
-                    deadline = now + self.invisible_s - REPORT_TIMEOUT_S
-                if now >= deadline or not retry.is_transient(error):
-                    raise
+        try:
+            return await request()
+        except ClientError as error:
+            return await self._repeat_after(popped, request, error)
+
+    async def _repeat_after(
+        self, popped: PoppedMessage, request: Callable[[], Awaitable[T]], error: ClientError
+    ) -> T:
+        """Continue to repeat a *request* whose first call has failed with *error*."""
+        deadline = anyio.current_time() + self.invisible_s - REPORT_TIMEOUT_S
+        while anyio.current_time() < deadline and retry.is_transient(error):
             self.stalled.add(popped)
             self.on_reported()
             await anyio.sleep(retry.SEND_BACK_OFF.pause_s(1, random.random()))
+            try:
+                return await request()
+            except ClientError as next_error:
+                error = next_error
+        raise error
 
     def _ack(self, popped: PoppedMessage) -> Awaitable[None]:
+        return self._repeat(popped, self._ack_request(popped))
+
+    def _ack_request(self, popped: PoppedMessage) -> Callable[[], Awaitable[None]]:
         queue, lite_topic = popped.message.queue, popped.order_key.lite_topic
-        return self._repeat(
-            popped, partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
-        )
+        return partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
 
     async def _retry(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         message = popped.message

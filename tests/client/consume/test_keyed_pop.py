@@ -130,8 +130,6 @@ async def test_distant_offsets_are_acknowledged_in_one_small_batch():
             if isinstance(request, AckMessages):
                 batches.append(decode_body(BatchAcks, body).acks)
 
-    acknowledger = Acknowledger(Requester(), "g")
-
     async def acknowledge(offset):
         handle = Handle(
             first_offset=7,
@@ -146,6 +144,7 @@ async def test_distant_offsets_are_acknowledged_in_one_small_batch():
         await acknowledger.acknowledge(Queue("t", "b", 0), handle)
 
     async with trio.open_nursery() as nursery:
+        acknowledger = Acknowledger(Requester(), nursery, "g")
         for offset in offsets:
             nursery.start_soon(acknowledge, offset)
     (rows,) = batches
