@@ -61,6 +61,7 @@ from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
+from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.router import ResponseWriter, Routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.wire.frame import Frame
@@ -108,6 +109,7 @@ class BrokerContext:
         self.store_host = store_host
         self.stopping = False  # Whether a graceful shutdown has started.
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
+        self.limits = ReachedLimits()
 
         # The replicated log and the state derived from it.
         self.state = state

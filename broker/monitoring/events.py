@@ -40,6 +40,7 @@ LEVELS: Final = {
     "consumer.stuck": logging.WARNING,
     "consumer.resumed": logging.INFO,
     "consumer.look_ahead_filled": logging.WARNING,
+    "limit.reached": logging.WARNING,
 }
 
 EVENTS_PER_KEY_MAX: Final = 100

@@ -21,6 +21,7 @@ from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
+from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
 from dledger_py.monitoring.samples import Samples
 from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 
@@ -59,6 +60,7 @@ class BrokerMonitor(SupervisedTask):
         self.group_events = GroupEvents(self.events)
         self.clock_events = ClockEvents(broker, self.events)
         self._archive = ArchiveMonitor(broker, self.events)
+        self._limit_events = LimitEvents(broker.limits)
         self._broker = broker
         self._deliveries = deliveries
         self._redelivery = redelivery
@@ -96,6 +98,7 @@ class BrokerMonitor(SupervisedTask):
                 self.events.counts[key],
                 key=key,
             )
+        collect_limits(out, broker.limits)
         if (ledger := self._ledger()) is None:
             return
         member_metrics.collect_consensus(out, broker, ledger)
@@ -152,6 +155,8 @@ class BrokerMonitor(SupervisedTask):
         self.clock_events.check()
         self._archive.check()
         self._check_certificates()
+        for limit, owner, text in self._limit_events.due(self._broker.monotonic_ms() / 1000):
+            self.events.report("limit.reached", owner, text, limit=limit)
         if (
             second
             % max(1, self._broker.config.metrics.consumer_stuck_s // SURVEYS_PER_STUCK_PERIOD)
