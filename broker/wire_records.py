@@ -10,6 +10,7 @@ from msgspec.json import encode as json_encode
 from dledger_py.broker.state.config_tables import DataVersion as TableVersion
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.topics import TOPICS_MAX, TopicConfig, Topics
+from dledger_py.limits import capacity
 from dledger_py.remoting.commands import groups as wire_groups
 from dledger_py.remoting.commands import topics as wire_topics
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -36,7 +37,7 @@ def topic_on_wire(topic: TopicConfig) -> wire_topics.TopicConfig:
     )
 
 
-@lru_cache(maxsize=TOPICS_MAX)
+@lru_cache(maxsize=capacity(TOPICS_MAX))
 def _topic_text(topic: TopicConfig) -> Raw:
     """Return a topic's settings as JSON.
 
@@ -44,6 +45,11 @@ def _topic_text(topic: TopicConfig) -> Raw:
     table is sent to name servers twice a minute and after each change.
     """
     return Raw(encode_body(topic_on_wire(topic)))
+
+
+def topic_table_bytes(topics: Topics) -> int:
+    """Return the size of the topics' entries in an encoded table."""
+    return sum(len(topic.name) + 4 + len(_topic_text(topic)) for topic in topics)
 
 
 def topic_table_on_wire(topics: Topics, term: int) -> wire_topics.TopicTable:

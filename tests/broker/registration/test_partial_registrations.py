@@ -6,14 +6,14 @@ They are used only if the name server supports them, and must produce the same r
 import pytest
 
 from dledger_py.admin import Admin
-from dledger_py.broker.registration import registrar
+from dledger_py.broker.registration import registrar, topic_updates
 from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.embedded import Options, open_cluster
-from dledger_py.remoting.commands.registrations import decode_registration
+from dledger_py.remoting.commands.registrations import decode_registration, encode_registration
 from dledger_py.remoting.commands.routing import RegisterBroker
 from dledger_py.remoting.commands.topics import DeleteTopic
-from dledger_py.remoting.wire.frame import encode_response
+from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, encode_response
 from tests.broker.registration.creating_requests import CREATING
 from tests.broker.running_brokers import brokers, dial
 from tests.client.fake_servers import FakeServer, running
@@ -83,3 +83,30 @@ async def test_a_topic_change_still_restores_a_wiped_write_permission():
 
         for topic in ("old", "new"):
             assert [6] == [queues.perm for queues in (await admin.topic_route(topic)).queue_datas]
+
+
+async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(monkeypatch):
+    monkeypatch.setattr(topic_updates, "TABLE_BYTES_MAX", 0)
+    monkeypatch.setattr(topic_updates, "PART_TOPICS", 3)
+    async with open_cluster() as cluster:
+        admin = Admin(cluster.address, PATIENCE_S)
+        for number in range(9):
+            await admin.update_topic(f"t{number}")
+        await admin.wipe_write_perm("broker-a")
+        await admin.update_topic("new")  # After a wipe, this causes a full registration.
+
+        for topic in ("new", *(f"t{number}" for number in range(9))):
+            assert [6] == [queues.perm for queues in (await admin.topic_route(topic)).queue_datas]
+
+
+def test_every_registration_of_a_full_table_with_long_names_fits_in_a_frame():
+    topics = Topics()
+    topics.put([TopicConfig(name=f"%RETRY%{number:0248}") for number in range(30_000)], 0)
+    updates, sent, is_complete = TopicUpdates(topics, period_s=30), set(), False
+    while not is_complete:
+        body = updates.next_body(1, 0)
+        assert len(encode_registration(body)) < FRAME_SIZE_MAX // 2
+        sent |= names_in(body)
+        is_complete = updates.responded(has_all_topics=False)
+
+    assert sent == set(topics.names())
