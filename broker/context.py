@@ -193,6 +193,7 @@ class BrokerContext:
             proposer=proposer,
             rates=self.rates,
             now_ms=now_ms,
+            limits=self.limits,
         )
         proposer.verdicts = self.half_messages
         # Producers do not wait for a verdict's response, so their next send must not overtake it.

@@ -27,6 +27,7 @@ from dledger_py.broker.state.effects import (
     GroupsChanged,
     IndexLiteMessages,
     IndexMessages,
+    LimitReached,
     LiteSubscriptionChanged,
     LossCovered,
     OffsetsReset,
@@ -140,6 +141,8 @@ class EffectPerformer:
                 broker.held_pops.polls.wake_topics((topic,))
             case DueTimeAdvanced(group, topic, queue_id):
                 self.redelivery.schedule((group, topic, queue_id))
+            case LimitReached(limit, owner) if broker.leadership.leads:
+                broker.limits.record(limit, owner)
 
 
 def _leaves_gaps(applied: Applied) -> bool:

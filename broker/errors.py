@@ -82,16 +82,30 @@ class DiskLow(Refused):
         )
 
 
+class ArchiveShareUsed(Refused):
+    """A topic has filled the archive's table."""
+
+    code = ResponseCode.SERVICE_NOT_AVAILABLE
+    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
+
+    def __init__(self, topic: str) -> None:
+        super().__init__(
+            f"topic {topic!r} has used up its share of the archive's table; nothing was stored, so "
+            "try again after shortening its retention rule"
+        )
+
+
 class TooManyHalfMessages(Refused):
     """Too many transactions are waiting for a commit or a rollback."""
 
     code = ResponseCode.SERVICE_NOT_AVAILABLE
     fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
 
-    def __init__(self, half_messages_max: int) -> None:
+    def __init__(self, topic: str, half_messages_max: int) -> None:
         super().__init__(
-            f"too many open transactions (the limit is {half_messages_max}); nothing was stored, "
-            "so try again when some have been committed or rolled back"
+            f"too many open transactions: topic {topic!r} has used up its share of the limit of "
+            f"{half_messages_max}; nothing was stored, so try again when some have been committed "
+            "or rolled back"
         )
 
 

@@ -28,11 +28,18 @@ class IndexedDict(dict[KeyT, ValueT]):
 
         A key that is not a tuple is compared as a whole, regardless of `position`.
         """
+        return list(self._index(position).get(part, ()))
+
+    def count_with(self, position: int, part: Hashable) -> int:
+        """Return the number of keys that `keys_with` would return."""
+        return len(self._index(position).get(part, ()))
+
+    def _index(self, position: int) -> dict[Hashable, dict[KeyT, None]]:
         if position not in self._indexes:
             index = self._indexes[position] = {}
             for key in self:
                 index.setdefault(_part(key, position), {})[key] = None
-        return list(self._indexes[position].get(part, ()))
+        return self._indexes[position]
 
     def remove_with(self, position: int, part: Hashable) -> list[KeyT]:
         """Remove and return the keys that `keys_with` would return."""

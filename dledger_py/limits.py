@@ -37,9 +37,14 @@ def capacity(limit: int) -> int:
     return limit + limit // 4
 
 
+def room(limit: int, *, total: int, used: int) -> int:
+    """Return how much an owner that holds `used` of a table's `total` may add, if positive."""
+    return max(limit - total, (capacity(limit) - total - used + 1) // 2)
+
+
 def has_room(limit: int, *, total: int, used: int, amount: int = 1) -> bool:
     """Check whether an owner that holds `used` of a table's `total` may add `amount`."""
-    return total + amount <= limit or used + amount <= capacity(limit) - total
+    return total + amount <= limit or amount <= room(limit, total=total, used=used)
 
 
 @define
@@ -57,6 +62,10 @@ class Usage(Generic[OwnerT]):
             self.by_owner[owner] = used
         else:
             self.by_owner.pop(owner, None)
+
+    def of(self, owner: OwnerT) -> int:
+        """Return how much an owner uses."""
+        return self.by_owner.get(owner, 0)
 
     def has_room(self, limit: int, owner: OwnerT, amount: int = 1) -> bool:
         """Check whether an owner may add `amount`."""

@@ -53,7 +53,7 @@ class BlockedGroupHandler:
             backlogs = [backlog for backlog in key_backlogs(queue) if backlog.delivered]
             count += len(backlogs)
             waiting += sum(backlog.waiting for backlog in backlogs)
-            full_queues += is_look_ahead_full(broker, queue, end)
+            full_queues += is_look_ahead_full(broker, request.consumer_group, queue, end)
             top += [
                 BlockedGroup(
                     topic=topic,

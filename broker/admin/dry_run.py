@@ -31,10 +31,9 @@ def dry_run_topics(state: Tables, puts: Sequence[PutTopic], pending_creations: i
             scratch.topics.restore(existing)
         with errors_prefixed_with("topic", put.name):
             _apply(scratch, put)
-    new_count = sum(put.name not in state.topics for put in puts)
-    _check_limit(
-        "topics", len(state.topics), new_count and new_count + pending_creations, TOPICS_MAX
-    )
+    new_names = [put.name for put in puts if put.name not in state.topics]
+    if pending_creations or state.team_without_room(topics=new_names):
+        _check_limit("topics", len(state.topics), len(new_names), pending_creations, TOPICS_MAX)
 
 
 def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: int) -> None:
@@ -48,10 +47,9 @@ def dry_run_groups(state: Tables, puts: Sequence[PutGroup], pending_creations: i
     for put in puts:
         with errors_prefixed_with("group", put.config.name):
             _apply(scratch, put)
-    new_count = sum(put.config.name not in state.groups for put in puts)
-    _check_limit(
-        "groups", len(state.groups), new_count and new_count + pending_creations, GROUPS_MAX
-    )
+    new_names = [put.config.name for put in puts if put.config.name not in state.groups]
+    if pending_creations or state.team_without_room(groups=new_names):
+        _check_limit("groups", len(state.groups), len(new_names), pending_creations, GROUPS_MAX)
 
 
 @contextmanager
@@ -71,9 +69,9 @@ def _apply(scratch: Tables, command: PutTopic | PutGroup) -> None:
         raise InvalidParameter(reply.detail)
 
 
-def _check_limit(kind: str, existing: int, new_count: int, limit: int) -> None:
-    if new_count and existing + new_count > limit:
+def _check_limit(kind: str, existing: int, count: int, pending: int, limit: int) -> None:
+    if count and existing + count + pending > limit:
         raise InvalidParameter(
-            f"creating at least {new_count} new {kind} would exceed the limit of {limit} "
+            f"creating at least {count + pending} new {kind} would exceed the limit of {limit} "
             f"({existing} already exist)"
         )

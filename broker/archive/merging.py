@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 
 from attrs import evolve
 
+from dledger_py.broker.state import archive as archive_table
 from dledger_py.broker.state.archive import Archive, Chunk, ChunkId, Span
 from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 
@@ -41,7 +42,7 @@ FULL: Final = Policy(2, 1.0, merges_pending=True)
 
 def choose_policy(archive: Archive, needed_rows: int) -> Policy:
     """Return the policy for a table in which the next trim needs this number of rows."""
-    if not archive.has_room(needed_rows):
+    if archive.rows + needed_rows > archive_table.ROWS_MAX:
         return FULL
     return CROWDED if archive.used_share >= CROWDED_SHARE else RELAXED
 

@@ -10,9 +10,10 @@ Source: docs/development/protocol/transactions-delays-pop.md; RecallMessageProce
 
 from typing import Any
 
-from attrs import define
+from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.delay.recall_shares import RecallShares
 from dledger_py.broker.delay.requested_delays import RecallHandle, decode_handle
 from dledger_py.broker.errors import IllegalOperation, TopicNotFound
 from dledger_py.broker.state import names
@@ -28,6 +29,7 @@ class RecallHandler:
     """Handles requests to recall a timed message (code 370)."""
 
     broker: BrokerContext
+    _shares: RecallShares = field(factory=RecallShares, init=False)
 
     @handles(RecallMessage)
     def recall(self, request: RecallMessage, context: RequestContext) -> DeferredResponse[Any]:
@@ -39,6 +41,12 @@ class RecallHandler:
             raise TopicNotFound(request.topic)
         handle = decode_handle(request.recall_handle)
         self._validate(handle, request.topic)
+        table = broker.state.moves.recall_hashes_by_minute
+        if not self._shares.take(table, handle.topic, handle.deliver_ms, broker.now_ms()):
+            broker.limits.record("recalls", f"topic {handle.topic}")
+            raise IllegalOperation(
+                f"too many recalls: topic {handle.topic!r} has used up its share of the table"
+            )
         deferred = context.deferred()
 
         def on_applied(_reply: Reply) -> None:

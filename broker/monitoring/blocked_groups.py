@@ -32,7 +32,7 @@ def key_backlogs(queue: PopQueue) -> Iterator[KeyBacklog]:
         yield KeyBacklog(offset, first.count, delivered, len(sequence.held) - delivered)
 
 
-def is_look_ahead_full(broker: BrokerContext, queue: PopQueue, end: int) -> bool:
+def is_look_ahead_full(broker: BrokerContext, group: str, queue: PopQueue, end: int) -> bool:
     """Check whether the queue has later messages that pops cannot reach."""
     has_later_messages = bool(queue.order.by_key) and queue.next_offset < end
-    return has_later_messages and admission_room(broker, queue.order) <= 0
+    return has_later_messages and admission_room(broker, group, queue.order) <= 0

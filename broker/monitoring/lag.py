@@ -216,7 +216,7 @@ class LagSurvey:
                 lag.blocked_groups += 1
                 lag.failing_groups += backlog.failed_attempts > 0
                 lag.waiting += backlog.waiting
-        lag.full_queues += is_look_ahead_full(self.broker, queue, end)
+        lag.full_queues += is_look_ahead_full(self.broker, lag.group, queue, end)
         self._queues_seen += len(queue.order.by_key) // KEYS_PER_QUEUE
 
     async def _measure_lite(self, group: str, parent: str) -> Lag:

@@ -183,6 +183,10 @@ class AckHandler:
                 if renewed_handle := self._renewed_handle(request, handle):
                     self._propose_change(request, renewed_handle, connection, deferred)
                 else:
+                    if outcome is Reason.TABLE_FULL:
+                        self.broker.limits.record(
+                            "pops_in_flight", f"group {request.consumer_group}"
+                        )
                     deferred.refuse(_change_error(outcome, request))
                 return
             if request.retry is False and not request.suspend:

@@ -39,9 +39,10 @@ from dledger_py.broker.state.feature_level import WORK_QUEUES
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState, Refill
 from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX, DeferringClaim, offsets_to_runs
 from dledger_py.broker.store.message_reader import MessageReader
+from dledger_py.limits import room
 
 KEYED_MESSAGES_TOTAL_MAX: Final = 100_000
-"""The number of admitted messages in all queues at which the look-ahead shrinks.
+"""The limit on admitted messages, which the groups share. Beyond it, the look-ahead shrinks.
 
 Each message takes about 300 bytes of memory, and a snapshot copies all of them in one step.
 """
@@ -55,9 +56,10 @@ KEY_SHARE: Final = 128
 """How many admitted messages a key may have. The share is one if half of the places are taken."""
 
 
-def admission_room(broker: BrokerContext, order: OrderedQueue) -> int:
+def admission_room(broker: BrokerContext, group: str, order: OrderedQueue) -> int:
     """Return how many more messages a queue may admit."""
-    total_room = KEYED_MESSAGES_TOTAL_MAX - broker.state.pops.keyed_messages
+    admitted = broker.state.pops.keyed_messages
+    total_room = room(KEYED_MESSAGES_TOTAL_MAX, total=admitted.total, used=admitted.of(group))
     held = order.places if order.deferred else len(order.held)
     return min(KEYED_MESSAGES_MAX - held, max(total_room, KEYED_MESSAGES_MIN - held))
 
@@ -175,7 +177,7 @@ class KeyedSelection:
         refills = chain(self._refills, *(claim.refills for claim in claims))
         pending = sum(len(claim.admitted) for claim in claims)
         pending += sum(len(refill.offsets) for refill in refills)
-        return admission_room(self.broker, self.order) - pending
+        return admission_room(self.broker, self.query.group_queue[0], self.order) - pending
 
     def _share(self, room: int) -> float:
         """Return how many admitted messages one key may have."""

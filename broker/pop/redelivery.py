@@ -46,7 +46,6 @@ from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (
     PERM_READ,
     PERM_WRITE,
-    TOPICS_MAX,
     TopicConfig,
     dead_letter_topic,
 )
@@ -309,10 +308,10 @@ class Redelivery(Scheduler[GroupQueue]):
         broker = self.broker
         for name in topics:
             config = broker.state.topics.get(name)
-            is_usable = (
-                len(broker.state.topics) < TOPICS_MAX if config is None else config.queues > 0
-            )
-            if not is_usable:
+            reached = broker.state.team_without_room(topics=[name]) if config is None else None
+            if reached is not None:
+                broker.limits.record(reached.limit, reached.owner)
+            if reached is not None or (config is not None and not config.queues):
                 log.warning("redelivery.no_queue", topic=name, group=group)
                 return False
         missing_topics = tuple(

@@ -88,9 +88,12 @@ class PopSelection:
         """
         broker = self.broker
         queue = broker.state.pops.get(query.group_queue)
-        if broker.state.pops.count >= pops.CHECKPOINTS_MAX or (
-            queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX
-        ):
+        group = query.group_queue[0]
+        if not broker.state.pops.has_room(group, broker.state.feature_level):
+            broker.limits.record("pops_in_flight", f"group {group}")
+            raise InFlightLimitReached
+        if queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX:
+            broker.limits.record("messages_in_flight_per_queue", f"group {group}")
             raise InFlightLimitReached
         limit = min(limit, pops.IN_FLIGHT_MAX - (queue.in_flight if queue is not None else 0))
         if queue is not None and query.ordered and queue.checkpoints:
@@ -157,7 +160,10 @@ class PopSelection:
             until_ms = self.blocked_until_ms(query)
             if until_ms <= broker.now_ms():
                 return 0
-            if not self._is_keyed(query, queue) or admission_room(broker, queue.order) <= 0:
+            if (
+                not self._is_keyed(query, queue)
+                or admission_room(broker, query.group_queue[0], queue.order) <= 0
+            ):
                 return until_ms
         return until_ms if self._next_offset(query) == self._end_offset(query) else 0
 

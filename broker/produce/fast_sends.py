@@ -183,6 +183,7 @@ class FastSends:
             return 0, 0
         if (
             self._settings.config is not self._config
+            or self.broker.state.archive.is_over_limit  # `_add_topic` must check every topic.
             or self._topic_configs.by_name is not self._rules.configs  # A snapshot replaces it.
         ):
             self._reload_settings()
@@ -253,6 +254,7 @@ class FastSends:
             or config.filter_type != "SINGLE_TAG"
             or not names.producers_may_send(name)
             or is_compacted(config)
+            or self.broker.state.archive.exceeds_share(name)
             or names.is_retry_topic(name)
             or names.is_dead_letter_topic(name)
             or len(name.encode()) > TOPIC_SIZE_V1_MAX

@@ -228,7 +228,7 @@ class MessageEncoder:
         if topic.attributes and is_compacted(topic):
             check_key(topic, properties, self.broker.state.feature_level)
         is_retry = is_retry or (reconsume_times > 0 and parse_delay_level(properties) > 0)
-        is_half = self._is_half(sys_flag, properties, is_retry=is_retry)
+        is_half = self._is_half(topic, sys_flag, properties, is_retry=is_retry)
         delay = None
         if not DELAY_PROPERTIES.isdisjoint(properties):
             lane = timer_lane(self.broker.state, name)
@@ -298,7 +298,9 @@ class MessageEncoder:
         )  # Dropping the delay is better than losing the retry.
         return None if encoded_properties is None else (Content(encoded_properties, body), None)
 
-    def _is_half(self, sys_flag: int, properties: dict[str, str], *, is_retry: bool) -> bool:
+    def _is_half(
+        self, topic: TopicConfig, sys_flag: int, properties: dict[str, str], *, is_retry: bool
+    ) -> bool:
         """Check whether the message should be stored as a half message.
 
         **Raises** `IllegalMessage` if its transaction fields are invalid, or `TooManyHalfMessages`
@@ -306,7 +308,7 @@ class MessageEncoder:
         """
         is_half = half_records.is_half(properties, is_retry=is_retry)
         if is_half:
-            self.broker.half_messages.admit()
+            self.broker.half_messages.admit(topic.name)
         elif sys_flag & records.TRANSACTION_MASK and not is_retry:
             raise IllegalMessage(
                 "sysFlag marks the message as transactional, but property "

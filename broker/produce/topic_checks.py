@@ -14,6 +14,7 @@ from attrs import define, field, frozen
 from dledger_py.access.permissions import LOOK_UP, on_topic
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
+    ArchiveShareUsed,
     GroupNotFound,
     InvalidParameter,
     NotPermitted,
@@ -72,6 +73,9 @@ class TopicChecks:
         if names.is_retry_topic(name):
             return self._retry_target(request, context)
         topic = broker.state.topics.get(name) or self._pending_topics.get(name)
+        if broker.state.archive.exceeds_share(name):
+            broker.limits.record("archive_rows", f"topic {name}")
+            raise ArchiveShareUsed(name)
         if topic is not None:
             return SendTarget(topic, self._writable_queue(topic, request.queue_id))
         topic = self._topic_from_template(request)

@@ -192,7 +192,8 @@ class Retention(SupervisedTask):
             self._checked, has_work = trio.Event(), bool(table.chunks)
             while has_work and self.broker.leadership.leads:
                 has_work = await rewriter.run()
-                if rewriter.needed_rows and table.has_room(rewriter.needed_rows):
+                level = self.broker.state.feature_level
+                if rewriter.needed_rows and table.has_room(rewriter.needed_rows, level):
                     rewriter.needed_rows = 0
                     self.check_soon()
 

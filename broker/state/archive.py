@@ -20,14 +20,19 @@ from typing import Final, NamedTuple
 from attrs import define, field, frozen
 
 from dledger_py.broker.state.cbor import Primitives, converter
+from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.rule_changes import RuleChanges
+from dledger_py.limits import has_room
 from dledger_py.storage.chunk_format import ChunkId as ChunkId
 from dledger_py.storage.chunk_format import ChunkSummary
 
 ROWS_MAX: Final = 1_000_000
-"""The maximum number of rows, counting one per chunk and one per span. docs/operations/sizing.md
-translates it into bytes. The limit affects the results of commands, so raising it requires a new
-feature level.
+"""The limit on rows, counting one per chunk and one per span. docs/operations/sizing.md translates
+it into bytes. The limit affects the results of commands, so raising it requires a new feature
+level.
+
+Archiving cannot refuse a topic's messages, so any topic may use the table's reserve. The leader
+instead refuses sends to the topics that exceed their share.
 """
 
 WARNING_SHARE: Final = 0.7
@@ -187,9 +192,21 @@ class Archive:
         """The share of the table's rows that are in use."""
         return self.rows / ROWS_MAX
 
-    def has_room(self, added_rows: int) -> bool:
+    @property
+    def is_over_limit(self) -> bool:
+        """Whether the table is using its reserve."""
+        return self.rows > ROWS_MAX
+
+    def has_room(self, added_rows: int, level: FeatureLevel) -> bool:
         """Check whether the table can grow by this number of rows. It can always shrink."""
-        return added_rows <= max(0, ROWS_MAX - self.rows)
+        return added_rows <= max(0, level.capacity(ROWS_MAX) - self.rows)
+
+    def exceeds_share(self, topic: str) -> bool:
+        """Check whether the table is over its limit, and this topic is a cause."""
+        if self.rows <= ROWS_MAX or (chunks := self._topics.get(topic)) is None:
+            return False
+        used = len(chunks.by_position) + sum(map(len, chunks.by_queue.values()))
+        return not has_room(ROWS_MAX, total=self.rows, used=used)
 
     def topics(self) -> KeysView[str]:
         """Return the topics that have chunks. Do not keep the result across an await."""

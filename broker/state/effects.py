@@ -181,6 +181,15 @@ class QueueFreed:
     queue_id: int
 
 
+@frozen
+class LimitReached:
+    """The command was declined, in whole or in part, because its owner's share is used up."""
+
+    audience: ClassVar[Audience] = Audience.LEADER
+    limit: str
+    owner: str
+
+
 Effect = (
     IndexMessages
     | IndexLiteMessages
@@ -199,4 +208,5 @@ Effect = (
     | OffsetsReset
     | DueTimeAdvanced
     | QueueFreed
+    | LimitReached
 )

@@ -23,6 +23,8 @@ from typing import Final
 
 from attrs import define
 
+from dledger_py import limits
+
 FIRST: Final = 1
 
 LIFECYCLES: Final = 2
@@ -81,6 +83,9 @@ TIMER_LANES: Final = 7
 WORK_QUEUES: Final = 7
 """Pops record failures and deaths, defer long message groups, and have several retry queues."""
 
+FAIR_SHARES: Final = 7
+"""A full table has a reserve for the owners that did not fill it (see `dledger_py.limits`)."""
+
 HIGHEST: Final = 7
 """The highest level that this build supports."""
 
@@ -94,3 +99,15 @@ class FeatureLevel:
     def has(self, level: int) -> bool:
         """Check whether the rules of this level apply."""
         return self.number >= level
+
+    def has_room(self, limit: int, *, total: int, used: int, amount: int = 1) -> bool:
+        """Check whether an owner that holds `used` of a table's `total` rows may add `amount`."""
+        if total + amount <= limit:
+            return True
+        return self.has(FAIR_SHARES) and limits.has_room(
+            limit, total=total, used=used, amount=amount
+        )
+
+    def capacity(self, limit: int) -> int:
+        """Return the size that a table with this limit never exceeds."""
+        return limits.capacity(limit) if self.has(FAIR_SHARES) else limit

@@ -15,9 +15,10 @@ from typing import Final, NamedTuple
 from attrs import define, field
 
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.limits import Usage
 
 SUBSCRIPTIONS_MAX: Final = 100_000
-"""The maximum number of (client, lite topic) pairs, as in RocketMQ."""
+"""The limit on (client, lite topic) pairs, as in RocketMQ. The consumer groups share it."""
 
 CLIENT_SUBSCRIPTIONS_MAX: Final = 20_000
 """The maximum number of lite topics per client, whatever its group's quota is. A client sends all
@@ -50,10 +51,15 @@ class SubscriptionRow(NamedTuple):
 class LiteSubscriptions:
     """The subscriptions of all clients."""
 
-    count: int = 0
-    """The number of (client, lite topic) pairs."""
+    pairs: Usage[str] = field(factory=Usage)
+    """The number of (client, lite topic) pairs, by consumer group."""
     by_client: dict[LiteClient, Subscription] = field(factory=dict)
     _by_topic: dict[tuple[str, str], dict[LiteClient, None]] = field(factory=dict, eq=False)
+
+    @property
+    def count(self) -> int:
+        """The total number of pairs."""
+        return self.pairs.total
 
     def names(self, client: LiteClient, parent: str) -> frozenset[str]:
         """Return the lite topics of this parent that the client subscribes to."""
@@ -85,10 +91,10 @@ class LiteSubscriptions:
                 self._by_topic[previous.parent, name].pop(client)
                 if not self._by_topic[previous.parent, name]:
                     del self._by_topic[previous.parent, name]
-            self.count -= len(previous.names)
+            self.pairs.add(client[0], -len(previous.names))
         for name in names - kept_names:
             self._by_topic.setdefault((parent, name), {})[client] = None
-        self.count += len(names)
+        self.pairs.add(client[0], len(names))
         if names:
             self.by_client[client] = subscription
         else:

@@ -16,6 +16,7 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.feature_level import FeatureLevel
 
 Queue = tuple[str, int]
 """(topic, queue id)."""
@@ -23,7 +24,7 @@ Queue = tuple[str, int]
 LEASE_MS: Final = 60_000
 
 LOCKS_MAX: Final = 100_000
-"""The maximum number of locks across all groups. Further lock requests are denied, so that clients
+"""The limit on locks, which the groups share. Further lock requests are denied, so that clients
 cannot exhaust memory by inventing group names. The limit affects the results of commands, so
 raising it requires a coordinated upgrade.
 """
@@ -49,8 +50,13 @@ class Locks:
         """Check whether any consumer in the group currently owns a queue."""
         return any(_is_valid(lock, now_ms) for lock in self._groups.get(group, {}).values())
 
+    def has_room(self, group: str, level: FeatureLevel) -> bool:
+        """Check whether the group may lock another queue."""
+        used = len(self._groups.get(group, ()))
+        return level.has_room(LOCKS_MAX, total=len(self._keys), used=used)
+
     def acquire(
-        self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int
+        self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int, level: FeatureLevel
     ) -> tuple[Queue, ...]:
         """Lock the queues that have no other owner, and return the queues that were locked."""
         self._sweep(group, stamped_ms)
@@ -59,7 +65,7 @@ class Locks:
         for queue in dict.fromkeys(queues):
             lock = locks.get(queue)
             if lock is None:
-                if len(self._keys) >= LOCKS_MAX:
+                if not self.has_room(group, level):
                     continue
                 locks[queue] = QueueLock(owner, stamped_ms)
                 self._keys[group, *queue] = None

@@ -22,6 +22,7 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.errors import MalformedCommand
+from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.recalls import MINUTE_MS, Recalls
 
 RECALLS_MAX: Final = 100_000
@@ -150,7 +151,9 @@ class Moves:
         if len(joined) > 1:
             self._moved_ahead[queue] = joined[1:]
 
-    def recall(self, topic: str, unique_id: str, deliver_ms: int) -> str | None:
+    def recall(
+        self, topic: str, unique_id: str, deliver_ms: int, level: FeatureLevel
+    ) -> str | None:
         """Recall a message.
 
         Return an error string if the message may already have been delivered, or if the table is
@@ -159,7 +162,7 @@ class Moves:
         if deliver_ms <= self.delivered_up_to_ms:
             return f"messages scheduled for {deliver_ms} have already been delivered"
         error = self.recall_hashes_by_minute.add(
-            topic, unique_id, deliver_ms, self.recalls_count + 1
+            topic, unique_id, deliver_ms, self.recalls_count + 1, level
         )
         self.recalls_count += error is None
         return error
@@ -167,7 +170,9 @@ class Moves:
     def compact_recalls(self) -> None:
         """Convert the recalls of feature level 1 to the compact form, which uses 8 bytes each."""
         for (topic, unique_id, deliver_ms), recall in self._recalls.items():
-            self.recall_hashes_by_minute.add(topic, unique_id, deliver_ms, recall.number)
+            self.recall_hashes_by_minute.add(
+                topic, unique_id, deliver_ms, recall.number, FeatureLevel()
+            )
         self._recalls.clear()
 
     def topic_deleted(self) -> None:

@@ -45,8 +45,10 @@ from typing import Final
 from attrs import define, field, frozen
 
 from dledger_py.broker.indexed_dict import IndexedDict
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, FeatureLevel
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue, Refill
 from dledger_py.broker.state.replies import Reason
+from dledger_py.limits import Usage
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
 IN_FLIGHT_MAX: Final = 10_000
@@ -55,7 +57,7 @@ IN_FLIGHT_MAX: Final = 10_000
 """
 
 CHECKPOINTS_MAX: Final = 100_000
-"""The maximum number of checkpoints across all groups. This limit and `IN_FLIGHT_MAX` affect the
+"""The limit on checkpoints, which the groups share. This limit and `IN_FLIGHT_MAX` affect the
 results of commands, so raising either requires a coordinated upgrade.
 """
 
@@ -218,6 +220,11 @@ class PopQueue:
     # Both heaps are derived from the checkpoints, and may contain stale entries.
 
     @property
+    def rows(self) -> int:
+        """This queue's share of `Pops.rows`."""
+        return len(self.checkpoints) + self.order.is_active
+
+    @property
     def progress(self) -> int:
         """The first offset that is in flight, or `next_offset` if there is none."""
         lowest = self.order.first_offset(self.next_offset)
@@ -343,15 +350,25 @@ class PopQueue:
 class Pops:
     """The in-flight messages of every consumer group and queue."""
 
-    count: int = 0
-    """The number of checkpoints plus the number of queues that are consumed in order. Readers can
-    skip the table while this is 0.
-    """
-    keyed_messages: int = 0
-    """The number of unacknowledged messages that keyed pops have admitted."""
+    rows: Usage[str] = field(factory=Usage)
+    """The number of checkpoints plus the number of queues that are consumed in order, by group."""
+    keyed_messages: Usage[str] = field(factory=Usage)
+    """The number of unacknowledged messages that keyed pops have admitted, by group."""
     _queues: IndexedDict[GroupQueue, PopQueue] = field(factory=IndexedDict)
     _lite_attempts: dict[str, set[GroupQueue]] = field(factory=dict, eq=False)
     """The lite topics in `_queues`, keyed by the attempt id of their latest pop."""
+
+    @property
+    def count(self) -> int:
+        """The total number of rows."""
+        return self.rows.total
+
+    def has_room(self, group: str, level: FeatureLevel) -> bool:
+        """Check whether the group's share of `CHECKPOINTS_MAX` allows another row."""
+        rows = self.rows
+        return rows.total < CHECKPOINTS_MAX or level.has_room(
+            CHECKPOINTS_MAX, total=rows.total, used=rows.of(group)
+        )
 
     def get(self, group_queue: GroupQueue) -> PopQueue | None:
         """Return the state of a queue, or None if the group has no messages in flight from it."""
@@ -370,12 +387,18 @@ class Pops:
         return sorted(self._lite_attempts.get(attempt_id, ()))
 
     def pop(
-        self, group_queue: GroupQueue, claim: Claim, *, stamped_ms: int, invisible_ms: int
+        self,
+        group_queue: GroupQueue,
+        claim: Claim,
+        level: FeatureLevel,
+        *,
+        stamped_ms: int,
+        invisible_ms: int,
     ) -> Reason | tuple[int, ...]:
         """Put a validated claim's messages in flight, or return the reason for declining it."""
         queue = self._queues.get(group_queue)
         count = count_offsets(claim.runs)
-        if count and self.count >= CHECKPOINTS_MAX:
+        if count and not self.has_room(group_queue[0], level):
             return Reason.TABLE_FULL
         if queue is not None:
             if queue.in_flight + count > IN_FLIGHT_MAX:
@@ -389,23 +412,23 @@ class Pops:
             offsets = runs_to_offsets(claim.runs)
             checkpoint = Checkpoint(offsets, (1 << count) - 1, stamped_ms + invisible_ms)
             queue.add((offsets[0], stamped_ms), checkpoint)
-            self.count += 1
+            self.rows.add(group_queue[0], 1)
         return ()
 
     def pop_in_order(
         self,
         group_queue: GroupQueue,
         claim: Claim,
+        level: FeatureLevel,
         *,
         stamped_ms: int,
         invisible_ms: int,
         attempt_id: str,
-        exact_attempts: bool,
     ) -> Reason | tuple[int, ...]:
         """Pop messages in order, and return the number of failed attempts for each message.
 
-        If the claim is declined, return the reason. If `exact_attempts` is false (feature levels 1
-        and 2), every earlier pop of a message counts as an attempt.
+        If the claim is declined, return the reason. At feature levels 1 and 2, every earlier pop of
+        a message counts as an attempt.
         """
         queue = self._queues.get(group_queue)
         offsets = runs_to_offsets(claim.runs)
@@ -413,14 +436,14 @@ class Pops:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
         if not offsets:
             return ()
-        if self.count >= CHECKPOINTS_MAX:
+        if not self.has_room(group_queue[0], level):
             return Reason.TABLE_FULL
         if queue is None:
             queue = self._queues[group_queue] = PopQueue(claim.next_offset)
-            self.count += 1
+            self.rows.add(group_queue[0], 1)
         messages = queue.order.held
         if queue.order.is_active:
-            is_retry = queue.order.is_retry(attempt_id)
+            is_retry, exact_attempts = queue.order.is_retry(attempt_id), level.has(EXACT_ATTEMPTS)
             if not is_retry and not self._may_take_over(queue, offsets, stamped_ms):
                 return Reason.OUTDATED
             if not messages.keys() >= set(offsets):
@@ -447,6 +470,7 @@ class Pops:
         self,
         group_queue: GroupQueue,
         claim: KeyedClaim,
+        level: FeatureLevel,
         *,
         stamped_ms: int,
         invisible_ms: int,
@@ -472,7 +496,7 @@ class Pops:
             return Reason.TABLE_FULL
         was_active = order.is_active
         if (added or passed) and not was_active:
-            if self.count >= CHECKPOINTS_MAX:
+            if not self.has_room(group_queue[0], level):
                 return Reason.TABLE_FULL
             self._queues[group_queue] = queue
         if refills:
@@ -481,7 +505,7 @@ class Pops:
             order.admit(offset, key)
         for offset, key in passed:
             order.deferred.setdefault(key, offset)
-        self.count += order.is_active - was_active
+        self.rows.add(group_queue[0], order.is_active - was_active)
         queue.in_flight += len(added)
         queue.next_offset = claim.next_offset
         return order.pop_keyed(
@@ -499,7 +523,8 @@ class Pops:
             message = held.get(offset)
             if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
                 queue.order.remove(offset)
-                self.count -= not held and not queue.order.deferred
+                if not held and not queue.order.deferred:
+                    self.rows.add(group_queue[0], -1)
                 acked += 1
             elif checkpoint is not None and (bit := checkpoint.bit(offset)):
                 checkpoint.pending ^= bit
@@ -507,7 +532,7 @@ class Pops:
         queue.in_flight -= acked
         if checkpoint is not None and not checkpoint.pending:
             queue.delete(handle)
-            self.count -= 1
+            self.rows.add(group_queue[0], -1)
         return acked
 
     def change(
@@ -518,6 +543,7 @@ class Pops:
         *,
         stamped_ms: int,
         invisible_ms: int,
+        level: FeatureLevel,
         reason: Change = Change.UNSPECIFIED,
     ) -> Reason | int:
         """Give an in-flight message a new invisible time, measured from `stamped_ms`.
@@ -538,7 +564,7 @@ class Pops:
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
             return Reason.NOT_PENDING
         needs_split = checkpoint.pending.bit_count() > 1
-        if needs_split and self.count >= CHECKPOINTS_MAX:
+        if needs_split and not self.has_room(group_queue[0], level):
             return Reason.TABLE_FULL
         queue.remove(handle, offset)
         pop_ms = max(stamped_ms, handle[1] + 1)  # A new leader's clock may be behind.
@@ -552,7 +578,7 @@ class Pops:
         queue.add((offset, pop_ms), new_checkpoint)
         if failed:
             queue.failed.add((offset, pop_ms))
-        self.count += needs_split
+        self.rows.add(group_queue[0], needs_split)
         return pop_ms
 
     def redelivered(self, group_queue: GroupQueue, handle: Handle, bits: int) -> None:
@@ -563,7 +589,7 @@ class Pops:
         queue.in_flight -= bits.bit_count()
         if not checkpoint.pending:
             queue.delete(handle)
-            self.count -= 1
+            self.rows.add(group_queue[0], -1)
 
     def complete(self, group_queue: GroupQueue) -> int | None:
         """Complete a change to a queue, and remove the queue if it has no messages in flight.
@@ -573,24 +599,25 @@ class Pops:
         queue = self._queues.get(group_queue)
         if queue is None:
             return None
-        self.recount_keyed(queue)
+        self.recount_keyed(group_queue[0], queue)
         if not queue.checkpoints and not queue.order.is_active:
             del self._queues[group_queue]
             self._unindex_attempt(group_queue, queue)
         return queue.progress
 
-    def recount_keyed(self, queue: PopQueue) -> None:
+    def recount_keyed(self, group: str, queue: PopQueue) -> None:
         """Update `keyed_messages` after a change to a queue."""
         keyed = len(queue.order.held) if queue.order.by_key else 0
-        self.keyed_messages += keyed - queue.counted_keyed
-        queue.counted_keyed = keyed
+        if keyed != queue.counted_keyed:
+            self.keyed_messages.add(group, keyed - queue.counted_keyed)
+            queue.counted_keyed = keyed
 
     def drop(self, group_queue: GroupQueue) -> None:
         """Remove all of a queue's in-flight messages. This invalidates their handles."""
         queue = self._queues.pop(group_queue, None)
         if queue is not None:
-            self.count -= len(queue.checkpoints) + queue.order.is_active
-            self.keyed_messages -= queue.counted_keyed
+            self.rows.add(group_queue[0], -queue.rows)
+            self.keyed_messages.add(group_queue[0], -queue.counted_keyed)
             self._unindex_attempt(group_queue, queue)
 
     def _index_attempt(self, group_queue: GroupQueue, queue: PopQueue) -> None:
@@ -626,7 +653,7 @@ class Pops:
         `excuses` applies `OrderedQueue.excuse_successors`, which older feature levels lack.
         """
         queue = self._queues[group_queue]
-        self.count -= len(queue.checkpoints) + queue.order.is_active
+        self.rows.add(group_queue[0], -queue.rows)
         for handle, checkpoint in list(queue.checkpoints.items()):
             for offset in checkpoint.in_flight():
                 if offset < first:
@@ -642,7 +669,7 @@ class Pops:
             for key, offset in queue.order.deferred.items()
             if first < queue.next_offset
         }
-        self.count += len(queue.checkpoints) + queue.order.is_active
+        self.rows.add(group_queue[0], queue.rows)
 
     def queues_of_group(self, group: str) -> list[GroupQueue]:
         """Return the queues from which a consumer group has messages in flight."""
@@ -669,7 +696,7 @@ class Pops:
         """Restore one queue from a snapshot."""
         self._queues[group_queue] = queue
         self._index_attempt(group_queue, queue)
-        self.count += len(queue.checkpoints) + queue.order.is_active
+        self.rows.add(group_queue[0], queue.rows)
 
     def _take_over(
         self,
@@ -689,7 +716,7 @@ class Pops:
         for offset in offsets:
             queue.order.remove(offset)
         queue.in_flight -= len(offsets)
-        self.count += queue.order.is_active
+        self.rows.add(group_queue[0], queue.order.is_active)
         checkpoint = Checkpoint(offsets, (1 << len(offsets)) - 1, stamped_ms + invisible_ms)
         queue.add((offsets[0], stamped_ms), checkpoint)
         return ()

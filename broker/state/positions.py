@@ -12,10 +12,11 @@ from typing import Final
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import SUBSCRIPTIONS
 from dledger_py.broker.state.tables import Tables
+from dledger_py.limits import has_room
 
 SPECULATIVE_ROWS_MAX: Final = 200_000
-"""A subscription whose topic or group does not exist is recorded only while the table has fewer
-rows than this, because clients can name any topic. The limit affects the results of commands.
+"""A subscription whose topic or group does not exist is recorded only within the group's share of
+this limit, because clients can name any topic. The limit affects the results of commands.
 """
 
 
@@ -109,4 +110,7 @@ def can_subscribe(tables: Tables, group: str, topic: str) -> bool:
     if topic in tables.topics and group in tables.groups:
         return True
     is_valid = not (names.topic_name_error(topic) or names.group_name_error(group))
-    return is_valid and len(tables.subscribers.by_pair) < SPECULATIVE_ROWS_MAX
+    rows = tables.subscribers.by_pair
+    return is_valid and has_room(
+        SPECULATIVE_ROWS_MAX, total=len(rows), used=rows.count_with(0, group)
+    )

@@ -19,6 +19,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.feature_level import FeatureLevel
 
 MINUTE_MS: Final = 60_000
 
@@ -28,9 +29,9 @@ This allows for clock skew between successive leaders.
 """
 
 RECALLS_MAX: Final = 4_000_000
-"""The maximum number of stored recalls. A full table uses 32 MB, and corresponds to 500 recalls per
+"""The limit on stored recalls. A full table uses 32 MB, and corresponds to 500 recalls per
 second for two hours. This limit and `MINUTES_MAX` affect the results of commands, so raising either
-requires a new feature level.
+requires a new feature level. The leader shares both between topics (see `delay.recall_shares`).
 """
 
 MINUTES_MAX: Final = 100_000
@@ -76,13 +77,24 @@ class Recalls:
             default=0,
         )
 
-    def add(self, topic: str, unique_id: str, deliver_ms: int, number: int) -> str | None:
+    @property
+    def minute_count(self) -> int:
+        """The number of minutes that have recalls."""
+        return len(self._minutes)
+
+    def has_minute(self, number: int) -> bool:
+        """Check whether a minute has recalls."""
+        return number in self._minutes
+
+    def add(
+        self, topic: str, unique_id: str, deliver_ms: int, number: int, level: FeatureLevel
+    ) -> str | None:
         """Add a recall. Return an error message if the table is full."""
         minute_number = deliver_ms // MINUTE_MS
         minute = self._minutes.get(minute_number)
         key = recall_hash(topic, unique_id, deliver_ms)
         if minute is None:
-            if len(self._minutes) >= MINUTES_MAX:
+            if len(self._minutes) >= level.capacity(MINUTES_MAX):
                 return (
                     f"too many recalls (at most {MINUTES_MAX} different delivery minutes can be "
                     "stored at a time)"
@@ -90,7 +102,7 @@ class Recalls:
             minute = Minute()
         keys = self._keys(minute_number, minute)
         if key not in keys:
-            if self.count >= RECALLS_MAX:
+            if self.count >= level.capacity(RECALLS_MAX):
                 return f"too many recalls (at most {RECALLS_MAX} can be stored at a time)"
             keys.add(key)
             minute.keys.append(key)

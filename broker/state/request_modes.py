@@ -12,13 +12,14 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.feature_level import FeatureLevel
 
 PULL: Final = "PULL"
 POP: Final = "POP"
 MODES: Final = frozenset({PULL, POP})
 
 MODES_MAX: Final = 100_000
-"""The maximum number of modes across all topics. The limit affects the results of commands, so
+"""The limit on modes, which the groups share. The limit affects the results of commands, so
 raising it requires a coordinated upgrade.
 """
 
@@ -44,9 +45,12 @@ class RequestModes:
         """Return the mode that was set, or None."""
         return self._modes.get((topic, group))
 
-    def has_room(self, topic: str, group: str) -> bool:
-        """Check whether this mode can be set without exceeding `MODES_MAX`."""
-        return len(self._modes) < MODES_MAX or (topic, group) in self._modes
+    def has_room(self, topic: str, group: str, level: FeatureLevel) -> bool:
+        """Check whether this mode can be set within the group's share of `MODES_MAX`."""
+        modes = self._modes
+        return (topic, group) in modes or level.has_room(
+            MODES_MAX, total=len(modes), used=modes.count_with(1, group)
+        )
 
     def put(self, topic: str, group: str, mode: RequestMode) -> bool:
         """Set the mode. Return False if it already had this value."""

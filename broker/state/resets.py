@@ -17,9 +17,10 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.feature_level import FeatureLevel
 
 RESETS_MAX: Final = 100_000
-"""The maximum number of pending resets across all groups. A limit is needed to bound memory use,
+"""The limit on pending resets, which the groups share. A limit is needed to bound memory use,
 because a reset never completes if the group has no consumers. The limit affects the results of
 commands, so raising it requires a coordinated upgrade.
 """
@@ -46,11 +47,15 @@ class Resets:
         resets = self._groups.get(group)
         return resets.get((topic, queue_id)) if resets else None
 
-    def has_room(self, group: str, topic: str, queue_ids: Iterable[int]) -> bool:
-        """Check whether these queues can be reset without exceeding `RESETS_MAX`."""
+    def has_room(
+        self, group: str, topic: str, queue_ids: Iterable[int], level: FeatureLevel
+    ) -> bool:
+        """Check whether these queues can be reset within the group's share of `RESETS_MAX`."""
         resets = self._groups.get(group, {})
         new_count = sum((topic, queue_id) not in resets for queue_id in set(queue_ids))
-        return self.count + new_count <= RESETS_MAX
+        return not new_count or level.has_room(
+            RESETS_MAX, total=self.count, used=len(resets), amount=new_count
+        )
 
     def put(self, group: str, topic: str, queue_id: int, reset: Reset) -> None:
         """Add a reset, replacing any earlier reset of the same queue."""

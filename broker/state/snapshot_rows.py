@@ -281,7 +281,7 @@ def restore_deferred(tables: Tables, row: DeferredRow) -> None:
     queue = tables.pops.get(row[:3])
     if queue is None or not row[3]:
         raise MalformedCommand(f"invalid deferred message groups for topic {row[1]!r}")
-    tables.pops.count += not queue.order.is_active
+    tables.pops.rows.add(row[0], not queue.order.is_active)
     queue.order.deferred = dict(row[3])
 
 
@@ -298,7 +298,7 @@ def restore_key(tables: Tables, row: KeyRow) -> None:
         message.first_offset = first_offset
         queue.order.assign_key(offset, row.key)
     queue.order.by_key[row.key].attempt_id = row.attempt_id
-    tables.pops.recount_keyed(queue)
+    tables.pops.recount_keyed(row.group, queue)
 
 
 def restore_request_mode(tables: Tables, row: tuple[str, str, str, int]) -> None:

@@ -7,18 +7,21 @@ changes.
 """
 
 import hashlib
+from collections.abc import Collection
 
 from attrs import define, field, fields
 
 from dledger_py.access.users import User, Users
+from dledger_py.broker.state import groups as group_settings
 from dledger_py.broker.state import names, pop_rows
+from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.deletions import Deletions
-from dledger_py.broker.state.effects import IndexMessages
-from dledger_py.broker.state.feature_level import ARCHIVE, FeatureLevel
+from dledger_py.broker.state.effects import IndexMessages, LimitReached
+from dledger_py.broker.state.feature_level import ARCHIVE, FAIR_SHARES, FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import LiteTopics, lite_messages
@@ -33,6 +36,7 @@ from dledger_py.broker.state.quotas import UserQuotas
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.subscribers import Subscribers
+from dledger_py.broker.state.teams import NO_TEAM, Teams
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.state.writers import Writers
@@ -71,6 +75,24 @@ class Tables:
     log_losses: LogLosses = field(factory=LogLosses)
     writers: Writers = field(factory=Writers)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
+    topic_teams: Teams = field(factory=lambda: Teams("Topic"))
+    group_teams: Teams = field(factory=lambda: Teams("Group"))
+
+    def team_without_room(
+        self, *, topics: Collection[str] = (), groups: Collection[str] = ()
+    ) -> LimitReached | None:
+        """Check whether these new topics and groups fit. If not, return the limit and its owner."""
+        for name, table, teams, new_names, limit in (
+            ("topics", self.topics, self.topic_teams, topics, topic_settings.TOPICS_MAX),
+            ("groups", self.groups, self.group_teams, groups, group_settings.GROUPS_MAX),
+        ):
+            if not new_names or len(table) + len(new_names) <= limit:
+                continue
+            if not self.feature_level.has(FAIR_SHARES):
+                return LimitReached(name, NO_TEAM)
+            if team := teams.without_room(table, self.users, new_names, limit):
+                return LimitReached(name, team)
+        return None
 
     def put_messages(self, command: PutMessages, position: int) -> Applied:
         """Store messages. `position` is the log position of the command's payload."""

@@ -26,7 +26,7 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.cbor import Primitives
 
 HALF_MESSAGES_MAX: Final = 100_000
-"""The maximum number of pending half messages in a broker group. Without it, a producer that never
+"""The limit on pending half messages, which the topics share. Without it, a producer that never
 ends its transactions could exhaust every member's memory. RocketMQ has no such limit.
 """
 

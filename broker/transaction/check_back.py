@@ -18,6 +18,7 @@ Invariants:
   log position.
 - No checks are sent while the disk is nearly full, because the producer's response would be
   rejected.
+- Topics take turns, so one topic's many due half messages do not delay the checks of another.
 - This task keeps only state that it can rebuild: each half message's due time and producer group.
 
 See also: `end_handler` handles the producer's response, which is an ordinary END_TRANSACTION
@@ -26,7 +27,7 @@ request.
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from functools import partial
 from typing import Final
 
@@ -56,6 +57,7 @@ from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.transaction.stored_halves import source_of
 from dledger_py.ledger.errors import LedgerError
+from dledger_py.limits import Usage
 from dledger_py.remoting.commands.transactions import CheckTransactionState
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
@@ -66,7 +68,7 @@ log = structlog.get_logger()
 SCAN_INTERVAL_S: Final = 1.0
 EXAMINED_PER_SCAN_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
 HANDLED_PER_SCAN_MAX: Final = 500  # half messages to check or end per scan
-READ_BYTES_MAX: Final = 4 * 1024 * 1024  # A scan may exceed this by one record.
+READ_BYTES_MAX: Final = 4 * 1024 * 1024  # per step of a scan, which may exceed it by one record
 
 FAILED_READS_MAX: Final = 16
 """How many reads of one chunk may fail in a scan. Its other half messages then wait for a whole
@@ -134,6 +136,8 @@ class CheckBack(SupervisedTask):
     _newest_position: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
     _metadata: dict[int, _HalfMetadata] = field(factory=dict, init=False)
+    _turns: dict[str, deque[int]] = field(factory=dict, init=False)
+    """The positions of the half messages to check or end, by topic. The next topic comes first."""
     _failed_reads: Counter[ChunkId] = field(factory=Counter, init=False)
     """The number of failed reads of each chunk in the current scan."""
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
@@ -148,6 +152,7 @@ class CheckBack(SupervisedTask):
     def clock_stepped(self) -> None:
         """Recompute all due times in the next scan."""
         self._newest_position = -1
+        self._turns.clear()
 
     def _due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
         clamp_timestamp = self.broker.clock.clamp_timestamp
@@ -176,6 +181,8 @@ class CheckBack(SupervisedTask):
     def _forget(self) -> None:
         self._due.clear()
         self._metadata.clear()
+        self._turns.clear()
+        self.broker.half_messages.overdue = Usage()
         self._newest_position = -1
 
     async def check(self) -> None:
@@ -183,42 +190,59 @@ class CheckBack(SupervisedTask):
         self._schedule_new()
         self._failed_reads.clear()
         now_ms = self.broker.now_ms()
+        records = await self._find_due(now_ms)
         to_check: list[tuple[int, Record]] = []
-        due_count = read_bytes = 0
-        for _ in range(EXAMINED_PER_SCAN_MAX):
-            if due_count >= HANDLED_PER_SCAN_MAX or read_bytes >= READ_BYTES_MAX:
+        read_bytes = 0
+        for _ in range(HANDLED_PER_SCAN_MAX):
+            if not self._turns or read_bytes >= READ_BYTES_MAX:
                 break
-            position = self._due.pop_due(now_ms)
-            if position is None:
-                break
-            half = self.broker.state.transactions.get(position)
-            if half is None:
-                self._metadata.pop(position, None)
-                continue
-            record = None
-            metadata = self._metadata.get(position)
-            if metadata is None:
-                if (record := await self._read(position, half)) is None:
-                    continue
-                metadata = self._cache_metadata(position, record)
-            due_ms = self._due_ms(half, metadata.immunity_ms)
-            is_expired = self.times.is_expired(half, now_ms)
-            if due_ms > now_ms:
-                self._due.add(position, due_ms)
-            elif not is_expired and not self._producers(metadata):
+            position = self._next_turn()
+            if (half := self.broker.state.transactions.get(position)) is None:
+                self._drop_metadata(position)
+            elif not (self.times.is_expired(half, now_ms) or self._has_producers(position)):
                 self._due.add(position, now_ms + self.times.interval_ms)
-            elif (record := record or await self._read(position, half)) is not None:
-                due_count += 1
+            elif record := records.get(position) or await self._read(position, half):
                 read_bytes += half.size
                 if self._topic_was_deleted(position, record):
                     self._roll_back(position)
-                elif is_expired:
+                elif self.times.is_expired(half, now_ms):
                     self._expire(position, record)
                 else:
                     to_check.append((position, record))
         self.broker.half_messages.propose()  # The scan may have ended transactions.
         if to_check:
             await self._send_checks(to_check)
+
+    async def _find_due(self, now_ms: int) -> dict[int, Record]:
+        """Let the due half messages wait for their topic's turn. Return the records read."""
+        records: dict[int, Record] = {}
+        read_bytes = 0
+        for _ in range(EXAMINED_PER_SCAN_MAX):
+            if read_bytes >= READ_BYTES_MAX or (position := self._due.pop_due(now_ms)) is None:
+                break
+            if (half := self.broker.state.transactions.get(position)) is None:
+                self._drop_metadata(position)
+                continue
+            if (metadata := self._metadata.get(position)) is None:
+                if (record := await self._read(position, half)) is None:
+                    continue
+                records[position], read_bytes = record, read_bytes + half.size
+                metadata = self._cache_metadata(position, record)
+            if (due_ms := self._due_ms(half, metadata.immunity_ms)) > now_ms:
+                self._due.add(position, due_ms)
+            elif self.times.is_expired(half, now_ms) or self._has_producers(position):
+                self._turns.setdefault(metadata.topic, deque()).append(position)
+            else:
+                self._due.add(position, now_ms + self.times.interval_ms)
+        return records
+
+    def _next_turn(self) -> int:
+        topic = next(iter(self._turns))
+        positions = self._turns.pop(topic)
+        position = positions.popleft()
+        if positions:
+            self._turns[topic] = positions
+        return position
 
     def _schedule_new(self) -> None:
         newest = self._newest_position
@@ -253,7 +277,12 @@ class CheckBack(SupervisedTask):
             topic=destination_queue(properties)[0],
             immunity_ms=immunity_ms(properties, self.times.timeout_ms),
         )
+        self.broker.half_messages.overdue.add(metadata.topic)
         return metadata
+
+    def _drop_metadata(self, position: int) -> None:
+        if (metadata := self._metadata.pop(position, None)) is not None:
+            self.broker.half_messages.overdue.add(metadata.topic, -1)
 
     # --- checking --------------------------------------------------------------------------------
 
@@ -275,7 +304,7 @@ class CheckBack(SupervisedTask):
             half = broker.state.transactions.get(position)
             metadata = self._metadata.get(position)
             if half is None or metadata is None:  # The transaction or the term has just ended.
-                self._metadata.pop(position, None)
+                self._drop_metadata(position)
                 continue
             self._due.add(position, self._due_ms(half, metadata.immunity_ms))
             client = self._next_client(self._producers(metadata))
@@ -285,6 +314,10 @@ class CheckBack(SupervisedTask):
                     self._check(position, half, record), check_body(record, position, half)
                 )
         broker.flush()
+
+    def _has_producers(self, position: int) -> bool:
+        metadata = self._metadata.get(position)
+        return metadata is not None and bool(self._producers(metadata))
 
     def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
         """Return the producer group's connected clients that have permission to publish.
@@ -331,7 +364,7 @@ class CheckBack(SupervisedTask):
         """Roll back a half message whose topic was deleted."""
         broker = self.broker
         if broker.state.transactions.get(position) is None:
-            self._metadata.pop(position, None)
+            self._drop_metadata(position)
         elif broker.half_messages.verdict_in_flight(position) is not None:
             self._due.add(position, broker.now_ms() + self.times.interval_ms)
         else:
@@ -346,7 +379,7 @@ class CheckBack(SupervisedTask):
         now_ms = broker.now_ms()
         half = broker.state.transactions.get(position)
         if half is None:  # The transaction ended while its record was being read.
-            self._metadata.pop(position, None)
+            self._drop_metadata(position)
             return
         if broker.half_messages.verdict_in_flight(position) is not None:
             self._due.add(position, now_ms + self.times.interval_ms)
@@ -356,19 +389,21 @@ class CheckBack(SupervisedTask):
             # If the topic cannot be created, the expiry fails too, and both are retried.
             broker.proposer.submit(encode_command(command))
 
+        properties = props.decode(record.properties)
+        topic, _queue_id = destination_queue(properties)
+
         def done(error: Exception | None) -> None:
             if error is not None:
                 self._due.add(position, now_ms + self.times.interval_ms)
                 return
-            self._metadata.pop(position, None)
-            properties = props.decode(record.properties)
+            self._drop_metadata(position)
             log.warning(
                 "transactions.expired",
-                topic=destination_queue(properties)[0],
+                topic=topic,
                 producer_group=properties.get(props.PRODUCER_GROUP),
                 unique_id=properties.get(props.UNIQ_KEY),
                 position=position,
             )
 
         message = expired_message(record, half, now_ms, broker.store_host)
-        broker.half_messages.end(position, Verdict.EXPIRED, message, done, "", len(record.body))
+        broker.half_messages.end(position, Verdict.EXPIRED, message, done, topic, len(record.body))

@@ -5,7 +5,9 @@ Invariants:
 - A verdict is proposed only for a pending half message, and each half message has at most one
   verdict in flight. An identical verdict that arrives in the meantime receives the same response. A
   conflicting verdict is rejected.
-- At most `HALF_MESSAGES_MAX` half messages are pending or about to be stored.
+- The topics share `HALF_MESSAGES_MAX`, which covers the half messages that are pending or about to
+  be stored. The table does not name their topics. A topic's usage is therefore what it has added
+  beyond the limit, plus its half messages that `check_back` has read.
 
 This state is not needed after a leader change, because a new leader has applied all earlier
 entries.
@@ -34,6 +36,7 @@ from dledger_py.broker.state.transactions import HALF_MESSAGES_MAX, Transactions
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.transaction.recent_entries import RecentEntries
 from dledger_py.ledger.machine import Committed
+from dledger_py.limits import ReachedLimits, Usage, has_room
 from dledger_py.remoting.router import Refused
 
 ENDED_MAX: Final = 10_000
@@ -64,8 +67,12 @@ class HalfMessages:
     proposer: Proposer
     rates: Rates
     now_ms: Callable[[], int]
+    limits: ReachedLimits
     half_messages_max: int = HALF_MESSAGES_MAX
     recent_entries: RecentEntries = field(factory=RecentEntries, init=False)
+    overdue: Usage[str] = field(factory=Usage, init=False)
+    """The number of half messages that `check_back` has read, by topic."""
+    _in_reserve: Usage[str] = field(factory=Usage, init=False)
     _unstored_count: int = 0
     _batch: list[_Ending] = field(factory=list, init=False)
     _batch_bytes: int = field(default=0, init=False)
@@ -76,13 +83,21 @@ class HalfMessages:
 
     # --- storing ---------------------------------------------------------------------------------
 
-    def admit(self) -> None:
-        """Check that there is room for another half message.
+    def admit(self, topic: str) -> None:
+        """Make room for another half message of this topic.
 
-        **Raises** `TooManyHalfMessages` if the limit has been reached.
+        **Raises** `TooManyHalfMessages` if the topic has used up its share.
         """
-        if len(self.pending) + self._unstored_count >= self.half_messages_max:
-            raise TooManyHalfMessages(self.half_messages_max)
+        total, in_reserve = len(self.pending) + self._unstored_count, self._in_reserve
+        if total < self.half_messages_max:
+            if in_reserve.total:
+                self._in_reserve = Usage()
+            return
+        used = in_reserve.of(topic) + self.overdue.of(topic)
+        if not has_room(self.half_messages_max, total=total, used=used):
+            self.limits.record("half_messages", f"topic {topic}")
+            raise TooManyHalfMessages(topic, self.half_messages_max)
+        in_reserve.add(topic)
 
     def count_unstored(self, change: int) -> None:
         """Adjust the number of half messages that are being stored by the fast path."""
@@ -136,9 +151,8 @@ class HalfMessages:
     ) -> None:
         """End the pending half message at this log position, storing `message` in the same entry.
 
-        `done` is called exactly once, after this method returns. If the verdict came from a
-        producer, it is counted in the statistics for `topic`. `body_bytes` is the size of the
-        message's body.
+        `done` is called exactly once, after this method returns. The verdict is counted for
+        `topic`, unless that is empty. `body_bytes` is the size of the message's body.
         """
         assert position not in self._verdicts_in_flight
         size = 0 if message is None else len(message[3])
@@ -224,6 +238,8 @@ class HalfMessages:
             else:
                 meter, tally = rates.transactions_expired, None
             meter.total += count
+            if self._in_reserve.total:
+                self._in_reserve.add(topic, -min(count, self._in_reserve.of(topic)))
             if topic and tally is not None:
                 tally.of(topic).total += count
             if stored_topic:

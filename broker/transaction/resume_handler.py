@@ -79,7 +79,6 @@ class ResumeHandler:
         if not broker.leadership.leads:
             raise NoLeader  # The leader may have changed during the disk read.
         broker.disk.admit()
-        broker.half_messages.admit()
         message = self._as_half(context, position, encoded_record)
 
         def completed(replies: Sequence[MessageReply]) -> None:
@@ -105,6 +104,7 @@ class ResumeHandler:
                 f"the message at log position {position} is in topic '{record.topic}'; only "
                 f"expired half messages in {EXPIRED_TOPIC.name} can be resumed"
             )
+        self.broker.half_messages.admit(destination_of(record))
         tag = properties.get(props.TAGS)
         properties.pop(props.TRANSACTION_CHECK_TIMES, None)  # Reset the check count.
         half = copy_record(

@@ -165,7 +165,7 @@ def first_pending_offset(tables: Tables, topic: str, queue_id: int, now_ms: int)
 
 def lack_of_rows(tables: Tables, added_rows: int) -> Declined | None:
     """Decline a command if the archive's table cannot grow by this number of rows."""
-    if tables.archive.has_room(added_rows):
+    if tables.archive.has_room(added_rows, tables.feature_level):
         return None
     detail = f"the archive table is full ({archive.ROWS_MAX} rows)"
     return Declined(reason=Reason.TABLE_FULL, detail=detail)

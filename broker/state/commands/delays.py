@@ -122,7 +122,7 @@ class RecallMessage:
     def apply(self, tables: Tables, position: int) -> Applied:
         message = (self.topic, self.unique_id, self.deliver_ms)
         if tables.feature_level.has(LIFECYCLES):
-            error = tables.moves.recall(*message)
+            error = tables.moves.recall(*message, tables.feature_level)
         else:
             error = tables.moves.recall_at_level_1(*message)
         if error is not None:

@@ -8,7 +8,12 @@ from collections.abc import Iterable
 from attrs import frozen
 
 from dledger_py.broker.state import names
-from dledger_py.broker.state.effects import Effect, LiteSubscriptionChanged, QueueFreed
+from dledger_py.broker.state.effects import (
+    Effect,
+    LimitReached,
+    LiteSubscriptionChanged,
+    QueueFreed,
+)
 from dledger_py.broker.state.feature_level import LITE_TOPICS
 from dledger_py.broker.state.lite_subscriptions import (
     CLIENT_SUBSCRIPTIONS_MAX,
@@ -86,8 +91,15 @@ class ChangeLiteSubscription:
         denied = () if is_partial else tuple(owners)
         granted = requested.difference(denied)
         replaced = sum(map(len, owners.values())) if is_partial else 0
-        if error := self._quota_error(tables, len(current), len(granted), replaced):
+        if error := self._quota_error(tables, len(current), len(granted)):
             return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error))
+        pairs, amount = tables.lite_subscriptions.pairs, len(granted) - len(current) - replaced
+        if amount > 0 and not tables.feature_level.has_room(
+            SUBSCRIPTIONS_MAX, total=pairs.total, used=pairs.of(self.group), amount=amount
+        ):
+            error = f"a broker group can have at most {SUBSCRIPTIONS_MAX} lite topic subscriptions"
+            reached = LimitReached("lite_subscriptions", f"group {self.group}")
+            return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error), [reached])
         added = tuple(sorted(granted - current))
         effects: list[Effect] = []
         if is_partial:
@@ -122,8 +134,8 @@ class ChangeLiteSubscription:
                     owners[name] = clients
         return owners
 
-    def _quota_error(self, tables: Tables, before: int, after: int, replaced: int) -> str | None:
-        """Check the quotas. A client that exceeds a lowered quota may keep what it has."""
+    def _quota_error(self, tables: Tables, before: int, after: int) -> str | None:
+        """Check the group's quota. A client that exceeds a lowered quota may keep what it has."""
         if after <= before:
             return None
         quota = tables.groups.options(self.group).client_quota
@@ -134,8 +146,6 @@ class ChangeLiteSubscription:
                 f"a client in consumer group {self.group!r} may subscribe to at most {quota} lite "
                 f"topics, but this client would have {after}"
             )
-        if tables.lite_subscriptions.count + after - before - replaced > SUBSCRIPTIONS_MAX:
-            return f"a broker group can have at most {SUBSCRIPTIONS_MAX} lite topic subscriptions"
         return None
 
     def _evict(self, tables: Tables, owners: dict[str, list[LiteClient]]) -> list[Effect]:

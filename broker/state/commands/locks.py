@@ -2,6 +2,7 @@
 
 from attrs import frozen
 
+from dledger_py.broker.state.effects import LimitReached
 from dledger_py.broker.state.locks import Queue
 from dledger_py.broker.state.replies import Done, LocksGranted
 from dledger_py.broker.state.tables import Tables
@@ -24,7 +25,12 @@ class LockQueues:
             config = tables.topics.get(topic)
             if config is not None and 0 <= queue_id < config.queues:
                 existing.append((topic, queue_id))
-        owned = tables.locks.acquire(self.group, self.owner, existing, self.stamped_ms)
+        locks, level = tables.locks, tables.feature_level
+        owned = locks.acquire(self.group, self.owner, existing, self.stamped_ms, level)
+        if len(owned) < len(set(existing)) and not locks.has_room(self.group, level):
+            return Applied(
+                LocksGranted(queues=owned), [LimitReached("queue_locks", f"group {self.group}")]
+            )
         return Applied(LocksGranted(queues=owned))
 
 

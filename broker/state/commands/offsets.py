@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
-from dledger_py.broker.state.effects import OffsetsReset
+from dledger_py.broker.state.effects import LimitReached, OffsetsReset
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.positions import can_subscribe, undecided_history_end
 from dledger_py.broker.state.replies import Declined, Done, Reason
@@ -85,7 +85,7 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
         if reset is not None and not tables.resets.end(group, topic, queue_id, offset):
             return False  # The commit refers to messages that were consumed before the reset.
     # While popped messages are in flight, the group's offset is derived from them.
-    return not tables.pops.count or tables.pops.get((group, topic, queue_id)) is None
+    return not tables.pops.rows.total or tables.pops.get((group, topic, queue_id)) is None
 
 
 @frozen(kw_only=True)
@@ -120,9 +120,11 @@ class ResetOffsets:
                     "queue does not exist or the offset is negative"
                 )
                 return Applied(Declined(reason=Reason.UNKNOWN_QUEUE, detail=detail))
-        if not tables.resets.has_room(group, topic, (queue_id for queue_id, _ in self.queues)):
+        queue_ids = (queue_id for queue_id, _offset in self.queues)
+        if not tables.resets.has_room(group, topic, queue_ids, tables.feature_level):
             detail = f"too many resets: at most {RESETS_MAX} queues can have a pending offset reset"
-            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail))
+            reached = LimitReached("offset_resets", f"group {group}")
+            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
         for queue_id, offset in self.queues:
             tables.offsets.put(group, topic, queue_id, offset)
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))

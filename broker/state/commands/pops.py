@@ -22,7 +22,7 @@ from dledger_py.broker.state.claim_checks import (
     readable_range,
 )
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
-from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, QueueFreed
+from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReached, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import (
     ARCHIVE,
@@ -428,8 +428,10 @@ class SetRequestMode:
                 Reason.INVALID_SETTING,
                 f"invalid request mode {self.mode!r}: expected one of {expected}",
             )
-        if not tables.request_modes.has_room(topic, group):
-            return _declined(Reason.TABLE_FULL, f"at most {MODES_MAX} request modes can be stored")
+        if not tables.request_modes.has_room(topic, group, tables.feature_level):
+            detail = f"at most {MODES_MAX} request modes can be stored"
+            reached = LimitReached("request_modes", f"group {group}")
+            return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
         mode = RequestMode(self.mode, self.pop_share_queues)
         return Applied(Done(changed=tables.request_modes.put(topic, group, mode)))
 
@@ -455,7 +457,7 @@ def next_admitted_offset(tables: Tables, group_queue: GroupQueue) -> int | None:
 def trim_pops(tables: Tables, queues: Sequence[tuple[str, int]]) -> list[Effect]:
     """Remove the in-flight messages that precede the first readable offsets of these queues."""
     effects: list[Effect] = []
-    if tables.pops.count:
+    if tables.pops.rows.total:
         first_offsets = {queue: tables.first_readable_offset(*queue) for queue in queues}
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
         for group_queue in tables.pops.trim(first_offsets, excuses=excuses):
@@ -491,6 +493,7 @@ def _change_invisible_times(
                 change.offset,
                 stamped_ms=stamped_ms,
                 invisible_ms=change.invisible_ms,
+                level=tables.feature_level,
                 reason=reason,
             )
         )
@@ -561,7 +564,9 @@ def _pop(
             return Reason.INVALID_SETTING
         if not continues(claim, next_admitted_offset(tables, group_queue), offset_range):
             return Reason.OUTDATED
-        return tables.pops.pop_keyed(group_queue, claim, attempt_id=pop.attempt_id, **times)
+        return tables.pops.pop_keyed(
+            group_queue, claim, tables.feature_level, attempt_id=pop.attempt_id, **times
+        )
     if not are_ascending(claim.runs, claim.first_offset):
         return Reason.INVALID_SETTING
     if claim.runs and claim.next_offset < sum(claim.runs[-1]):
@@ -571,13 +576,12 @@ def _pop(
     if not pop.ordered:
         if tables.feature_level.has(ARCHIVE) and claims_deleted(tables, claim):
             return Reason.OUTDATED
-        return tables.pops.pop(group_queue, claim, **times)
+        return tables.pops.pop(group_queue, claim, tables.feature_level, **times)
     if is_lite and queue is not None and not claim.runs:  # The pop skips trimmed messages.
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
         tables.pops.trim_queue(group_queue, claim.next_offset, excuses=excuses)
-    exact = tables.feature_level.has(EXACT_ATTEMPTS)
     return tables.pops.pop_in_order(
-        group_queue, claim, attempt_id=pop.attempt_id, exact_attempts=exact, **times
+        group_queue, claim, tables.feature_level, attempt_id=pop.attempt_id, **times
     )
 
 

@@ -1,6 +1,6 @@
 """Commands that create, update and delete topics and consumer groups."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from attrs import frozen
 
@@ -103,7 +103,7 @@ class PutTopic:
         )
         declined = _check(tables, (config,), ())
         if declined is not None:
-            return Applied(declined)
+            return declined
         previous_rule = tables.retention_rule(self.name)
         changed = tables.topics.put((config,), self.stamped_ms)
         if tables.retention_rule(self.name) != previous_rule:
@@ -179,7 +179,7 @@ class PutGroup:
     def apply(self, tables: Tables, position: int) -> Applied:
         declined = _check(tables, (), (self.config,))
         if declined is not None:
-            return Applied(declined)
+            return declined
         existed = self.config.name in tables.groups
         changed = tables.groups.put((self.config,), self.stamped_ms)
         return Applied(
@@ -221,7 +221,7 @@ def _create(
     new_groups = {config.name: config for config in groups if config.name not in tables.groups}
     declined = _check(tables, new_topics.values(), new_groups.values())
     if declined is not None:
-        return Applied(declined)
+        return declined
     created_topics = tables.topics.put(new_topics.values(), stamped_ms)
     created_groups = tables.groups.put(new_groups.values(), stamped_ms)
     effects: list[Effect] = _start_queues(tables, created_topics)
@@ -254,10 +254,26 @@ def _start_queues(tables: Tables, created: Iterable[str]) -> list[Effect]:
 
 
 def _check(
+    tables: Tables, topics: Collection[TopicConfig], groups: Collection[GroupConfig]
+) -> Applied | None:
+    """Check that these topics and groups are valid and fit. Return the declined result if not."""
+    if declined := _validate(tables, topics, groups):
+        return Applied(declined)
+    reached = tables.team_without_room(
+        topics=[topic.name for topic in topics if topic.name not in tables.topics],
+        groups=[group.name for group in groups if group.name not in tables.groups],
+    )
+    if reached is None:
+        return None
+    detail = f"a broker group can have at most {group_settings.GROUPS_MAX} consumer groups"
+    if reached.limit == "topics":
+        detail = f"a broker group can have at most {topic_settings.TOPICS_MAX} topics"
+    return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+
+
+def _validate(
     tables: Tables, topics: Iterable[TopicConfig], groups: Iterable[GroupConfig]
 ) -> Declined | None:
-    """Validate these topics and groups, and return the first error, or None."""
-    new_topics = new_groups = 0
     for topic in topics:
         error = names.topic_name_error(topic.name)
         if error and not (
@@ -269,21 +285,9 @@ def _check(
             return Declined(reason=Reason.INVALID_SETTING, detail=error)
         if tables.feature_level.has(ARCHIVE) and (error := rule_error(topic)):
             return Declined(reason=Reason.INVALID_ATTRIBUTE, detail=error)
-        new_topics += topic.name not in tables.topics
     for group in groups:
         if error := names.group_name_error(group.name):
             return Declined(reason=Reason.INVALID_NAME, detail=error)
         if error := group_settings.settings_error(group):
             return Declined(reason=Reason.INVALID_SETTING, detail=error)
-        new_groups += group.name not in tables.groups
-    if new_topics and len(tables.topics) + new_topics > topic_settings.TOPICS_MAX:
-        return Declined(
-            reason=Reason.TABLE_FULL,
-            detail=f"a broker group can have at most {topic_settings.TOPICS_MAX} topics",
-        )
-    if new_groups and len(tables.groups) + new_groups > group_settings.GROUPS_MAX:
-        return Declined(
-            reason=Reason.TABLE_FULL,
-            detail=f"a broker group can have at most {group_settings.GROUPS_MAX} consumer groups",
-        )
     return None

@@ -8,7 +8,9 @@ from dledger_py.broker.archive.merging import choose_merge, choose_policy
 from dledger_py.broker.monitoring import monitor
 from dledger_py.broker.state import archive
 from dledger_py.broker.state.archive import Archive, Chunk, ChunkId, Span
+from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
+from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.wire import properties
 from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 from tests.broker.archive.bucket_broker import FOREVER, open_bucket_broker
@@ -31,22 +33,22 @@ async def wait_trimmed(broker):
 
 
 async def test_trimming_continues_after_the_table_has_filled_with_small_chunks(broker, monkeypatch):
-    monkeypatch.setattr(archive, "ROWS_MAX", 1000)
+    monkeypatch.setattr(archive, "ROWS_MAX", 900)
     topics = [f"Topic{number}" for number in range(10)]
     for topic in topics:
         await broker.put_topic(topic, FOREVER)
-    for key in "abcdef":
+    for key in "abcdefg":
         for topic in topics:
             for queue_id in range(16):
                 await broker.send(topic, key, queue_id)
-        if key != "f":
+        if key != "g":
             assert await broker.push_out()
     assert not await broker.push_out()
-    assert "the archive table is full (1000 rows)" == broker.context.archive.health.trimming_delay
+    assert "the archive table is full (900 rows)" == broker.context.archive.health.trimming_delay
 
     await wait_trimmed(broker)
 
-    assert ["abcdef"] * 10 == [await broker.read(topic, 15) for topic in topics]
+    assert ["abcdefg"] * 10 == [await broker.read(topic, 15) for topic in topics]
 
 
 async def test_a_waiting_trim_merges_chunks_of_very_different_sizes(broker, monkeypatch):
@@ -123,7 +125,7 @@ def test_the_table_holds_half_a_full_chunk_per_chunk_as_the_sizing_page_states(
             size_bytes = sum(replaced.size_bytes for replaced in group)
             end = span.next_offset
             table.add(evolve(group[0], size_bytes=size_bytes, end_position=end, spans=(span,)))
-        if not table.has_room(2):
+        if not table.has_room(2, FeatureLevel()):
             break
         table.add(chunk(number, step_mib << 20))
         number += 1
@@ -139,3 +141,24 @@ def test_two_chunks_are_merged_once_half_of_the_table_is_in_use(monkeypatch):
 
     monkeypatch.setattr(archive, "ROWS_MAX", table.rows / merging.CROWDED_SHARE)
     assert 2 == len(choose_merge(table, "t", choose_policy(table, 0)))
+
+
+async def test_only_the_topic_that_fills_the_table_is_refused(broker, monkeypatch):
+    monkeypatch.setattr(archive, "ROWS_MAX", 40)
+    for topic in ("Wide", "Narrow"):
+        await broker.put_topic(topic, FOREVER)
+    for key, queues in (("a", 16), ("b", 16), ("c", 5)):
+        for queue_id in range(queues):
+            await broker.send("Wide", key, queue_id)
+        if key == "c":
+            await broker.send("Narrow", key)
+        assert await broker.push_out()
+
+    with pytest.raises(ResponseError, match="'Wide' has used up its share of the archive"):
+        await broker.send("Wide", "d")
+    await broker.send("Narrow", "d")
+    assert await broker.push_out()
+
+    assert ("abc", "cd") == (await broker.read("Wide"), await broker.read("Narrow"))
+    assert {"archive_rows": {"topic Wide": 1}} == broker.context.limits.counts
+    await broker.group.wait_until(lambda: broker.events("limit.") == ["limit.reached"])

@@ -111,4 +111,4 @@ def test_each_key_stays_complete_and_in_order(harness, seed):
         done[word[0]].append(word)
 
     assert sent == done
-    assert (0, 0) == (harness.machine.pops.count, harness.machine.pops.keyed_messages)
+    assert (0, 0) == (harness.machine.pops.count, harness.machine.pops.keyed_messages.total)

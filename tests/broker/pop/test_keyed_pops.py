@@ -96,7 +96,7 @@ def test_the_look_ahead_stops_at_its_limit_and_loses_nothing(harness, monkeypatc
     harness.send_keyed("a1 a2 a3 a4 b1")
     first = harness.pop_keyed(1)
     assert words(harness.pop_keyed(1)) == ""
-    assert harness.machine.pops.keyed_messages == 3
+    assert harness.machine.pops.keyed_messages.total == 3
     harness.ack(first.handles[0])
     second = harness.pop_keyed(1)
     harness.ack(second.handles[0])

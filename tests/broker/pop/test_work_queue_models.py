@@ -114,7 +114,7 @@ def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, 
         change=harness.change,
         trim=lambda count: harness.trim("orders", count),
     )
-    assert (harness.machine.pops.count, harness.machine.pops.keyed_messages) == (0, 0)
+    assert (harness.machine.pops.count, harness.machine.pops.keyed_messages.total) == (0, 0)
     assert harness.machine.offsets.get(GROUP, "orders", 0) <= harness.queues.next_offset(
         "orders", 0
     )

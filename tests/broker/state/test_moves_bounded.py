@@ -3,9 +3,11 @@
 import pytest
 
 from dledger_py.broker.state import moves, recalls
+from dledger_py.broker.state.feature_level import HIGHEST, FeatureLevel
 from dledger_py.broker.state.moves import RECALL_RETENTION_MS, Move, Moves
 from dledger_py.broker.state.recalls import Recalls
 
+LEVEL = FeatureLevel(HIGHEST)
 HOUR_MS = 3_600_000
 
 
@@ -43,9 +45,9 @@ def test_a_move_is_admitted_only_for_waiting_messages(table, first_offset, admit
 
 
 def test_a_move_that_has_not_seen_the_newest_recall_is_declined(table) -> None:
-    table.recall("orders", "a", HOUR_MS)
+    table.recall("orders", "a", HOUR_MS, LEVEL)
     move = move_of(table, HOUR_MS, 0)
-    table.recall("orders", "b", HOUR_MS)
+    table.recall("orders", "b", HOUR_MS, LEVEL)
 
     assert not table.admits(move)
     assert table.admits(move_of(table, HOUR_MS, 0))
@@ -62,9 +64,9 @@ def test_a_group_at_feature_level_1_keeps_few_recalls(table) -> None:
 
 
 def test_a_recall_applies_to_only_one_delivery_time(table) -> None:
-    table.recall("orders", "a", 1 * HOUR_MS)
+    table.recall("orders", "a", 1 * HOUR_MS, LEVEL)
     before = table.recalled("orders", "a", 2 * HOUR_MS)
-    table.recall("orders", "a", 2 * HOUR_MS)
+    table.recall("orders", "a", 2 * HOUR_MS, LEVEL)
 
     assert not before
     assert all(table.recalled("orders", "a", hours * HOUR_MS) for hours in (1, 2))
@@ -87,14 +89,14 @@ def test_a_delivered_message_cannot_be_recalled(table) -> None:
     delivered(table, 1 * HOUR_MS)
     delivered(table, 0)
 
-    assert "already been delivered" in (table.recall("orders", "a", 2 * HOUR_MS) or "")
+    assert "already been delivered" in (table.recall("orders", "a", 2 * HOUR_MS, LEVEL) or "")
 
 
 @pytest.mark.parametrize("bound", ["RECALLS_MAX", "MINUTES_MAX"])
 def test_the_number_of_recalls_is_bounded(monkeypatch, bound) -> None:
     monkeypatch.setattr(recalls, bound, 2)
     table = Moves()
-    answers = [table.recall("orders", "u", hour * HOUR_MS) for hour in (2, 3, 4, 2)]
+    answers = [table.recall("orders", "u", hour * HOUR_MS, LEVEL) for hour in (2, 3, 4, 2)]
 
     assert [True, True, False, True] == [answer is None for answer in answers]
     assert "at most 2" in answers[2]
@@ -104,19 +106,19 @@ def test_the_number_of_recalls_is_bounded(monkeypatch, bound) -> None:
 def test_a_recall_is_freed_an_hour_after_its_time(monkeypatch) -> None:
     monkeypatch.setattr(recalls, "RECALLS_MAX", 1)
     table = Moves()
-    table.recall("orders", "a", HOUR_MS)
+    table.recall("orders", "a", HOUR_MS, LEVEL)
     delivered(table, 2 * HOUR_MS)
-    too_early = table.recall("orders", "b", 9 * HOUR_MS)
+    too_early = table.recall("orders", "b", 9 * HOUR_MS, LEVEL)
     delivered(table, 2 * HOUR_MS + 60_000)
 
     assert too_early is not None
-    assert table.recall("orders", "b", 9 * HOUR_MS) is None
+    assert table.recall("orders", "b", 9 * HOUR_MS, LEVEL) is None
 
 
 def test_half_a_million_recalls_use_little_memory() -> None:
     table = Recalls()
     for number in range(500_000):
-        assert table.add("orders", f"U{number}", HOUR_MS + 7 * number, number + 1) is None
+        assert table.add("orders", f"U{number}", HOUR_MS + 7 * number, number + 1, LEVEL) is None
     size = sum(len(keys) * keys.itemsize for _minute, _latest, keys in table.rows())
 
     assert (500_000, 4_000_000) == (table.count, size)

@@ -346,6 +346,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "subscribers",
                 "log_losses",
                 "writers",
+                *("topic_teams", "group_teams"),  # These are caches.
             ),
         },
         Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.
@@ -371,7 +372,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Resets: {"_groups", "_keys", "count"},
         Transactions: {"_pending"},
         PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
-        Pops: {"count", "keyed_messages", "_queues", "_lite_attempts"},  # The last is derived.
+        Pops: {"rows", "keyed_messages", "_queues", "_lite_attempts"},  # The last is derived.
         PopQueue: {
             "failed",
             *("next_offset", "checkpoints", "order"),
@@ -396,7 +397,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Parent: {"id", "topics", "messages", "next_group_id", "groups"},
         GroupProgress: {"id", "consumed"},
         PackedTable: {"_decoder", "_buckets", "_cached"},
-        LiteSubscriptions: {"count", "by_client", "_by_topic"},
+        LiteSubscriptions: {"pairs", "by_client", "_by_topic"},
         RequestModes: {"_modes"},
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},

@@ -18,6 +18,7 @@ from tests.broker.harness import BROKER, BrokerHarness
 from tests.broker.transaction.transaction_harness import HOUR_MS, TIMES, CheckBackHarness
 from tests.broker.transaction.transaction_requests import (
     GROUP,
+    half_send,
     position_of,
     prepared,
     stored,
@@ -365,3 +366,27 @@ async def test_a_clock_step_on_a_single_node_does_not_expire_a_transaction(check
     assert harness.now_ms + 96 * HOUR_MS == clock.now_ms()
     assert 1 == await checker.after(0)
     assert 1 == len(harness.machine.transactions)
+
+
+async def test_topics_take_turns_when_more_checks_are_due_than_a_scan_sends(checker, monkeypatch):
+    monkeypatch.setattr(check_back, "HANDLED_PER_SCAN_MAX", 2)
+    for name in ["greedy"] * 6 + ["modest"]:
+        prepared(
+            checker.harness, name=name, UNIQ_KEY=f"U{checker.harness.ledger.committed_position}"
+        )
+    connection = checker.producer()
+    await checker.after(6)
+    assert ["greedy", "modest"] == [check.topic for check in connection.told]
+
+    assert [2, 2, 1, 0] == [await checker.after(1) for _scan in range(4)]
+
+
+async def test_a_new_leader_finds_out_which_topic_has_filled_the_table(checker):
+    harness = checker.harness
+    for number in range(16):
+        prepared(harness, name="greedy", UNIQ_KEY=f"U{number}")
+    harness.halves.half_messages_max = 16
+    await checker.after(6)
+
+    codes = [harness.ask(half_send(name), b"pay").code for name in ("greedy", "modest")]
+    assert [14, 0] == codes

@@ -106,7 +106,7 @@ def test_half_messages_are_rejected_when_too_many_are_pending(harness) -> None:
     again = harness.ask(half_send(), b"again")
 
     assert (14, 0) == (refused.code, again.code)
-    assert "too many open transactions (the limit is 2)" in refused.remark
+    assert "topic 'orders' has used up its share of the limit of 2" in refused.remark
     assert "true" == forwarded["__lasting"]
     assert [b"pay", b"in flight", b"again"] == [
         half.body for half in stored(harness, HALF_TOPIC, 0)
