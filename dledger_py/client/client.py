@@ -79,9 +79,6 @@ from dledger_py.remoting.wire.properties import CORRELATION_ID
 
 PRODUCER_GROUP = "python-producer"
 
-PULL_GROUP = "DEFAULT_CONSUMER"
-"""The default consumer group for pulls. It is predefined on every broker."""
-
 _render = msgspec.json.encode
 
 
@@ -689,7 +686,7 @@ class Client:
         *,
         broker: str | None = None,
         tags: Selection = "*",
-        group: str = PULL_GROUP,
+        group: str | None = None,
         wait_s: float = 0.0,
         timeout_s: float | None = None,
     ) -> PullResult:
@@ -701,7 +698,8 @@ class Client:
         - *broker*: the name of the broker group. It is required if several broker groups have a
           queue with this id.
         - *tags*: a tag expression or a `Sql` filter.
-        - *group*: the consumer group on whose behalf the request is sent.
+        - *group*: the consumer group whose permissions, settings and quota apply. By default, the
+          pull belongs to no group.
         - *wait_s*: how long to wait for a message if none is available.
         - *timeout_s*: the request timeout. It is ignored unless *wait_s* is 0. The default is the
           client's timeout.
@@ -712,7 +710,7 @@ class Client:
         return await self._puller.pull(
             await self._puller.find(topic, queue_id, broker),
             offset,
-            group=checked_group(group),
+            group=None if group is None else checked_group(group),
             max_messages=max_messages,
             tags=tags,
             wait_s=wait_s,
@@ -744,7 +742,7 @@ class Client:
         `max_offset`. Queue selection and errors are the same as for `pull`.
         """
         queue = await self._puller.find(topic, queue_id, broker)
-        return await self._puller.search_offset(queue, at, PULL_GROUP, self._timeout_s)
+        return await self._puller.search_offset(queue, at, None, self._timeout_s)
 
     async def committed_offset(
         self, group: str, topic: str, queue_id: int, *, broker: str | None = None

@@ -48,6 +48,9 @@ PULL_CODES = (
 )
 """The response codes for which a pull response includes the next offset."""
 
+FALLBACK_GROUP = "DEFAULT_CONSUMER"
+"""The group that Apache's brokers, and releases up to 0.8.0, use for a pull without a group."""
+
 LONG_POLL_MARGIN_S = 7.0
 """The timeout margin for long polls. Apache's brokers may respond up to 5 s late."""
 
@@ -126,7 +129,7 @@ class Puller:
         queue: Queue,
         offset: int,
         *,
-        group: str,
+        group: str | None,
         max_messages: int,
         tags: Selection,
         wait_s: float,
@@ -172,7 +175,9 @@ class Puller:
         request = GetMaxOffset(topic=queue.topic, queue_id=queue.queue_id)
         return (await self._requester.request(queue, request, timeout_s)).header.offset
 
-    async def search_offset(self, queue: Queue, at: datetime, group: str, timeout_s: float) -> int:
+    async def search_offset(
+        self, queue: Queue, at: datetime, group: str | None, timeout_s: float
+    ) -> int:
         """Return the offset of the first message stored at or after *at*, or the end offset."""
         return await search_offset(self._requester, queue, at, group, timeout_s)
 
@@ -256,7 +261,7 @@ class Puller:
 
 
 async def search_offset(
-    requester: QueueRequester, queue: Queue, at: datetime, group: str, timeout_s: float
+    requester: QueueRequester, queue: Queue, at: datetime, group: str | None, timeout_s: float
 ) -> int:
     """Return the offset of the first message stored at or after *at*, or the end offset.
 
@@ -279,7 +284,7 @@ async def search_by_pulls(
     requester: QueueRequester,
     queue: Queue,
     at: datetime,
-    group: str,
+    group: str | None,
     offsets: range,
     timeout_s: float,
 ) -> int:
@@ -298,7 +303,13 @@ async def search_by_pulls(
 
 
 def pull_request(
-    queue: Queue, offset: int, *, group: str, max_messages: int, selection: Selection, wait_s: float
+    queue: Queue,
+    offset: int,
+    *,
+    group: str | None,
+    max_messages: int,
+    selection: Selection,
+    wait_s: float,
 ) -> PullMessage:
     """Build a pull request that includes its subscription.
 
@@ -306,7 +317,8 @@ def pull_request(
     for example after a leader change.
     """
     return PullMessage(
-        consumer_group=group,
+        consumer_group=group or FALLBACK_GROUP,
+        without_group=None if group else "true",
         topic=queue.topic,
         queue_id=queue.queue_id,
         queue_offset=offset,

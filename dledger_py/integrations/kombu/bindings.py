@@ -236,9 +236,7 @@ class BindingTable:
     def _read_broker(self, broker: str) -> None:
         while True:
             offset = self._offsets.get(broker, range(0)).stop
-            result = self._client.pull(
-                self._topic, QUEUE_ID, offset, broker=broker, group=self._topic
-            )
+            result = self._client.pull(self._topic, QUEUE_ID, offset, broker=broker)
             if result.next_offset < offset:  # The broker group has lost its data, or lags.
                 self._forget(broker)
                 continue

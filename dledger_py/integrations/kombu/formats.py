@@ -49,7 +49,7 @@ def worker_group(topic: str) -> str:
 
 
 def bindings_topic(namespace: str) -> str:
-    """Return the topic that stores the bindings. Its readers use a group of the same name."""
+    """Return the topic that stores the bindings."""
     return queue_topic(namespace, "exchange-bindings")
 
 

@@ -52,6 +52,11 @@ class PullMessage(Request[PullReply]):
     max_msg_bytes: Int32 | None = None
     request_source: Int32 | None = None
     proxy_froward_client_id: str | None = None
+    without_group: str | None = None
+    """An extension of dledger-py. If it is not empty, the pull belongs to no consumer group.
+
+    Brokers that do not know the field ignore it, and use `consumer_group`.
+    """
 
 
 add_variant(PullMessage, RequestCode.LITE_PULL_MESSAGE)
