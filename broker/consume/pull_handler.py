@@ -37,7 +37,7 @@ from typing import Any, Final
 from attrs import define, evolve
 
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
-from dledger_py.access.permissions import SUB
+from dledger_py.access.permissions import LOOK_UP, SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume import rewinds
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
@@ -153,6 +153,10 @@ class PullHandler:
         broker = self.broker
         if request.max_msg_nums > NON_PYTHON_MESSAGES_MAX and context.language != OUR_LANGUAGE:
             request.max_msg_nums = NON_PYTHON_MESSAGES_MAX
+        if request.without_group:
+            # No consumer group can have this name, so it has no settings, offsets or quota.
+            request.consumer_group = f"(readers of {request.topic})"
+            request.sys_flag &= ~COMMITS_OFFSET
         message_filter = self._validate(request)
         if message_filter is not None:
             broker.filter_warnings.check(
@@ -463,7 +467,8 @@ class PullHandler:
         Errors from the access check propagate.
         """
         broker, request = self.broker, pull.request
-        access = MessageAccess.of(broker, context, request.topic, SUB)
+        actions = LOOK_UP if request.without_group else SUB
+        access = MessageAccess.of(broker, context, request.topic, actions)
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         is_own_topic = is_retry_topic_of(request.topic, request.consumer_group)
         retry_filter = own_retries_filter(broker.state, request.consumer_group, request.topic)
@@ -605,6 +610,9 @@ class PullHandler:
 
         **Raises** `Refused` if the consumer group, topic, queue or subscription cannot be used.
         """
+        if request.without_group:
+            check_readable(self.broker.state, request.topic, request.queue_id, verb="pulling")
+            return filter_of(request.expression_type, request.subscription)
         group = consuming_group(self.broker.state, request.consumer_group)
         if group is None:
             ensure_group(self.broker, request.consumer_group)
