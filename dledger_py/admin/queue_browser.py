@@ -1,7 +1,8 @@
 """Reads messages by their queue offset.
 
-Unlike a pull, browsing requires only the Get permission on the topic and does not count as a
-delivery. It can also report a message's size without fetching the message.
+Unlike a pull (see `topic_reader`), browsing requires only the Get permission on the topic on every
+kind of broker, and does not count as a delivery. It can also report a message's size without
+fetching the message.
 
 A queue's offsets may have gaps, for example after compaction.
 """

@@ -1,13 +1,66 @@
-"""Reads the stored messages of a topic without using a consumer group."""
+"""Reads a topic's messages without a consumer group, so that no consumer is affected.
 
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing
+See also: `queue_browser` looks up individual messages, and
+docs/decisions/reading-without-a-group.md explains the difference.
+"""
+
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
 from datetime import UTC, datetime, timedelta
+from typing import Final
 
-from dledger_py.client import Client, Message, PullStatus, Queue
+import anyio
+from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
+
+from dledger_py.client import Client, ClientError, Message, PullStatus, Queue, ResponseError
+from dledger_py.client.errors import AUTH_ERRORS
+from dledger_py.client.subscriptions import Selection
+from dledger_py.client.transport.tasks import open_tasks
+from dledger_py.remoting.wire.codes import ResponseCode
+
+LONG_POLL_TIMEOUT_S: Final = 15.0
+"""How long a broker suspends a pull while it waits for the next message."""
+
+RETRY_DELAY_S: Final = 1.0
+"""The delay before retrying a failed read, for example after the queue's leader has failed."""
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LATEST_MS = 253_370_764_800_000  # The year 9999, which is the last year that `datetime` supports.
+
+
+async def read_range(
+    client: Client,
+    queue: Queue,
+    offset: int,
+    end: int | None,
+    *,
+    tags: Selection = "*",
+    on_failure: Callable[[ClientError], object] | None = None,
+) -> AsyncGenerator[Message, None]:
+    """Yield the messages of *queue* from *offset* up to, but not including, *end*.
+
+    If *end* is None, wait for new messages indefinitely. With *on_failure*, an error that may be
+    temporary is reported to that function instead of being raised, and the read is retried.
+    """
+    wait_s = LONG_POLL_TIMEOUT_S if end is None else 0.0
+    while end is None or offset < end:
+        try:
+            result = await client.pull(
+                queue.topic, queue.queue_id, offset, broker=queue.broker, tags=tags, wait_s=wait_s
+            )
+        except ClientError as error:
+            if on_failure is None or _is_permanent(error):
+                raise
+            on_failure(error)
+            await anyio.sleep(RETRY_DELAY_S)
+            continue
+        for message in result.messages:
+            if end is None or message.queue_offset < end:
+                yield message
+        is_exhausted = result.next_offset <= offset or result.status is PullStatus.NOTHING_NEW
+        if end is not None and is_exhausted:
+            return
+        offset = max(offset, result.next_offset)
 
 
 async def stored_between(
@@ -19,15 +72,10 @@ async def stored_between(
 
     **Raises** NoRoute if the topic does not exist.
     """
+    begin = _EPOCH + timedelta(milliseconds=max(0, min(begin_ms, _LATEST_MS)))
     for queue in await client.queues(topic):
-        end = await client.max_offset(topic, queue.queue_id, broker=queue.broker)
-        offset = await client.min_offset(topic, queue.queue_id, broker=queue.broker)
-        if begin_ms > 0:
-            begin = _EPOCH + timedelta(milliseconds=min(begin_ms, _LATEST_MS))
-            begin_offset = await client.search_offset(
-                topic, queue.queue_id, begin, broker=queue.broker
-            )
-            offset = max(offset, begin_offset)
+        end = await _offset_at(client, queue, None)
+        offset = await _offset_at(client, queue, begin)
         async with aclosing(read_range(client, queue, offset, end, tags=tags)) as messages:
             async for message in messages:
                 stored_ms = round(message.stored_at.timestamp() * 1000)
@@ -37,18 +85,64 @@ async def stored_between(
                     yield message
 
 
-async def read_range(
-    client: Client, queue: Queue, offset: int, end: int, *, tags: str = "*"
-) -> AsyncGenerator[Message, None]:
-    """Yield the messages of *queue* from *offset* up to, but not including, *end*."""
-    while offset < end:
-        result = await client.pull(
-            queue.topic, queue.queue_id, offset, broker=queue.broker, tags=tags
+@asynccontextmanager
+async def open_tail(
+    client: Client,
+    topic: str,
+    *,
+    start: datetime | None,
+    selection: Selection = "*",
+    to_the_end: bool = False,
+    on_failure: Callable[[ClientError], object],
+) -> AsyncIterator[MemoryObjectReceiveStream[Message]]:
+    """Yield a stream of the topic's messages. If *start* is None, only new ones are included.
+
+    The messages of each queue arrive in order. If *to_the_end* is true, the stream ends after the
+    messages that are already stored. If a queue cannot be read, *on_failure* is called and the read
+    is retried.
+
+    **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if authentication
+    fails, or ResponseError if a broker rejects the filter.
+    """
+    queues = await client.queues(topic)
+    starts = {queue: await _offset_at(client, queue, start) for queue in queues}
+    ends = {queue: await _offset_at(client, queue, None) for queue in queues if to_the_end}
+    sender, receiver = anyio.create_memory_object_stream[Message]()
+    rejections: list[ClientError] = []
+    read_scope = anyio.CancelScope()
+
+    async def forward(queue: Queue, stream: MemoryObjectSendStream[Message]) -> None:
+        messages = read_range(
+            client, queue, starts[queue], ends.get(queue), tags=selection, on_failure=on_failure
         )
-        for message in result.messages:
-            if message.queue_offset >= end:
-                return
-            yield message
-        if result.next_offset <= offset or result.status is PullStatus.NOTHING_NEW:
-            return
-        offset = result.next_offset
+        async with stream, aclosing(messages):
+            try:
+                async for message in messages:
+                    await stream.send(message)
+            except ClientError as error:
+                rejections.append(error)
+                read_scope.cancel()
+
+    async with receiver, open_tasks() as tasks:
+        with read_scope:
+            async with sender:
+                for queue in queues:
+                    tasks.start_soon(forward, queue, sender.clone())
+            yield receiver
+    if rejections:
+        raise rejections[0]
+
+
+async def _offset_at(client: Client, queue: Queue, at: datetime | None) -> int:
+    """Return the offset of the first message stored at or after *at*. None stands for the end."""
+    topic, queue_id, broker = queue.topic, queue.queue_id, queue.broker
+    if at is None:
+        return await client.max_offset(topic, queue_id, broker=broker)
+    offset = await client.search_offset(topic, queue_id, at, broker=broker) if at > _EPOCH else 0
+    return max(offset, await client.min_offset(topic, queue_id, broker=broker))
+
+
+def _is_permanent(error: ClientError) -> bool:
+    return isinstance(error, AUTH_ERRORS) or (
+        isinstance(error, ResponseError) and error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED
+    )

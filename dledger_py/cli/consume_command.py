@@ -81,7 +81,7 @@ def consume(
     """
     import trio
 
-    from dledger_py.admin.topic_tail import open_tail
+    from dledger_py.admin.topic_reader import open_tail
     from dledger_py.client import Sql, connect
 
     if tag is not None and sql is not None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.admin.topic_tail import open_tail
+from dledger_py.admin.topic_reader import open_tail
 from dledger_py.client import ClientError, PullStatus, Queue, ResponseError
 from dledger_py.remoting.wire.codes import ResponseCode
 
