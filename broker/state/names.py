@@ -8,6 +8,10 @@ See also: `topics.standard_topics` defines the settings of the reserved topics.
 import re
 from typing import Final
 
+from dledger_py.remoting.commands.system_groups import PREDEFINED_GROUPS as PREDEFINED_GROUPS
+from dledger_py.remoting.commands.system_groups import SYSTEM_GROUP_PREFIX as SYSTEM_GROUP_PREFIX
+from dledger_py.remoting.commands.system_groups import is_system_group as is_system_group
+
 TOPIC_LENGTH_MAX: Final = 127  # Several clients read a record's topic length as one signed byte.
 GROUP_LENGTH_MAX: Final = 120  # The name %RETRY%<group> must fit in 127 characters.
 DERIVED_TOPIC_LENGTH_MAX: Final = 255  # This is RocketMQ's limit for retry and dead-letter topics.
@@ -16,7 +20,6 @@ RETRY_PREFIX: Final = "%RETRY%"
 POP_RETRY_SEPARATOR: Final = "+"  # This character is not legal in group or topic names.
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
 SYSTEM_TOPIC_PREFIX: Final = "rmq_sys_"
-SYSTEM_GROUP_PREFIX: Final = "CID_RMQ_SYS_"
 
 TEMPLATE_TOPIC: Final = "TBW102"
 SELF_TEST_TOPIC: Final = "SELF_TEST_TOPIC"
@@ -62,23 +65,6 @@ BROKER_ONLY_TOPICS: Final = frozenset(
     }
 )
 
-PREDEFINED_GROUPS: Final = (
-    "DEFAULT_PRODUCER",
-    "DEFAULT_CONSUMER",
-    "TOOLS_CONSUMER",
-    "SCHEDULE_CONSUMER",
-    "FILTERSRV_CONSUMER",
-    "__MONITOR_CONSUMER",
-    "CLIENT_INNER_PRODUCER",
-    "SELF_TEST_P_GROUP",
-    "SELF_TEST_C_GROUP",
-    "CID_ONS-HTTP-PROXY",
-    "CID_ONSAPI_PERMISSION",
-    "CID_ONSAPI_OWNER",
-    "CID_ONSAPI_PULL",
-    "CID_RMQ_SYS_TRANS",
-)
-
 _LEGAL_NAME = re.compile(r"[%|A-Za-z0-9_-]+")
 
 
@@ -117,11 +103,6 @@ def is_system_topic(name: str, *, cluster: str, broker: str) -> bool:
 def producers_may_send(topic: str) -> bool:
     """Check whether producers may send to the topic. Some topics are written only by the broker."""
     return topic not in BROKER_ONLY_TOPICS
-
-
-def is_system_group(name: str) -> bool:
-    """Check whether a consumer group is predefined or internal. Such groups cannot be deleted."""
-    return name in PREDEFINED_GROUPS or name.startswith(SYSTEM_GROUP_PREFIX)
 
 
 def is_retry_topic(topic: str) -> bool:
