@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from attrs import define, evolve
 
-from dledger_py.access.permissions import CREATE_GROUP, UPDATE_GROUP, on_group
+from dledger_py.access.permissions import CREATE_GROUP, GET, SUB, UPDATE_GROUP, on_group, on_topic
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.clients.offset_restarts import reset_commands_for_deleted_group
@@ -24,7 +24,7 @@ from dledger_py.broker.state.attributes import (
 )
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import LITE_TOPICS, QUOTAS
-from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES
+from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES, group_options
 from dledger_py.broker.wire_records import group_from_wire, group_on_wire, group_table_on_wire
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
@@ -98,6 +98,10 @@ class GroupHandler:
         attributes = self._updated_attributes(
             existing.attributes if existing else (), config.attributes
         )
+        parent = group_options(attributes).lite_parent
+        if parent and (existing is None or parent != existing.options.lite_parent):
+            # A lite group's lag reveals how many messages its parent has.
+            self.broker.guard.require(context, on_topic(parent, SUB + GET))
         return commands.PutGroup(
             stamped_ms=self.broker.now_ms(), config=evolve(config, attributes=attributes)
         )
