@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from attrs import define, field
 
+from dledger_py.access.permissions import UPDATE, on_topic
 from dledger_py.broker.admin.lite_resets import LiteReset, check_lite_reset
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -28,6 +29,7 @@ from dledger_py.broker.errors import (
     NotOnline,
     UpgradeIncomplete,
 )
+from dledger_py.broker.original_topics import is_retry_topic_of
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.feature_level import LITE_TOPICS
@@ -124,6 +126,8 @@ class ResetHandler:
     ) -> Response[None] | DeferredResponse[Any]:
         """Copy one consumer group's offsets to another group, which cancels its pending resets.
 
+        Nothing is copied unless the user may update every topic that has offsets to copy.
+
         **Raises** GroupNotFound if the destination group does not exist.
         """
         broker = self.broker
@@ -141,6 +145,13 @@ class ResetHandler:
                 deferred.refuse(NoLeader())
                 return
             copies = tuple(self._copied_commits(request))
+            try:
+                for topic in dict.fromkeys(topic for _group, topic, _queue, _offset in copies):
+                    if not is_retry_topic_of(topic, request.src_group):
+                        broker.guard.require(context, on_topic(topic, UPDATE))
+            except Refused as error:
+                deferred.refuse(error)
+                return
             entries = [
                 commands.CommitOffsets(
                     stamped_ms=broker.now_ms(),

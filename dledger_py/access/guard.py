@@ -18,7 +18,13 @@ from dledger_py.access import forwarding
 from dledger_py.access.accounts import RESOURCE_CHARS_MAX, Account, Directory, is_signed_with
 from dledger_py.access.client_ids import ClientIds
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from dledger_py.access.permissions import PUB, Permission, on_topic, required_permissions
+from dledger_py.access.permissions import (
+    PUB,
+    Permission,
+    alternative_permission,
+    on_topic,
+    required_permissions,
+)
 from dledger_py.access.policies import Policies
 from dledger_py.access.refusals import Refusals
 from dledger_py.access.settings import AccessSettings
@@ -306,6 +312,9 @@ def _authorize(
             if not account.has_permission(required_permission, source):
                 break
         else:
+            return account
+        alternative = None if permission else alternative_permission(frame, account.cluster)
+        if alternative and account.has_permission(alternative, source):
             return account
     resource, actions = required_permission
     reason = f"no permission for {' or '.join(actions)} on {resource[:RESOURCE_CHARS_MAX]!r}"

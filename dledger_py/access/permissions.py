@@ -22,6 +22,7 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.lite import SubscriptionChanges
 from dledger_py.remoting.commands.locks import QueueLockBody
 from dledger_py.remoting.commands.pop import BatchAcks
+from dledger_py.remoting.commands.system_groups import is_system_group
 from dledger_py.remoting.commands.topics import TopicConfigs
 from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
@@ -65,6 +66,17 @@ def required_permissions(frame: Frame, cluster: str) -> list[Permission]:
     for clause in RULES.get(frame.code, _UPDATES_CLUSTER):
         permissions += clause.permissions_for(frame, cluster)
     return permissions
+
+
+def alternative_permission(frame: Frame, cluster: str) -> Permission | None:
+    """Return a permission that is sufficient in place of `required_permissions`, if there is one.
+
+    Tools delete a topic from the brokers and then from the name servers, so whoever may do the
+    first may also do the second. A user's policies say nothing about the topics of other clusters.
+    """
+    if frame.code == Code.DELETE_TOPIC_IN_NAMESRV and frame.fields.get("clusterName") == cluster:
+        return on_topic(frame.fields.get("topic", ""), DELETE)
+    return None
 
 
 def on_topic(topic: str, actions: Actions) -> Permission:
@@ -157,6 +169,22 @@ class _Computed:
         return (self.function.__doc__ or "").removesuffix(".")
 
 
+@frozen
+class _GroupSettings:
+    """A clause for a change to the settings of groups. System groups belong to the cluster."""
+
+    on_groups: Clause
+
+    def permissions_for(self, frame: Frame, cluster: str) -> Iterator[Permission]:
+        for resource, actions in self.on_groups.permissions_for(frame, cluster):
+            yield resource, actions
+            if is_system_group(resource.removeprefix("Group:")):
+                yield f"Cluster:{cluster}", UPDATE
+
+    def __str__(self) -> str:
+        return f"{self.on_groups}; Update on the cluster (for a system group)"
+
+
 def _topic(actions: Actions, field: str = "topic", *, optional: bool = False) -> Clause:
     return _Named(on_topic, actions, field, optional)
 
@@ -172,6 +200,16 @@ def _route(frame: Frame) -> Iterator[Permission]:
     # Clients query the routes of these topics automatically.
     if topic != "TBW102" and not topic.endswith("_REPLY_TOPIC"):
         yield on_topic(topic, PUB + SUB + GET)
+
+
+@_Computed
+def _pull(frame: Frame) -> Iterable[Permission]:
+    """Sub on the topic; Sub on the group. With `withoutGroup`, only Sub or Get on the topic."""
+    fields = frame.fields
+    topic = fields.get("topic", "")
+    if fields.get("withoutGroup"):
+        return (on_topic(topic, LOOK_UP),)
+    return on_topic(topic, SUB), on_group(fields.get("consumerGroup", ""), SUB)
 
 
 @_Computed
@@ -234,6 +272,15 @@ def _request_mode(frame: Frame) -> Iterator[Permission]:
 
 
 @_Computed
+def _clone(frame: Frame) -> Iterator[Permission]:
+    """Update on each topic; Sub, Get or Update on `srcGroup`; Update on `destGroup`."""
+    if topic := frame.fields.get("topic"):  # Otherwise, only the handler knows the topics.
+        yield on_topic(topic, UPDATE)
+    yield on_group(frame.fields.get("srcGroup", ""), SUB + GET + UPDATE)
+    yield on_group(frame.fields.get("destGroup", ""), UPDATE)
+
+
+@_Computed
 def _topic_configs(frame: Frame) -> Iterator[Permission]:
     """Create on each topic."""
     body = decode_body(TopicConfigs, frame.body)
@@ -283,8 +330,8 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.SEND_REPLY_MESSAGE: (),
     Code.SEND_REPLY_MESSAGE_V2: (),
     # Consumers
-    Code.PULL_MESSAGE: _CONSUMES,
-    Code.LITE_PULL_MESSAGE: _CONSUMES,
+    Code.PULL_MESSAGE: (_pull,),
+    Code.LITE_PULL_MESSAGE: (_pull,),
     Code.POP_MESSAGE: _CONSUMES,
     Code.POP_LITE_MESSAGE: _CONSUMES,
     Code.LITE_SUBSCRIPTION_CTL: (_lite_subscriptions,),
@@ -322,11 +369,11 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.RESUME_CHECK_HALF_MESSAGE: (_topic(UPDATE, optional=True),),
     Code.QUERY_CONSUME_QUEUE: (_topic(GET), _group(GET, optional=True)),
     # Consumer groups
-    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: (_group_config,),
-    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: (_group_configs,),
+    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: (_GroupSettings(_group_config),),
+    Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: (_GroupSettings(_group_configs),),
     Code.DELETE_SUBSCRIPTIONGROUP: (_group(DELETE, "groupName"),),
     Code.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: (_all_groups,),
-    Code.SET_MESSAGE_REQUEST_MODE: (_request_mode,),
+    Code.SET_MESSAGE_REQUEST_MODE: (_GroupSettings(_request_mode),),
     Code.GET_CONSUMER_CONNECTION_LIST: (_group(GET),),
     Code.GET_CONSUMER_RUNNING_INFO: (_group(GET),),
     Code.QUERY_TOPICS_BY_CONSUMER: (_group(GET, "group"),),
@@ -346,7 +393,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
         _Named(on_group, GET, "filterGroups", optional=True, separator=","),
     ),
     Code.INVOKE_BROKER_TO_RESET_OFFSET: (_topic(UPDATE), _group(UPDATE, "group")),
-    Code.CLONE_GROUP_OFFSET: (_topic(UPDATE, optional=True), _group(UPDATE, "destGroup")),
+    Code.CLONE_GROUP_OFFSET: (_clone,),
     Code.CONSUME_MESSAGE_DIRECTLY: (_topic(SUB, optional=True), _group(SUB)),
     Code.GET_BLOCKED_MESSAGE_GROUPS: (_topic(LOOK_UP), _group(GET)),
     Code.GET_TOPIC_STORAGE: (_topic(GET),),
@@ -429,7 +476,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
 
 _LOOKS_UP: Final = "Sub or Get. An explicit denial of Sub overrides Get."
 _PULLS: Final = (
-    "Sub",
+    f"Sub. With `withoutGroup`: {_LOOKS_UP}",
     "The message is skipped. A pull from the group's own retry topic stops at the message instead.",
 )
 
@@ -472,7 +519,12 @@ It is generated with `python -m dledger_py.access.permissions`.
 
 If a row lists several permissions separated by semicolons, the request needs all of them. Access
 to a retry topic is checked against its consumer group. Sending to a retry topic requires Sub on
-that group.
+that group. There are three further rules:
+
+- Whenever Get allows reading messages, an explicit denial of Sub overrides it.
+- Binding a group to a parent topic with `lite.bind.topic` also requires Sub or Get on that topic.
+- Delete on the topic is sufficient for DELETE_TOPIC_IN_NAMESRV if the request names the user's
+  cluster.
 
 | Code | Request | Required permissions |
 |---:|---|---|

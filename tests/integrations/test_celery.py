@@ -24,7 +24,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import Admin
+from dledger_py.admin import Admin, groups
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.integrations.kombu import bindings, formats
@@ -495,8 +495,10 @@ def test_a_url_carries_credentials_and_tls_and_its_secret_is_never_shown(tmp_pat
     with ThreadedCluster(Options(settings=settings)) as cluster, socket.socket() as not_listening:
         admin = Admin.with_cluster_key(cluster.address, key_file, tls=str(ca))
         anyio.run(admin.create_user, "shop", secret)
-        resources = ["Topic:shop%*", "Group:shop%*", "Group:DEFAULT_CONSUMER"]
-        anyio.run(admin.allow, "shop", resources, ["Pub", "Sub", "Get", "Create"])
+        resources = ["Topic:shop%*", "Group:shop%*"]
+        anyio.run(admin.allow, "shop", resources, ["Pub", "Sub", "Get"])
+        anyio.run(admin.allow, "shop", ["Topic:shop%ranked"], ["Create"])
+        anyio.run(groups.update, admin, "DEFAULT_CONSUMER", {"consume_enable": False})
         not_listening.bind(("127.0.0.1", 0))
         rest = f"127.0.0.1:{not_listening.getsockname()[1]},{cluster.address}/shop?tls={ca}"
         url, log = f"dledger://shop:{quote(secret, safe='')}@{rest}", tmp_path / "secure.log"
@@ -508,7 +510,8 @@ def test_a_url_carries_credentials_and_tls_and_its_secret_is_never_shown(tmp_pat
             shown = f"{stats} {process.stdout.read()} {log.read_text()} {app.bugreport()}"
             assert "hunter2" not in shown
             assert 0 == app.control.purge()
-        anyio.run(admin.allow, "shop", resources, ["Pub", "Sub", "Get"])
+            assert "cannot share bindings" not in shown
+        anyio.run(admin.deny, "shop", ["Topic:shop%ranked"], ["Create"])
         with Connection(url) as connection, pytest.raises(ChannelError, match="updateTopic"):
             Queue("ranked", max_priority=20)(connection.default_channel).declare()
         with (

@@ -111,6 +111,8 @@ _OPTIONAL = {
 
 def _value(random: Random, name: str, kind: str) -> str:
     name = name.lower()
+    if name == "without_group":  # Apache does not know this extension.
+        return ""
     if kind.lower().startswith("bool"):
         return "false"
     if kind not in ("str", "String"):

@@ -111,6 +111,9 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
             actions = RETRY_TOPIC_UNCHECKED[code]
             retried = {(f"Topic:{topic}", actions) for topic in topics if topic.startswith(RETRY)}
             return apache | _retry_as_group(retried)
+        case Code.CLONE_GROUP_OFFSET:
+            # Apache lets a user copy the offsets of any group.
+            return apache | {(f"Group:{frame.fields['srcGroup']}", "Get Sub Update")}
         case Code.QUERY_MESSAGE | Code.END_TRANSACTION | Code.RECALL_MESSAGE:
             # This is the only case in which Apache treats a retry topic as an ordinary topic.
             return _retry_as_group(apache)

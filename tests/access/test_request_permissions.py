@@ -1,0 +1,87 @@
+"""Sends each request about a topic or group with exactly the permissions in permissions.md."""
+
+import json
+from contextlib import suppress
+
+from dledger_py.access.guard import AccessDenied
+from dledger_py.access.permissions import RULES, required_permissions
+from dledger_py.broker.store.key_search import KeySearch, SearchResult
+from dledger_py.remoting.router import Refused
+from dledger_py.remoting.wire.codes import RequestCode as Code
+from dledger_py.remoting.wire.frame import Frame
+from dledger_py.remoting.wire.message import offset_message_id
+from dledger_py.remoting.wire.schema import Malformed, request_variants
+from tests.access import payroll
+from tests.access.users import user
+from tests.broker.harness import CLUSTER, STORE_HOST
+
+ON_CLUSTER = {"Get on the cluster", "Update on the cluster"}
+LAST = {Code.DELETE_TOPIC_IN_BROKER, Code.DELETE_SUBSCRIPTIONGROUP}
+
+GROUP, QUEUE = {"groupName": "hr"}, {"topic": "orders", "brokerName": "broker-a", "queueId": 0}
+BODY = GROUP | {
+    "topic": "orders",
+    "consumerGroup": "hr",
+    "clientID": "c1",
+    "clientId": "c1",
+    "mode": "PULL",
+    "mqSet": [QUEUE],
+    "consumerDataSet": [GROUP | {"subscriptionDataSet": [{"topic": "orders"}]}],
+    "groupConfigList": [GROUP],
+    "topicConfigList": [{"topicName": "orders", "readQueueNums": 2, "writeQueueNums": 2}],
+}
+"""One body that is valid for every request whose rule reads the body."""
+
+
+def fields_for(variant, position):
+    values = {"offset": position, "msg_id": offset_message_id(STORE_HOST, position), "perm": 6}
+    values |= {"key": "all", "subscription": "*", "sys_flag": 4, "end_timestamp": 2**62}
+    values |= dict.fromkeys(("max_num", "max_msg_nums", "read_queue_nums", "write_queue_nums"), 2)
+    values |= dict.fromkeys(("without_group", "attributes", "expression_type", "exp_type"), "")
+    fields = {}
+    for attribute, name in variant.names.items():
+        default = "orders" if "topic" in attribute else "hr" if "group" in attribute else 0
+        is_number = attribute in ("topic_sys_flag", "default_topic_queue_nums")
+        fields[name] = str(values.get(attribute, 0 if is_number else default))
+    return fields
+
+
+async def test_no_handler_requires_more_than_the_rule_of_its_request(tmp_path, monkeypatch):
+    async def find_nothing(*_arguments):  # The harness has no key index.
+        return SearchResult(records=(), complete=True)
+
+    monkeypatch.setattr(KeySearch, "_find", find_nothing)
+    broker = payroll.guarded_broker(tmp_path)
+    position, body = payroll.send(broker, "orders"), json.dumps(BODY).encode()
+    codes = {
+        code
+        for code in broker.routes.by_code
+        if RULES.get(code) and str(RULES[code][0]) not in ON_CLUSTER
+    }
+    variants = [variant for variant in request_variants() if variant.code in codes]
+    denied, succeeded = [], set()
+    for variant in sorted(variants, key=lambda variant: variant.code in LAST):
+        fields, granted = fields_for(variant, position), {}
+        for resource, actions in required_permissions(
+            Frame(code=variant.code, fields=fields, body=body), CLUSTER
+        ):
+            granted.setdefault(resource, []).append(actions[0])
+        if variant.code == Code.CONSUMER_SEND_MSG_BACK:  # The page's second table adds this.
+            granted["Topic:orders"] = ["Sub"]
+        lines = [f"Allow {','.join(actions)} {resource}" for resource, actions in granted.items()]
+        by = user(broker, *lines, name=f"user{int(variant.code)}")
+        frame = Frame(code=variant.code, fields=by.credentials.signed(fields, body), body=body)
+        if waiting := broker.routes.respond(by, frame):
+            with suppress(Refused, Malformed):
+                try:
+                    await waiting
+                    succeeded.add(variant.code)
+                except AccessDenied as error:
+                    denied.append((variant.code, error.remark))
+        broker.end_iteration()
+        denied += [(variant.code, a.remark) for a in by.answers if "denied" in (a.remark or "")]
+        succeeded |= {variant.code for answer in by.answers if answer.code == 0}
+
+    assert [] == denied
+    # The other requests fail after the checks, for example because no client is connected.
+    assert len(succeeded) > len(variants) / 2
