@@ -23,6 +23,7 @@ retention rules (`retention`), queues that no consumer reads (`topics`), and lit
 message groups (`work_queues`).
 """
 
+import logging
 from typing import TypeVar
 
 from attrs import frozen
@@ -43,6 +44,7 @@ from dledger_py.admin.requester import (
     preferred_address,
 )
 from dledger_py.client.errors import (
+    AccessDenied,
     NoRoute,
     ResponseError,
 )
@@ -71,6 +73,8 @@ from dledger_py.remoting.commands.statistics import (
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic, GetTopic, TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+
+logger = logging.getLogger(__name__)
 
 RETRY_PREFIX = "%RETRY%"
 
@@ -266,7 +270,10 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin):
             addresses, lambda address: self.topic_config(address, topic)
         )
         await self.tell_masters(DeleteTopic(topic=topic), cluster, None)
-        await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
+        try:
+            await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
+        except AccessDenied as error:  # Releases up to 0.8.0 require Update on the cluster.
+            logger.warning("topic %r was deleted, but its route remains: %s", topic, error)
         return tuple(broker for broker, config in zip(addresses, configs, strict=True) if config)
 
     # -- groups ------------------------------------------------------------------------------------

@@ -5,6 +5,7 @@ all broker groups, or on all broker groups in the specified cluster. An update c
 specified settings.
 """
 
+import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -19,7 +20,7 @@ from dledger_py.admin.requester import (
     map_concurrently,
     preferred_address,
 )
-from dledger_py.client.errors import NoRoute, ResponseError
+from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     DeleteGroup,
@@ -48,6 +49,8 @@ from dledger_py.remoting.commands.statistics import (
 )
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.codes import ResponseCode
+
+logger = logging.getLogger(__name__)
 
 CLIENT_RESPONSE_TIMEOUT_S = 12.0
 """The timeout for a request that a broker relays to a client.
@@ -201,7 +204,8 @@ async def delete(
     """Delete a consumer group, and return the addresses of the brokers that stored its data.
 
     If *clean* is true, also delete the group's offsets, retry topic and dead letters. If the group
-    did not exist, the result is empty and no error is raised.
+    did not exist, the result is empty and no error is raised. If the user may delete the group but
+    not its dead letters, they are kept, and a warning is logged.
     """
     request = DeleteGroup(group_name=group, clean_offset=clean)
     addresses = await admin.masters(cluster, broker_address)
@@ -213,11 +217,14 @@ async def delete(
 
     had_data = await map_concurrently(addresses, has_data)
     await admin.tell_masters(request, cluster, broker_address)
-    for prefix in ("%RETRY%", "%DLQ%") if clean else ():
-        if broker_address is None:
-            await admin.delete_topic(prefix + group, cluster=cluster)
-        else:
-            await admin.tell_masters(DeleteTopic(topic=prefix + group), None, broker_address)
+    for topic in (f"%RETRY%{group}", f"%DLQ%{group}") if clean else ():
+        try:
+            if broker_address is None:
+                await admin.delete_topic(topic, cluster=cluster)
+            else:
+                await admin.tell_masters(DeleteTopic(topic=topic), None, broker_address)
+        except AccessDenied as error:
+            logger.warning("group %r was deleted, but not topic %r: %s", group, topic, error)
     return tuple(address for address, existed in zip(addresses, had_data, strict=True) if existed)
 
 

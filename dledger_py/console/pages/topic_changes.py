@@ -151,18 +151,8 @@ async def delete(ctx: PageRequest) -> Response:
     with ctx.audit_change("delete_topic", topic=stored.name):
         for cluster, brokers in clusters.items():
             if not stored.by_broker.keys().isdisjoint(brokers):
-                await _delete_from(ctx, stored.name, cluster)
+                await admin.delete_topic(stored.name, cluster=cluster)
     return ctx.redirect("/topics", f"The topic {stored.name} was deleted.")
-
-
-async def _delete_from(ctx: PageRequest, topic: str, cluster: str) -> None:
-    try:
-        await ctx.viewer.admin.delete_topic(topic, cluster=cluster)
-    except AccessDenied:
-        # Removing the route needs a permission on the cluster. If only that step was denied, the
-        # topic is gone, and the brokers report that to the name servers themselves.
-        if (await stored_settings.of_topic(ctx.viewer.admin, topic, cluster)).by_broker:
-            raise
 
 
 def _deletion_obstacle(ctx: PageRequest, topic: str) -> str:
