@@ -8,21 +8,25 @@ redirects a copy from the retry topic to the group's pop retry topic (see
 `broker/produce/resent_dead_letters.py`).
 
 A copy names its dead letter in the property `RESEND_KEYS`, which brokers index like message keys.
-The copies are therefore the only record of a resend, and no tool keeps any state of its own.
+The copies are therefore the only record of a resend, and no tool keeps any state of its own. Any
+producer can set that property, so a copy counts only if its sender had access to the group or to
+the dead letter. It must have been sent to the group's retry topic, or have a valid `RESEND_PROOF`.
 """
 
 import hashlib
-from collections.abc import AsyncIterator, Iterable
-from contextlib import aclosing
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import aclosing, suppress
 from typing import Final
 
 from attrs import frozen
 
 from dledger_py.admin import messages as lookups
+from dledger_py.admin import queue_browser
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.records import UnknownName
 from dledger_py.admin.topic_reader import read_range
 from dledger_py.client import Client, Message, Queue, Receipt
-from dledger_py.client.errors import NoRoute
+from dledger_py.client.errors import AccessDenied, NoRoute
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.wire import properties as props
 
@@ -45,6 +49,7 @@ _EXCLUDED_PROPERTIES: Final = frozenset(
         props.UNIQ_KEY,
         props.KEYS,
         props.RESEND_KEYS,
+        props.RESEND_PROOF,
         props.TAGS,
         props.WAIT,
         props.SHARDING_KEY,
@@ -121,6 +126,8 @@ async def resend_dead_letter(
     if size_bytes <= props.PROPERTIES_SIZE_MAX - _RESEND_KEYS_ROOM_BYTES:
         keys = _resend_keys(dead_letter.queue, dead_letter.queue_offset)
         properties[props.RESEND_KEYS] = props.KEY_SEPARATOR.join(keys)
+        if to is not None:
+            properties[props.RESEND_PROOF] = _resend_proof(dead_letter)
     if size_bytes > props.PROPERTIES_SIZE_MAX // 2:
         # This property marks the message as resent, so that the broker does not reject it for
         # having large properties. Set the property here, because the broker may have dropped it
@@ -146,7 +153,7 @@ async def resent_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> R
     for offset in offsets:
         block_key, own_key = _resend_keys(queue, offset)
         blocks.setdefault(block_key, {})[own_key] = offset
-    copies: dict[int, dict[str, Message]] = {}
+    copies: dict[int, list[Message]] = {}
     is_incomplete = False
     for block_key, block in blocks.items():
         key = block_key if len(block) > 1 else next(iter(block))
@@ -155,11 +162,41 @@ async def resent_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> R
         for copy in reversed(result.messages):
             own_key = copy.properties.get(props.RESEND_KEYS, "").rpartition(props.KEY_SEPARATOR)[2]
             if own_key in block:
-                copies.setdefault(block[own_key], {}).setdefault(copy.message_id, copy)
+                copies.setdefault(block[own_key], []).append(copy)
+    genuine = {
+        offset: await _genuine_copies(admin, queue, offset, candidates)
+        for offset, candidates in copies.items()
+    }
     return ResentCopies(
-        by_offset={offset: list(by_id.values()) for offset, by_id in copies.items()},
+        by_offset={offset: found for offset, found in genuine.items() if found},
         is_incomplete=is_incomplete,
     )
+
+
+async def _genuine_copies(
+    admin: Admin, queue: Queue, offset: int, candidates: Sequence[Message]
+) -> list[Message]:
+    """Return the messages that really are copies of a dead letter, each of them once."""
+    proof = None
+    if any(props.RESEND_PROOF in candidate.properties for candidate in candidates):
+        with suppress(AccessDenied, UnknownName):
+            proof = _resend_proof(await queue_browser.message_at(admin, queue, offset))
+    retry_topic = RETRY_PREFIX + queue.topic.removeprefix(DEAD_LETTER_PREFIX)
+    by_id: dict[str, Message] = {}
+    for copy in candidates:
+        # The retry of another producer's message is also stored there, but has a retry count.
+        is_in_group = copy.queue.topic.partition("+")[0] == retry_topic and not copy.reconsume_times
+        if is_in_group or (proof is not None and copy.properties.get(props.RESEND_PROOF) == proof):
+            by_id.setdefault(copy.message_id, copy)
+    return list(by_id.values())
+
+
+def _resend_proof(dead_letter: Message) -> str:
+    """Return a hash of facts that only a reader of the dead letter knows. It must not change."""
+    position = dead_letter.offset_message_id[-16:]
+    stored_ms = round(dead_letter.stored_at.timestamp() * 1000)
+    facts = f"{dead_letter.message_id} {position} {stored_ms}"
+    return hashlib.blake2s(facts.encode(), digest_size=16).hexdigest()
 
 
 def _resend_keys(queue: Queue, offset: int) -> tuple[str, str]:

@@ -27,6 +27,7 @@ TIMER_DEQUEUE_MS: Final = "TIMER_DEQUEUE_MS"
 UNIQ_KEY: Final = "UNIQ_KEY"
 RETRY_TOPIC: Final = "RETRY_TOPIC"
 ORIGIN_MESSAGE_ID: Final = "ORIGIN_MESSAGE_ID"
+RESEND_PROOF: Final = "RESEND_PROOF"  # An extension; see `admin.dead_letters`.
 RESEND_KEYS: Final = "RESEND_KEYS"
 """The keys that link a resent copy to its dead letter. This property is an extension.
 
