@@ -18,6 +18,7 @@ from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.quotas import QuotaStatus
 from dledger_py.remoting.commands.statistics import GroupList
+from dledger_py.remoting.commands.system_groups import is_system_group
 from dledger_py.remoting.wire.codes import ResponseCode
 
 # These names are hard-coded, because no request lists all the names that RocketMQ reserves.
@@ -31,18 +32,6 @@ SYSTEM_TOPICS: Final = frozenset(
         "SELF_TEST_TOPIC",
         "TBW102",
         "TRANS_CHECK_MAX_TIME_TOPIC",
-    }
-)
-SYSTEM_GROUP_PREFIXES: Final = ("CID_RMQ_SYS_", "CID_ONS", "SELF_TEST_")
-SYSTEM_GROUPS: Final = frozenset(
-    {
-        "__MONITOR_CONSUMER",
-        "CLIENT_INNER_PRODUCER",
-        "DEFAULT_CONSUMER",
-        "DEFAULT_PRODUCER",
-        "FILTERSRV_CONSUMER",
-        "SCHEDULE_CONSUMER",
-        "TOOLS_CONSUMER",
     }
 )
 
@@ -128,8 +117,7 @@ async def group_names(admin: Admin) -> dict[str, list[str]]:
         names.update(decode_response(GroupTable, reply.body, address).subscription_group_table)
     kinds: dict[str, list[str]] = {"application": [], "system": []}
     for name in sorted(names, key=str.lower):
-        reserved = name in SYSTEM_GROUPS or name.startswith(SYSTEM_GROUP_PREFIXES)
-        kinds["system" if reserved else "application"].append(name)
+        kinds["system" if is_system_group(name) else "application"].append(name)
     return kinds
 
 
@@ -164,8 +152,8 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
 
 
 async def lite_parent(admin: Admin, group: str) -> str | None:
-    """Return a lite group's parent. Return None for other groups, or if the user may not see it."""
-    with suppress(UnknownName, AccessDenied):
+    """Return a lite group's parent. Return None for other groups. **Raises** AccessDenied."""
+    with suppress(UnknownName):
         for entry in await groups.settings(admin, group):
             if parent := entry.config.attributes.get(LITE_PARENT):
                 return parent

@@ -8,7 +8,7 @@ from starlette.responses import Response
 from dledger_py.admin import queue_browser
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, resend_dead_letter
 from dledger_py.client import Queue
-from dledger_py.client.errors import ClientError, Refused
+from dledger_py.client.errors import AccessDenied, ClientError, Refused, SendRefused
 from dledger_py.console import resends, summaries
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link, queue_link
@@ -71,7 +71,7 @@ async def preview_resending(ctx: PageRequest) -> Response:
     if count := len(resent.by_offset):
         warning = f"{counted(count, 'dead letter has', 'dead letters have')} been resent before."
     names = ("topic", "broker", "queue", "offset", "first", "count")
-    parent = await summaries.lite_parent(ctx.viewer.reader, group)
+    parent, _denial = await _parent_of(ctx, group)
     return ctx.show(
         "confirm",
         title=f"Resend {counted(len(offsets), 'dead letter')} to {group}",
@@ -96,7 +96,7 @@ async def preview_resending(ctx: PageRequest) -> Response:
 async def resend(ctx: PageRequest) -> Response:
     queue, group, offsets = await _selected_dead_letters(ctx)
     sent_offsets: list[int] = []
-    parent = await summaries.lite_parent(ctx.viewer.reader, group)
+    parent, denial = await _parent_of(ctx, group)
     with ctx.audit_change(
         "resend_dead_letters", group=group, broker_name=queue.broker, sent=sent_offsets
     ):
@@ -107,6 +107,10 @@ async def resend(ctx: PageRequest) -> Response:
                     await resend_dead_letter(client, dead_letter, group, parent)
                 except (ClientError, ValueError) as error:
                     failure = error if isinstance(error, ClientError) else Refused(str(error))
+                    if denial and isinstance(error, SendRefused) and not error.retryable:
+                        # Without the group's settings, the retry topic was only a guess.
+                        denial.add_note(f"Sending to the retry topic also failed: {error}.")
+                        failure = denial
                     failure.add_note(
                         f"Stopped at offset {offset}, after resending "
                         f"{counted(len(sent_offsets), 'dead letter')}."
@@ -115,6 +119,17 @@ async def resend(ctx: PageRequest) -> Response:
                 sent_offsets.append(offset)
     notice = f"Resent {counted(len(sent_offsets), 'dead letter')}."
     return ctx.redirect(link("/group", name=group), notice)
+
+
+async def _parent_of(ctx: PageRequest, group: str) -> tuple[str | None, AccessDenied | None]:
+    """Return a lite group's parent, or else the error if the user may not see the group.
+
+    In releases up to 0.8.0, Sub on an ordinary group allows a resend, but not this request.
+    """
+    try:
+        return await summaries.lite_parent(ctx.viewer.reader, group), None
+    except AccessDenied as denial:
+        return None, denial
 
 
 def _body(ctx: PageRequest) -> bytes:
