@@ -17,6 +17,11 @@ MEMBER_SIGNATURE: Final = "__memberSignature"
 
 FIELDS: Final = frozenset({FORWARDED_BY, BORN_HOST, MEMBER_SIGNATURE})
 
+CLIENT_USER: Final = "__clientUser"
+"""The client's user, in a request that a proxy signs as the server. It grants no permissions, and
+only determines whose share of a limit the request uses.
+"""
+
 
 def forwarded_fields(
     fields: dict[str, str], *, member: str, client: str, keys: ClusterKeys | None

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import trio
 from attrs import define, field
 
-from dledger_py.access.forwarding import proxied_fields
+from dledger_py.access.forwarding import CLIENT_USER, proxied_fields
 from dledger_py.access.permissions import PUB, SUB, on_group, on_topic
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
@@ -125,7 +125,7 @@ class SessionRegistrar:
                 consumer_data_set=(consumer,) if consumer else (),
             )
         )
-        fields = credentials.signed({}, body) if credentials else {}
+        fields = credentials.signed({CLIENT_USER: caller.user}, body) if credentials else {}
         language = caller.metadata.get("x-mq-language", "")
         await connection.call_frame(
             Frame(
