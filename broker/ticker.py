@@ -21,6 +21,7 @@ TICK_S: Final = 0.025  # The maximum delay of an offset commit or a long poll ti
 METERS_PER_SLICE: Final = 250
 # How often to check for expired clients, as in RocketMQ. Clients expire after 120 s.
 CLIENT_CHECK_INTERVAL_S: Final = 10
+RESEND_DELAY_S: Final = 3  # Apache's clients resend a message after this time.
 
 
 @define(eq=False)
@@ -82,3 +83,14 @@ class Ticker(SupervisedTask):
         if now_s % CLIENT_CHECK_INTERVAL_S == 0:
             self.heartbeats.expire()
             broker.quotas.budgets.prune()
+            self.check_deduplication_window()
+
+    def check_deduplication_window(self) -> None:
+        """Report the busiest topic if messages are forgotten before a client would resend them."""
+        cache, rates = self.broker.deduplication_cache, self.broker.rates
+        window_s, meters = CLIENT_CHECK_INTERVAL_S, rates.put_by_topic.meters
+        if cache is None or not cache.enabled or not meters:
+            return
+        if rates.put.per_second(window_s) * RESEND_DELAY_S > cache.count:
+            topic = max(meters, key=lambda name: meters[name].per_second(window_s))
+            self.broker.limits.record("deduplication_messages", f"topic {topic}")

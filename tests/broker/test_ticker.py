@@ -1,10 +1,13 @@
 """Tests of the ticker, which sleeps while nothing is waiting for a deadline."""
 
+import pytest
 import trio
 import trio.testing
 
 from dledger_py.broker.consume.offset_commits import BATCH_DELAY_MS
 from dledger_py.broker.ticker import TICK_S, Ticker
+from dledger_py.remoting.commands.send import SendMessage
+from dledger_py.remoting.commands.topics import CreateTopic
 from tests.broker.harness import BrokerHarness
 
 
@@ -24,3 +27,16 @@ async def test_an_idle_ticker_sleeps_until_there_is_timed_work(tmp_path, mock_cl
         nursery.cancel_scope.cancel()
 
     assert 1 == len(harness.ledger.proposed)
+
+
+@pytest.mark.parametrize(("sent", "reported"), [(2, {}), (3, {"topic loud": 1})])
+def test_the_topic_that_shortens_the_deduplication_window_is_reported(tmp_path, sent, reported):
+    harness = BrokerHarness(tmp_path, deduplication_messages=9)
+    for now_s, topics in enumerate([["quiet", "loud"], ["quiet"] + ["loud"] * sent]):
+        for topic in topics:
+            harness.ask(CreateTopic(topic=topic, read_queue_nums=1, write_queue_nums=1, perm=6))
+            harness.ask(SendMessage(producer_group="p", topic=topic, queue_id=0), b"x")
+        list(harness.rates.sample_steps(now_s))
+    Ticker(harness.context, harness.heartbeats).check_deduplication_window()
+
+    assert reported == harness.context.limits.counts.get("deduplication_messages", {})
