@@ -15,6 +15,8 @@ import structlog
 from attrs import evolve
 
 from dledger_py.access.accounts import Accounts
+from dledger_py.access.cluster_keys import SERVER_USER
+from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
 from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
 from dledger_py.broker.archive.archive import MemberArchive
@@ -28,6 +30,7 @@ from dledger_py.broker.consume.offset_commits import OffsetCommits
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.leadership import Leadership
+from dledger_py.broker.owners import owner_name
 from dledger_py.broker.pop.batch import PopBatch
 from dledger_py.broker.pop.held_pops import HeldPops
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
@@ -62,7 +65,7 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
-from dledger_py.remoting.router import ResponseWriter, Routes
+from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import pack_host
@@ -135,14 +138,11 @@ class BrokerContext:
         self.indexed_reader = IndexedReader(self.log_reader)  # For positions from our own index.
         self.reader = MessageReader(self.indexed_reader)
         self.stored_times = StoredTimes(queues, self.reader, environment.host)
-        self.cold_reads = cold_reads or ColdReads(self.flush, environment.host)
+        self.cold_reads = cold_reads or ColdReads(
+            self.flush, environment.host, self.limits, "disk_reads"
+        )
 
-        # Clients and their long polls.
-        self.client_table = ClientTable()
-        self.filter_warnings = FilterWarnings()
-        self.long_polls = LongPolls()
-        self.lost_pulls = LostPulls(self.client_table)
-        self.held_pops = HeldPops(environment=environment)
+        self._make_client_tables()
 
         # Access control, quotas and TLS.
         self.guard = self._make_guard()
@@ -153,7 +153,7 @@ class BrokerContext:
         self.dialer = Dialer(environment.client.dial, self.guard.keys, self.tls)
 
         # Statistics.
-        self.rates = Rates(names_max=config.metrics.names_max)
+        self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
         self.put_durations = Durations(monotonic_ms)
 
         # Leadership, registration and disk space.
@@ -173,6 +173,14 @@ class BrokerContext:
         self.disk = DiskMonitor(settings, environment.files, ledger)
 
         self._make_batches()
+
+    def _make_client_tables(self) -> None:
+        """Create the tables of the clients and their long polls."""
+        self.client_table = ClientTable(self.limits)
+        self.filter_warnings = FilterWarnings()
+        self.long_polls = LongPolls()
+        self.lost_pulls = LostPulls(self.client_table)
+        self.held_pops = HeldPops(environment=self.environment, limits=self.limits)
 
     def _make_batches(self) -> None:
         """Create the proposer, and the batches of frequent commands that share its rounds."""
@@ -259,6 +267,18 @@ class BrokerContext:
     def client_address_of(self, node: str) -> str | None:
         """Return a member's client address, as configured or as announced by that member."""
         return self.config.members.get(node) or self.ledger.members.contact_of(node)
+
+    def owner_of(self, context: RequestContext, *, group: str = "", topic: str = "") -> str:
+        """Return the owner whose share of a limit a request uses (see `owners`)."""
+        user = self.quotas.user_of(context)
+        if user == SERVER_USER:
+            user = context.frame.fields.get(CLIENT_USER, "")
+        if group:
+            return owner_name(user, "group", group)
+        if topic:
+            return owner_name(user, "topic", topic)
+        proxied_host = context.frame.fields.get(BORN_HOST, "").rpartition(":")[0]
+        return owner_name(user, "host", proxied_host or context.connection.remote[0])
 
     def applied_index_and_position(self) -> tuple[int, int]:
         """Return the index of the last applied entry and the log position where that entry ends."""

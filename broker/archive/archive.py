@@ -74,7 +74,9 @@ class MemberArchive:
         self.claims = Claims(broker)
         self.read_ahead = ReadAhead(self.bucket, host, self._threads)
         self.open_chunks = OpenChunks(self.folder, self.read_ahead)
-        self.cold_reads = ColdReads(broker.flush, host, self._threads)
+        self.cold_reads = ColdReads(
+            broker.flush, host, broker.limits, "bucket_reads", self._threads
+        )
         """Runs the reads that may wait for the bucket."""
         self.writing = trio.Lock()
         """Hold this from `next_id` until the chunk is recorded, so that ids are recorded in order.

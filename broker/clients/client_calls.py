@@ -22,12 +22,13 @@ from contextlib import contextmanager
 from typing import Any, Final
 
 import trio
-from attrs import define
+from attrs import define, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import CLIENT_UNKNOWN, ClientTimedOut, ClientUnreachable, TooManyCalls
+from dledger_py.limits import Usage
 from dledger_py.remoting.router import RequestContext, Response
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.remoting.wire.schema import Request
@@ -43,24 +44,25 @@ class ClientCalls:
     """Sends requests to clients. A member has one instance, so its limits cover all callers."""
 
     broker: BrokerContext
-    _in_flight: int = 0
-    _in_flight_bytes: int = 0
+    _in_flight: Usage[str] = field(factory=Usage)
+    _in_flight_bytes: Usage[str] = field(factory=Usage)
 
     @contextmanager
-    def track_in_flight(self, size_bytes: int) -> Iterator[None]:
-        """Count a request as in flight. **Raises** TooManyCalls if a limit is exceeded."""
-        if (
-            self._in_flight >= IN_FLIGHT_MAX
-            or self._in_flight_bytes + size_bytes > IN_FLIGHT_BYTES_MAX
+    def track_in_flight(self, owner: str, size_bytes: int) -> Iterator[None]:
+        """Count a request as in flight. **Raises** TooManyCalls beyond the owner's share."""
+        if not (
+            self._in_flight.has_room(IN_FLIGHT_MAX, owner)
+            and self._in_flight_bytes.has_room(IN_FLIGHT_BYTES_MAX, owner, size_bytes)
         ):
+            self.broker.limits.record("client_calls", owner)
             raise TooManyCalls
-        self._in_flight += 1
-        self._in_flight_bytes += size_bytes
+        self._in_flight.add(owner)
+        self._in_flight_bytes.add(owner, size_bytes)
         try:
             yield
         finally:
-            self._in_flight -= 1
-            self._in_flight_bytes -= size_bytes
+            self._in_flight.add(owner, -1)
+            self._in_flight_bytes.add(owner, -size_bytes)
 
     async def call(
         self, client: ConnectedClient, request: Request[Any], body: bytes = b""

@@ -19,8 +19,9 @@ newer connection was opened.
 Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from attrs import define, field, frozen
@@ -32,6 +33,7 @@ from dledger_py.broker.clients.subscriptions import (
 )
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state import names
+from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.commands.heartbeats import (
     ConsumeFromWhere,
     ConsumerData,
@@ -77,6 +79,8 @@ class ConnectedClient:
     language: str
     version: int
     heartbeat_ms: int
+    owner: str
+    """The user or host whose share of the table the client uses."""
     behind_proxy: tuple[str, int] | None = None
     """The client's own host and port, if the connection belongs to a proxy."""
     is_remote: bool = False
@@ -148,6 +152,10 @@ class ConsumerGroup:
     _others: dict[str, list[ConnectedClient]] = field(factory=dict)
     """The other open connections that have carried heartbeats, keyed by client id."""
     _bytes: int = 0
+    owner: str = ""
+    """The owner of the latest heartbeat, who is charged for the subscriptions."""
+    counted_clients: Counter[str] = field(factory=Counter)
+    """The connections per owner that the table has counted."""
 
     @property
     def disagreements(self) -> tuple[Disagreement, ...]:
@@ -158,6 +166,17 @@ class ConsumerGroup:
     def size(self) -> int:
         """The approximate memory used by the subscriptions, in bytes."""
         return self._bytes + self.consumer_subscriptions.size
+
+    def growth(self, data: ConsumerData) -> int:
+        """Return the most that a heartbeat would add to `size`."""
+        growth = max(0, size_of(data.subscription_data_set) - self._bytes)
+        return growth + self.consumer_subscriptions.growth(data)
+
+    def clients_by_owner(self) -> Counter[str]:
+        """Count the connections of each owner."""
+        return Counter(
+            client.owner for client in chain(self.clients.values(), *self._others.values())
+        )
 
     def find_entry(self, client: ConnectedClient) -> ConnectedClient | None:
         """Return the existing entry for this client id and connection, if there is one."""
@@ -181,24 +200,19 @@ class ConsumerGroup:
         others = (other for clients in self._others.values() for other in clients)
         return next((other.client_id for other in others if other.connection is connection), None)
 
-    def make_current(self, client: ConnectedClient) -> int:
-        """Make `client` the current connection for its id.
-
-        Return the change in the number of connections.
-        """
+    def make_current(self, client: ConnectedClient) -> bool:
+        """Make `client` the current connection for its id. Return False if it already was."""
         client_id = client.client_id
         current = self.clients.get(client_id)
         self.clients[client_id] = client
         if current is client:
-            return 0
-        others = self._others.pop(client_id, [])
-        old_count = len(others) + (current is not None)
-        others = [other for other in others if other is not client]
+            return False
+        others = [other for other in self._others.pop(client_id, ()) if other is not client]
         if current is not None and not current.connection.closed:
             others.append(current)
         if others:
             self._others[client_id] = others
-        return len(others) + 1 - old_count
+        return True
 
     def conflicting_client(self, client: ConnectedClient) -> ConnectedClient | None:
         """Return another live client with the same id. Call this after a heartbeat from `client`.
@@ -307,6 +321,7 @@ class _DisconnectedGroup:
 class ClientTable:
     """The table of all clients known to this member."""
 
+    _limits: ReachedLimits
     _consumers: dict[str, ConsumerGroup] = field(factory=dict)
     _producers: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
     _producers_by_id: dict[str, dict[str, ConnectedClient]] = field(factory=dict)
@@ -318,10 +333,10 @@ class ClientTable:
     An entry is removed when the connection closes or the group becomes empty.
     """
     _disconnected: dict[str, _DisconnectedGroup] = field(factory=dict)
-    """The groups whose last consumer disconnected, oldest first."""
-    _disconnected_bytes: int = 0
-    _client_count: int = 0
-    _bytes: int = 0
+    """The groups whose last consumer disconnected."""
+    _disconnected_bytes: Usage[str] = field(factory=Usage)
+    _clients: Usage[str] = field(factory=Usage)
+    _bytes: Usage[str] = field(factory=Usage)
 
     # --- heartbeats ----------------------------------------------------------------------------
 
@@ -330,8 +345,8 @@ class ClientTable:
     ) -> HeartbeatChanges:
         """Record a heartbeat.
 
-        New clients beyond `CLIENTS_MAX` and subscriptions beyond `SUBSCRIPTION_BYTES_MAX` are not
-        recorded.
+        New clients and subscriptions are not recorded if they exceed their owner's share of
+        `CLIENTS_MAX` or `SUBSCRIPTION_BYTES_MAX`.
         """
         changed_groups: list[ConsumerGroup] = []
         id_conflicts: list[ClientIdConflict] = []
@@ -340,28 +355,23 @@ class ClientTable:
         for data in heartbeat.consumer_data_set:
             group = self._consumers.get(data.group_name) or ConsumerGroup(data.group_name)
             existing_client = group.find_entry(client)
-            old_size_bytes = group.size
-            if (
-                self._bytes - old_size_bytes + size_of(data.subscription_data_set)
-                > SUBSCRIPTION_BYTES_MAX
+            if error := self._subscriptions_error(client.owner, group.growth(data)) or (
+                "" if existing_client else self._new_client_error(client.owner)
             ):
-                limit_error = (
-                    "cannot add the subscriptions: the total size for all groups is limited to "
-                    f"{SUBSCRIPTION_BYTES_MAX} bytes"
-                )
-                continue
-            if existing_client is None and self._client_count >= CLIENTS_MAX:
-                limit_error = f"too many clients are connected; the limit is {CLIENTS_MAX}"
+                limit_error = error
                 continue
             self._consumers[data.group_name] = group
             self._forget_disconnected(data.group_name)
             self._consumer_names[client.connection.id, data.group_name] = None
             consumer = existing_client or client
             consumer.heartbeat_ms = now_ms
-            self._client_count += group.make_current(consumer)
+            if group.make_current(consumer):
+                self._recount(group)
+            self._bytes.add(group.owner, -group.size)
             if group.apply_heartbeat(client.client_id, data, now_ms) or existing_client is None:
                 changed_groups.append(group)
-            self._bytes += group.size - old_size_bytes
+            group.owner = client.owner
+            self._bytes.add(group.owner, group.size)
             if group.consumer_subscriptions.should_report(now_ms):
                 disagreements += group.disagreements
             if data.message_model is not MessageModel.BROADCASTING:
@@ -373,6 +383,27 @@ class ClientTable:
             disagreements=tuple(disagreements),
             limit_error=limit_error,
         )
+
+    def _subscriptions_error(self, owner: str, growth: int) -> str:
+        if not growth or self._bytes.has_room(SUBSCRIPTION_BYTES_MAX, owner, growth):
+            return ""
+        self._limits.record("subscription_bytes", owner)
+        return (
+            f"cannot add the subscriptions: {owner} has used up its share of the "
+            f"{SUBSCRIPTION_BYTES_MAX} bytes for all groups"
+        )
+
+    def _new_client_error(self, owner: str) -> str:
+        if self._clients.has_room(CLIENTS_MAX, owner):
+            return ""
+        self._limits.record("clients", owner)
+        return f"too many clients are connected; {owner} has used up its share of {CLIENTS_MAX}"
+
+    def _recount(self, group: ConsumerGroup) -> None:
+        old, new = group.counted_clients, group.clients_by_owner()
+        for owner in old | new:
+            self._clients.add(owner, new[owner] - old[owner])
+        group.counted_clients = new
 
     def refresh(self, heartbeat: HeartbeatData, client: ConnectedClient, now_ms: int) -> bool:
         """Record a heartbeat without subscriptions. Return False if a full heartbeat is needed."""
@@ -400,10 +431,11 @@ class ClientTable:
             if existing_client is not None and existing_client.connection is client.connection:
                 existing_client.heartbeat_ms = now_ms
                 continue
-            if existing_client is None:
-                if self._client_count >= CLIENTS_MAX:
-                    return f"too many clients are connected; the limit is {CLIENTS_MAX}"
-                self._client_count += 1
+            if existing_client is not None:
+                self._clients.add(existing_client.owner, -1)
+            elif error := self._new_client_error(client.owner):
+                return error
+            self._clients.add(client.owner)
             clients[client.client_id] = client
             self._producers[producer.group_name] = clients
             self._producer_names[client.connection.id, producer.group_name] = None
@@ -428,7 +460,6 @@ class ClientTable:
         old_size_bytes = group.size
         if not group.unregister(client_id, connection):
             return ()
-        self._client_count -= 1
         self._after_removal(group, old_size_bytes)
         return (group,)
 
@@ -444,18 +475,23 @@ class ClientTable:
     def _keep_disconnected(self, group: ConsumerGroup) -> None:
         self._forget_disconnected(group.name)
         size = _SUBSCRIPTION_BYTES + size_of(group.subscriptions.values())
+        if not self._disconnected_bytes.has_room(DISCONNECTED_BYTES_MAX, group.owner, size):
+            self._limits.record("retained_subscription_bytes", group.owner)
+            return
         disconnected = ConsumerGroup(
-            group.name, group.consume_type, group.message_model, subscriptions=group.subscriptions
+            group.name,
+            group.consume_type,
+            group.message_model,
+            subscriptions=group.subscriptions,
+            owner=group.owner,
         )
         (client,) = group.clients.values()
         self._disconnected[group.name] = _DisconnectedGroup(disconnected, client.heartbeat_ms, size)
-        self._disconnected_bytes += size
-        while self._disconnected_bytes > DISCONNECTED_BYTES_MAX:
-            self._forget_disconnected(next(iter(self._disconnected)))
+        self._disconnected_bytes.add(group.owner, size)
 
     def _forget_disconnected(self, name: str) -> None:
         if (disconnected := self._disconnected.pop(name, None)) is not None:
-            self._disconnected_bytes -= disconnected.size_bytes
+            self._disconnected_bytes.add(disconnected.group.owner, -disconnected.size_bytes)
 
     def expire(self, now_ms: int) -> tuple[ConsumerGroup, ...]:
         """Remove clients whose heartbeats have timed out, and return the groups that they left."""
@@ -479,7 +515,6 @@ class ClientTable:
             old_size_bytes = group.size
             removed_count, client_left = group.remove(should_remove)
             if removed_count:
-                self._client_count -= removed_count
                 self._after_removal(group, old_size_bytes)
             if client_left:
                 changed_groups.append(group)
@@ -491,8 +526,8 @@ class ClientTable:
 
     def _remove_producer(self, producer_group: str, client_id: str) -> None:
         clients = self._producers.get(producer_group)
-        if clients is not None and clients.pop(client_id, None) is not None:
-            self._client_count -= 1
+        if clients is not None and (client := clients.pop(client_id, None)) is not None:
+            self._clients.add(client.owner, -1)
             if not clients:
                 del self._producers[producer_group]
                 self._producer_names.remove_with(1, producer_group)
@@ -502,10 +537,11 @@ class ClientTable:
                 del self._producers_by_id[client_id]
 
     def _after_removal(self, group: ConsumerGroup, bytes_before: int) -> None:
+        self._recount(group)
         if group.clients:
-            self._bytes += group.size - bytes_before
+            self._bytes.add(group.owner, group.size - bytes_before)
         else:
-            self._bytes -= bytes_before
+            self._bytes.add(group.owner, -bytes_before)
             self._consumers.pop(group.name, None)
             self._consumer_names.remove_with(1, group.name)
 

@@ -18,6 +18,8 @@ from typing import Final, NamedTuple
 from attrs import define, evolve, field
 
 from dledger_py.broker.clients.client_table import HEARTBEAT_TIMEOUT_MS, RECONNECT_GRACE_MS, size_of
+from dledger_py.broker.owners import owner_name
+from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.commands.shared_clients import Presence, SharedClient, SharedClients
 
 TABLE_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -40,6 +42,10 @@ def identity_of(client: SharedClient) -> ClientIdentity:
     return ClientIdentity(client.client_id, client.group, client.is_consumer, client.producer_user)
 
 
+def owner_of(client: SharedClient) -> str:
+    return owner_name(next(iter(client.users), ""), "host", client.host)
+
+
 @define(eq=False, kw_only=True)
 class SharedEntry:
     """One client in one group. Times are on this member's monotonic clock."""
@@ -50,6 +56,7 @@ class SharedEntry:
     heartbeat_ms: int
     expires_ms: int
     position: int = 0
+    owner: str = ""
 
     @property
     def size_bytes(self) -> int:
@@ -67,10 +74,11 @@ class SharedEntry:
 class SharedTable:
     """The shared entries, in the order in which they last changed."""
 
+    _limits: ReachedLimits = field(factory=ReachedLimits)
     position: int = field(default=0, init=False)
     """The number of changes so far."""
     _entries: dict[ClientIdentity, SharedEntry] = field(factory=dict, init=False)
-    _bytes: int = field(default=0, init=False)
+    _bytes: Usage[str] = field(factory=Usage, init=False)
 
     def get(self, identity: ClientIdentity) -> SharedEntry | None:
         return self._entries.get(identity)
@@ -78,7 +86,7 @@ class SharedTable:
     # --- this member's own clients ---------------------------------------------------------------
 
     def record_heartbeat(self, client: SharedClient, now_ms: int) -> bool:
-        """Record a heartbeat or an unregistration. Return False if the table is full."""
+        """Record a heartbeat or an unregistration. Return False if it does not fit."""
         lifetime_ms = (
             HEARTBEAT_TIMEOUT_MS if client.presence is Presence.CONNECTED else RECONNECT_GRACE_MS
         )
@@ -144,16 +152,18 @@ class SharedTable:
         expired = [entry for entry in self._entries.values() if entry.expires_ms <= now_ms]
         for entry in expired:
             del self._entries[identity_of(entry.client)]
-            self._bytes -= entry.size_bytes
+            self._bytes.add(entry.owner, -entry.size_bytes)
         return expired
 
     def _put(self, entry: SharedEntry) -> bool:
         identity = identity_of(entry.client)
         existing = self._entries.get(identity)
         growth = entry.size_bytes - (existing.size_bytes if existing else 0)
-        if self._bytes + growth > TABLE_BYTES_MAX:
+        entry.owner = existing.owner if existing else owner_of(entry.client)
+        if growth > 0 and not self._bytes.has_room(TABLE_BYTES_MAX, entry.owner, growth):
+            self._limits.record("shared_client_bytes", entry.owner)
             return False
-        self._bytes += growth
+        self._bytes.add(entry.owner, growth)
         self._entries.pop(identity, None)
         self.position += 1
         entry.position = self.position

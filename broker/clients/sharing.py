@@ -27,7 +27,12 @@ from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.clients.group_creation import ensure_groups
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.remote_connections import MemberLink, RemoteConnection
-from dledger_py.broker.clients.shared_table import ClientIdentity, SharedTable, identity_of
+from dledger_py.broker.clients.shared_table import (
+    ClientIdentity,
+    SharedTable,
+    identity_of,
+    owner_of,
+)
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ClientUnknown, InvalidParameter
 from dledger_py.client.errors import ClientError, ResponseError
@@ -84,7 +89,7 @@ class ClientSharing(SupervisedTask):
 
     broker: BrokerContext
     calls: ClientCalls
-    _table: SharedTable = field(factory=SharedTable, init=False)
+    _table: SharedTable = field(init=False)
     _local_connections: dict[str, _LocalConnection] = field(factory=dict, init=False)
     _remote_connections: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
@@ -92,6 +97,7 @@ class ClientSharing(SupervisedTask):
     _run_id: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:
+        self._table = SharedTable(self.broker.limits)
         self._run_id = f"{self.broker.config.node}-{self.broker.environment.host.now_ns():x}"
 
     # --- this member's own clients ---------------------------------------------------------------
@@ -205,7 +211,8 @@ class ClientSharing(SupervisedTask):
         if request.one_way:
             local_connection.client.connection.request(client_request, context.frame.body)
             return Response(SharedClientReply())
-        with self.calls.track_in_flight(context.frame.size):
+        # The other member has signed the request, so the caller is not known here.
+        with self.calls.track_in_flight(local_connection.client.owner, context.frame.size):
             response = await self.calls.call(
                 local_connection.client, client_request, context.frame.body
             )
@@ -313,6 +320,7 @@ class ClientSharing(SupervisedTask):
             language=shared_client.language,
             version=shared_client.version,
             heartbeat_ms=now_ms - shared_client.age_ms,
+            owner=owner_of(shared_client),
             is_remote=True,
         )
         changes = broker.client_table.beat(_heartbeat(shared_client), client, client.heartbeat_ms)

@@ -80,6 +80,13 @@ class Subscriptions:
         elif self._differ_since_ms is None:
             self._differ_since_ms = now_ms
 
+    def growth(self, data: ConsumerData) -> int:
+        """Return the most that `record` would add to `size`."""
+        topic_filters = topic_filters_of(data)
+        if topic_filters is None or topic_filters in self._consumers.values():
+            return 0
+        return _size_of(topic_filters)
+
     def leave(self, client_id: str) -> None:
         """Remove a consumer."""
         if self._consumers.pop(client_id, None) is None:
@@ -133,16 +140,18 @@ class Subscriptions:
 
     def _update_size(self) -> None:
         tables = {id(mapping): mapping for mapping in self._consumers.values()}
-        self.size = sum(
-            TOPIC_BYTES + len(topic) + len(expression)
-            for topic_filters in tables.values()
-            for topic, expression in topic_filters.items()
-        )
+        self.size = sum(map(_size_of, tables.values()))
 
     def _has_differences(self) -> bool:
         filters = iter(self._consumers.values())
         first = next(filters, None)
         return any(topic_filters is not first for topic_filters in filters)
+
+
+def _size_of(topic_filters: TopicFilters) -> int:
+    return sum(
+        TOPIC_BYTES + len(topic) + len(expression) for topic, expression in topic_filters.items()
+    )
 
 
 def topic_filters_of(data: ConsumerData) -> TopicFilters | None:

@@ -11,7 +11,7 @@ one `HeldPull` is resumed, the others are removed.
 
 If one event wakes many pulls, only `RESUME_BATCH_MAX` of them run immediately. The rest are
 *postponed*: the `run` task resumes them in batches, so that the event loop can serve other requests
-in between.
+in between. The owners of postponed pulls take turns.
 
 Deadlines use a monotonic clock.
 
@@ -19,7 +19,7 @@ Source: docs/development/protocol/consuming.md.
 """
 
 import heapq
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
 from itertools import islice
@@ -27,6 +27,9 @@ from typing import Final
 
 import trio
 from attrs import define, field, frozen
+
+from dledger_py.broker.owners import BROKER, Turns
+from dledger_py.limits import Usage
 
 HELD_MAX: Final = 100_000  # enough for 2,000 clients with 50 queues each
 HOLD_MS_MAX: Final = 100_000  # Clients request 15 to 20 s. Idle connections close at 120 s.
@@ -61,6 +64,8 @@ class HeldPull:
     owner: int
     """The id of the connection on which the pull arrived."""
     resume: Callable[[], None]
+    charged_to: str = BROKER
+    """The user or consumer group whose share of `HELD_MAX` the pull uses."""
     has_match: Callable[[], bool] | None = None
     expired: bool = False
     """Whether the pull has timed out."""
@@ -82,17 +87,17 @@ class LongPolls:
     _by_deadline: list[tuple[int, int, HeldPull]] = field(factory=list)
     _by_owner: dict[int, dict[str, set[HeldPull]]] = field(factory=dict)
     """The pulls, keyed by connection id and then by consumer group."""
-    _postponed: deque[HeldPull] = field(factory=deque)
+    _postponed: Turns[HeldPull] = field(factory=Turns)
     _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot)
     _deferred_topics: set[str] | None = None
     _sequence: int = 0
-    _held_count: int = 0
+    _held: Usage[str] = field(factory=Usage)
     _woken_count: int = 0
     _expired_count: int = 0
 
-    def has_room(self) -> bool:
-        """Check whether there is room to suspend another pull."""
-        return self._held_count < HELD_MAX
+    def has_room(self, charged_to: str, count: int = 1) -> bool:
+        """Check whether a user or consumer group may suspend more pulls."""
+        return self._held.has_room(HELD_MAX, charged_to, count)
 
     def waits(self, topic: str, queue_id: int) -> bool:
         """Check whether any pull is waiting on this queue."""
@@ -115,8 +120,8 @@ class LongPolls:
         self._by_owner.setdefault(pull.owner, {}).setdefault(pull.group, set()).add(pull)
         self._sequence += 1
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
-        self._held_count += 1
-        if len(self._by_deadline) > 2 * self._held_count + FINISHED_PULLS_MAX:
+        self._held.add(pull.charged_to)
+        if len(self._by_deadline) > 2 * self._held.total + FINISHED_PULLS_MAX:
             # On a busy queue, pulls finish long before their deadlines, so remove them from the
             # heap early.
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
@@ -254,7 +259,7 @@ class LongPolls:
     def statistics(self) -> LongPollStatistics:
         """Return the counters that are exported as metrics."""
         return LongPollStatistics(
-            held=self._held_count, woken=self._woken_count, expired=self._expired_count
+            held=self._held.total, woken=self._woken_count, expired=self._expired_count
         )
 
     def _end_waits(self, pulls: Iterable[HeldPull]) -> None:
@@ -267,7 +272,7 @@ class LongPolls:
             self._postpone(pull)
 
     def _postpone(self, pull: HeldPull) -> None:
-        self._postponed.append(pull)
+        self._postponed.append(pull.charged_to, pull)
         self._wakeups.unpark()
 
     def _end_wait(self, pull: HeldPull) -> None:
@@ -290,7 +295,7 @@ class LongPolls:
 
     def _forget(self, pull: HeldPull) -> None:
         pull.ended = True
-        self._held_count -= 1
+        self._held.add(pull.charged_to, -1)
         by_group = self._by_owner[pull.owner]
         by_group[pull.group].discard(pull)
         if not by_group[pull.group]:

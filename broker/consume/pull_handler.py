@@ -53,6 +53,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.message_access import MessageAccess, RetryWithheld, matches
 from dledger_py.broker.original_topics import is_retry_topic_of, may_hold_messages_from_other_topics
+from dledger_py.broker.owners import owner_name
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.positions import undecided_history_end
 from dledger_py.broker.state.resets import Reset
@@ -129,6 +130,10 @@ class _Pull:
     offset: int
     access_context: RequestContext | None
     user: str
+
+    @property
+    def owner(self) -> str:
+        return owner_name(self.user, "group", self.request.consumer_group)
 
 
 @define(eq=False)
@@ -383,7 +388,10 @@ class PullHandler:
                 self._respond(pull, result)
 
             threads_for(error, broker.cold_reads).submit(
-                lambda: read(nowait=False), on_read, partial(self._on_read_failed, pull, units)
+                lambda: read(nowait=False),
+                on_read,
+                partial(self._on_read_failed, pull, units),
+                pull.owner,
             )
             return
         self._respond(pull, result)
@@ -533,7 +541,11 @@ class PullHandler:
     def _hold_or_respond_empty(self, pull: _Pull) -> None:
         broker = self.broker
         request, connection = pull.request, pull.hold_connection
-        if connection is None or not broker.long_polls.has_room():
+        owner = pull.owner
+        if connection is not None and not broker.long_polls.has_room(owner):
+            broker.limits.record("held_pulls", owner)
+            connection = None
+        if connection is None:
             if pull.offset > request.queue_offset:
                 self._respond_empty(pull, RETRY, NO_MATCH, pull.offset)
                 return
@@ -554,6 +566,7 @@ class PullHandler:
             tag_codes=None,
             owner=connection.id,
             resume=partial(self._rerun, pull, pull.offset, connection),
+            charged_to=owner,
             group=request.consumer_group,
         )
         message_filter = None if pull.access_context else pull.message_filter

@@ -113,6 +113,7 @@ class HeartbeatHandler:
             language=context.language,
             version=context.version,
             heartbeat_ms=heartbeat_ms,
+            owner=broker.owner_of(context),
             behind_proxy=unpack_host(client_host(context)) if is_proxied else None,
         )
         self._register_close_callback(connection)

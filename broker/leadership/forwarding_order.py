@@ -25,6 +25,7 @@ class ForwardedWrite:
 
     context: RequestContext
     deferred: DeferredResponse[Any]
+    owner: str
     repeatable: bool
     overwrites: bool
     received_at: float

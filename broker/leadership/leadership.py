@@ -52,6 +52,7 @@ from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
+from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.commands.operations import PrepareToLead
 from dledger_py.remoting.router import (
     DeferredResponse,
@@ -96,6 +97,9 @@ class LocalMember(Protocol):
 
     @property
     def ledger(self) -> Ledger: ...
+    @property
+    def limits(self) -> ReachedLimits: ...
+    def owner_of(self, context: RequestContext, *, topic: str) -> str: ...
     def view(self) -> RoleView: ...
     def client_address_of(self, node: str) -> str | None: ...
     def redispatch(self, connection: ResponseWriter, frame: Frame) -> None: ...
@@ -128,8 +132,8 @@ class Leadership:
     _orders: dict[int, ConnectionOrder] = field(factory=dict)  # By client connection id.
     _unstarted_writes: deque[ForwardedWrite] = field(factory=deque)
     _numbers: Iterator[int] = field(factory=count)
-    _pending: int = 0
-    _pending_bytes: int = 0
+    _pending: Usage[str] = field(factory=Usage)
+    _pending_bytes: Usage[str] = field(factory=Usage)
     _forwarded: int = 0
     _refused: int = 0
 
@@ -141,28 +145,33 @@ class Leadership:
         `repeatable` means that executing the request a second time has no further effect.
         `overwrites` means that executing it late would undo the client's later requests.
 
-        **Raises** NoLeader if another member has already forwarded the request, and TooBusy if too
-        many requests are in progress.
+        **Raises** NoLeader if another member has already forwarded the request, and TooBusy if its
+        owner has too many requests in progress.
         """
         if FORWARDED_BY in context.frame.fields:
             raise NoLeader(f"member {self.node} is not the leader")
-        size = context.frame.size
-        if (
-            self._nursery is None
-            or self._pending >= PENDING_MAX
-            or self._pending_bytes + size > PENDING_BYTES_MAX
+        if self._nursery is None:
+            raise TooBusy
+        size, fields = context.frame.size, context.frame.fields
+        # The compact header of a send calls the topic "b".
+        owner = self.broker.owner_of(context, topic=fields.get("topic") or fields.get("b", ""))
+        if not (
+            self._pending.has_room(PENDING_MAX, owner)
+            and self._pending_bytes.has_room(PENDING_BYTES_MAX, owner, size)
         ):
+            self.broker.limits.record("forwarded_requests", owner)
             raise TooBusy
         write = ForwardedWrite(
             context=context,
             deferred=context.deferred(),
+            owner=owner,
             repeatable=repeatable,
             overwrites=overwrites,
             received_at=trio.current_time(),
             number=next(self._numbers),
         )
-        self._pending += 1
-        self._pending_bytes += size
+        self._pending.add(owner)
+        self._pending_bytes.add(owner, size)
         if context.connection.id not in self._orders:
             self._orders[context.connection.id] = ConnectionOrder()
         self._orders[context.connection.id].add(write)
@@ -264,7 +273,7 @@ class Leadership:
 
     def statistics(self) -> LeadershipStatistics:
         return LeadershipStatistics(
-            forwarded=self._forwarded, refused=self._refused, pending=self._pending
+            forwarded=self._forwarded, refused=self._refused, pending=self._pending.total
         )
 
     async def run(self, inbox: Inbox[Never]) -> None:
@@ -294,8 +303,8 @@ class Leadership:
 
     def _end(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
         order.end(write)
-        self._pending -= 1
-        self._pending_bytes -= write.context.frame.size
+        self._pending.add(write.owner, -1)
+        self._pending_bytes.add(write.owner, -write.context.frame.size)
         if order.is_empty:
             del self._orders[write.context.connection.id]
 

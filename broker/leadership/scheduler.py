@@ -7,7 +7,8 @@ See also: `delay.deliveries` has the subclass that delivers delayed messages, an
 has the subclass that redelivers popped messages. Transaction checks use only `DueList`.
 """
 
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from typing import Final, Generic, TypeVar
 
@@ -16,6 +17,7 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.owners import Turns
 
 IN_FLIGHT_MAX: Final = 8
 """The maximum number of in-flight operations per scheduler. Each one needs a log entry."""
@@ -67,6 +69,48 @@ class DueList(Generic[KeyT]):
     def clear(self) -> None:
         self._due_ms.clear()
         self._heap.clear()
+
+
+@define(eq=False)
+class DueTurns(DueList[KeyT]):
+    """A `DueList` in which the owners of overdue keys take turns, however late each of them is."""
+
+    _owner_of: Callable[[KeyT], str]
+    _turns: Turns[KeyT] = field(factory=Turns, init=False)
+    _overdue_ms: OrderedDict[KeyT, int] = field(factory=OrderedDict, init=False)
+    """The due times of the keys that have moved to `_turns`."""
+
+    def __len__(self) -> int:
+        return super().__len__() + len(self._overdue_ms)
+
+    def __contains__(self, key: KeyT) -> bool:
+        return key in self._overdue_ms or super().__contains__(key)
+
+    def add(self, key: KeyT, due_ms: int) -> None:
+        if key not in self._overdue_ms:
+            super().add(key, due_ms)
+
+    def first(self) -> tuple[int, KeyT]:
+        for key, due_ms in self._overdue_ms.items():
+            return due_ms, key
+        return super().first()
+
+    def pop_due(self, now_ms: int) -> KeyT | None:
+        while self._heap and (due_ms := self._heap[0][0]) <= now_ms:
+            key = super().pop_due(now_ms)
+            assert key is not None
+            self._overdue_ms[key] = due_ms
+            self._turns.append(self._owner_of(key), key)
+        if not self._turns:
+            return None
+        key = self._turns.popleft()
+        del self._overdue_ms[key]
+        return key
+
+    def clear(self) -> None:
+        super().clear()
+        self._turns = Turns()
+        self._overdue_ms.clear()
 
 
 @define(eq=False)

@@ -8,7 +8,6 @@ Invariant: A pop never claims a message after its consumer has left the consumer
 unsubscribed from the topic, even if the connection stays open.
 """
 
-from collections import deque
 from collections.abc import Callable, Collection
 from typing import Final
 from zlib import crc32
@@ -18,8 +17,10 @@ from attrs import define, field
 
 from dledger_py.broker.consume.long_polls import ANY_QUEUE, HOLD_MS_MAX, HeldPull, LongPolls
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.owners import BROKER, Turns
 from dledger_py.broker.pop.lite_requests import lite_client_id
 from dledger_py.broker.state import names
+from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.pop import Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
@@ -44,6 +45,7 @@ class HeldPops:
     """Tracks the long polls of pop and `Notification` requests."""
 
     environment: Environment
+    limits: ReachedLimits
     polls: LongPolls = field(factory=LongPolls)
     ending: bool = field(default=False, init=False)
     """Whether the member is shutting down and must respond to all suspended pops."""
@@ -55,7 +57,7 @@ class HeldPops:
     """The number of times that a consumer has left a group or changed its subscriptions."""
     _empty_searches: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """The value of `arrivals` when a search last found nothing, by group, topic and queue id."""
-    _paused: deque[Callable[[], None]] = field(factory=deque, init=False)
+    _paused: Turns[Callable[[], None]] = field(factory=Turns, init=False)
     _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
 
     @property
@@ -92,10 +94,18 @@ class HeldPops:
         departure = connection.attributes.get(_DEPARTURES_KEY, {}).get(request.consumer_group)
         return departure is not None and departure[0] > since and request.topic not in departure[1]
 
+    def admits(self, owner: str) -> bool:
+        """Check whether an owner may suspend another request, and record it if not."""
+        if self.polls.has_room(owner, 2):
+            return True
+        self.limits.record("held_pops", owner)
+        return False
+
     def hold(
         self,
         request: PopMessage | Notification,
         context: RequestContext,
+        owner: str,
         deadline_ms: int,
         has_match: Callable[[], bool],
         resume: Callable[[], None],
@@ -120,6 +130,7 @@ class HeldPops:
                 tag_codes=None,
                 owner=connection.id,
                 resume=resume,
+                charged_to=owner,
                 has_match=has_match,
                 group=group,
                 subscribed_topic=topic,
@@ -152,13 +163,13 @@ class HeldPops:
         group_queue = (request.consumer_group, request.topic, request.queue_id)
         return self._empty_searches.get(group_queue) == self.arrivals
 
-    def call_soon(self, resume: Callable[[], None]) -> None:
+    def call_soon(self, resume: Callable[[], None], owner: str = BROKER) -> None:
         """Resume a paused search after the event loop has served other requests."""
-        self._paused.append(resume)
+        self._paused.append(owner, resume)
         self._wakeups.unpark()
 
     def resume_one(self) -> bool:
-        """Resume the search that has been paused the longest. Return False if there is none."""
+        """Resume a paused search of the next owner. Return False if there is none."""
         if not self._paused:
             return False
         self._paused.popleft()()

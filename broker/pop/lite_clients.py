@@ -170,7 +170,9 @@ class LiteClients:
             return
         if len(wildcard.names) < WILDCARD_CANDIDATES_MAX:
             wildcard.is_scanning = True
-            self.broker.held_pops.call_soon(partial(self._continue_scan, group, wildcard))
+            self.broker.held_pops.call_soon(
+                partial(self._continue_scan, group, wildcard), f"group {group}"
+            )
 
     def _continue_scan(self, group: str, wildcard: _Wildcard) -> None:
         wildcard.is_scanning = False

@@ -205,7 +205,7 @@ class PopOperation:
 
     def _pause(self) -> None:
         self.state = PopState.PAUSED
-        self.broker.held_pops.call_soon(self._on_resumed)
+        self.broker.held_pops.call_soon(self._on_resumed, self._owner)
 
     def _load(self) -> None:
         search, query = self._search, self._search.uncached
@@ -230,7 +230,7 @@ class PopOperation:
             self._on_load_failed(error)
             return
         threads = threads_for(search.miss, self.broker.cold_reads)
-        threads.submit(load, self._on_loaded, self._on_load_failed)
+        threads.submit(load, self._on_loaded, self._on_load_failed, self._owner)
 
     def _on_loaded(self, _result: object) -> None:
         is_late = self.broker.monotonic_ms() > self.until_ms + LATE_MS
@@ -266,7 +266,7 @@ class PopOperation:
         broker = self.broker
         if not self.may_wait or broker.monotonic_ms() >= self.until_ms:
             self._respond_empty("no message was found")
-        elif not broker.held_pops.polls.has_room():
+        elif not broker.held_pops.admits(self._owner):
             self._respond_full("too many long polls are waiting on this broker")
         elif not self.deferred.abandoned:
             self.state = PopState.WAITING
@@ -275,7 +275,12 @@ class PopOperation:
                 free_in_ms = max(0, blocked_until_ms - broker.now_ms())
                 deadline_ms = min(deadline_ms, broker.monotonic_ms() + free_in_ms)
             self._held_pulls = broker.held_pops.hold(
-                self.request, self.context, deadline_ms, self._on_arrival, self._on_wait_ended
+                self.request,
+                self.context,
+                self._owner,
+                deadline_ms,
+                self._on_arrival,
+                self._on_wait_ended,
             )
 
     def _on_arrival(self) -> bool:
@@ -326,6 +331,10 @@ class PopOperation:
     @property
     def _user(self) -> str:
         return self.broker.quotas.user_of(self.context)
+
+    @property
+    def _owner(self) -> str:
+        return self.broker.owner_of(self.context, group=self.request.consumer_group)
 
     def _throttle(self) -> None:
         self.state = PopState.THROTTLED
@@ -400,7 +409,9 @@ class PopOperation:
             self.gate.record_suspect(pops[0])
             if self.request.confirms_suspects:
                 self.owners.await_confirmation(self.context.connection, pops[0])
-        self.broker.cold_reads.read(self._read_records, self._on_read, self._on_read_failed)
+        self.broker.cold_reads.read(
+            self._read_records, self._on_read, self._on_read_failed, self._owner
+        )
 
     def _on_read_failed(self, error: Exception) -> None:
         """Read from the archive if the log was trimmed after the messages were selected."""
@@ -414,7 +425,7 @@ class PopOperation:
         except Refused as refusal:
             self._fail(refusal)
         else:
-            self.broker.cold_reads.read(self._read_records, self._on_read, self._fail)
+            self.broker.cold_reads.read(self._read_records, self._on_read, self._fail, self._owner)
 
     def _located_again(self, part: SelectedMessages) -> SelectedMessages:
         spans = spans_of(self.broker.queues, part.group_queue, part.claim.runs)

@@ -63,7 +63,8 @@ class PeekHandler:
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
         if not wait_ms:
             return Response(NotificationReply(has_msg=False))
-        if not broker.held_pops.polls.has_room():
+        owner = broker.owner_of(context, group=request.consumer_group)
+        if not broker.held_pops.admits(owner):
             return Response(NotificationReply(has_msg=False, polling_full=True))
         deferred = context.deferred()
         held_pulls: list[HeldPull] = []
@@ -79,7 +80,9 @@ class PeekHandler:
         now_ms = broker.now_ms()
         until_ms = int(min(now_ms + wait_ms, available_at_ms))
         deadline_ms = broker.monotonic_ms() + until_ms - now_ms
-        held_pulls += broker.held_pops.hold(request, context, deadline_ms, should_wake, respond)
+        held_pulls += broker.held_pops.hold(
+            request, context, owner, deadline_ms, should_wake, respond
+        )
         return deferred
 
     @handles(PollingInfo)
@@ -119,7 +122,8 @@ class PeekHandler:
             code = ResponseCode.SUCCESS if body else ResponseCode.PULL_NOT_FOUND
             deferred.respond(Response(PopReply(rest_num=remaining_count), body=body, code=code))
 
-        self.broker.cold_reads.read(read, on_read, deferred.refuse)
+        owner = self.broker.owner_of(context, group=request.consumer_group)
+        self.broker.cold_reads.read(read, on_read, deferred.refuse, owner)
         return deferred
 
     def _select_next(

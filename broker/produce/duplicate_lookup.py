@@ -180,7 +180,10 @@ class DuplicateLookup:
             candidates = self._read(location, identity, send.messages, nowait=True)
         except BlockingIOError:
             broker.cold_reads.submit(
-                lambda: self._read(location, identity, send.messages), on_read, send.failed
+                lambda: self._read(location, identity, send.messages),
+                on_read,
+                send.failed,
+                f"topic {send.messages[0][0]}",
             )
         else:
             on_read(candidates)

@@ -68,7 +68,7 @@ class ReplyHandler:
         client_id = props.find(request.properties, props.REPLY_TO_CLIENT)
         if client_id is None:
             raise Refused(f"cannot deliver the reply: missing {props.REPLY_TO_CLIENT} property")
-        with self.calls.track_in_flight(context.frame.size):
+        with self.calls.track_in_flight(self.broker.owner_of(context), context.frame.size):
             client = await self._requester(client_id)
             if client is None:
                 forwarded_response: Response[Any] | None = await self.calls.forward_to_members(

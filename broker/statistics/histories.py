@@ -11,6 +11,7 @@ from typing import Final, Generic, TypeVar
 from attrs import define, field, frozen
 
 from dledger_py.broker.indexed_dict import IndexedDict
+from dledger_py.limits import ReachedLimits, Usage
 
 SLOTS: Final = ((10, 6), (600, 6), (3600, 24))
 """The (slot length in seconds, number of slots) for the minute, the hour and the day."""
@@ -20,8 +21,8 @@ HISTORY_UPDATE_S: Final = SLOTS[0][0]
 HISTORIES_MAX: Final = 100_000
 """The maximum number of topics, or (topic, group) pairs, to track.
 
-At the limit, new keys are ignored. A history uses a few hundred bytes, or 3 KB under constant
-traffic.
+The topics share the limit, and new keys beyond a topic's share are ignored. A history uses a few
+hundred bytes, or 3 KB under constant traffic.
 """
 
 KeyT = TypeVar("KeyT")
@@ -67,6 +68,8 @@ class TrafficHistory:
 class TrafficHistories(Generic[KeyT]):
     """The traffic histories of many keys."""
 
+    limits: ReachedLimits = field(factory=ReachedLimits)
+    _usage: Usage[str] = field(factory=Usage)
     _by_key: IndexedDict[KeyT, TrafficHistory] = field(factory=IndexedDict)
     _last_sweep_hour: int = 0
 
@@ -74,8 +77,10 @@ class TrafficHistories(Generic[KeyT]):
         """Add `count` messages to the history of a key."""
         history = self._by_key.get(key)
         if history is None:
-            if len(self._by_key) >= HISTORIES_MAX:
+            if not self._usage.has_room(HISTORIES_MAX, _owner_of(key)):
+                self.limits.record("traffic_histories", _owner_of(key))
                 return
+            self._usage.add(_owner_of(key))
             history = self._by_key[key] = TrafficHistory()
         history.add(count, now_s)
 
@@ -90,13 +95,18 @@ class TrafficHistories(Generic[KeyT]):
         if hour != self._last_sweep_hour:
             self._last_sweep_hour = hour
             for key, history in tuple(self._by_key.items()):
-                if not history.recent(now_s).day:
-                    self._by_key.pop(key, None)
+                if not history.recent(now_s).day and self._by_key.pop(key, None):
+                    self._usage.add(_owner_of(key), -1)
                 yield
 
     def forget(self, position: int, name: str) -> None:
         """Remove the histories whose key contains `name` at index `position`."""
-        self._by_key.remove_with(position, name)
+        for key in self._by_key.remove_with(position, name):
+            self._usage.add(_owner_of(key), -1)
 
     def __iter__(self) -> Iterator[KeyT]:
         return iter(self._by_key)
+
+
+def _owner_of(key: object) -> str:
+    return f"topic {key[0] if isinstance(key, tuple) else key}"

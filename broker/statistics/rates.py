@@ -20,6 +20,7 @@ from dledger_py.broker.statistics.histories import (
     TrafficWindows,
 )
 from dledger_py.broker.statistics.totals import Totals
+from dledger_py.limits import ReachedLimits
 from dledger_py.runtime.histogram import Histogram
 
 KeyT = TypeVar("KeyT")
@@ -86,7 +87,7 @@ class Tally(Generic[KeyT]):
     meters: _Meters[KeyT] = field(factory=_Meters)
     totals: Totals[KeyT] = field(factory=Totals)
     """The totals since startup. Call `update_totals` to bring them up to date."""
-    _histories: TrafficHistories[KeyT] = field(factory=TrafficHistories)
+    histories: TrafficHistories[KeyT] = field(factory=TrafficHistories)
     _now_s: int = 0
 
     def of(self, key: KeyT) -> Meter:
@@ -95,7 +96,7 @@ class Tally(Generic[KeyT]):
 
     def recent(self, key: KeyT) -> TrafficWindows | None:
         """Return the recent traffic of a key, or None if it has been idle for a day."""
-        return self._histories.recent(key, self._now_s)
+        return self.histories.recent(key, self._now_s)
 
     def update_totals(self, keys: Iterable[KeyT]) -> None:
         """Add the new traffic of these keys to the totals."""
@@ -113,18 +114,18 @@ class Tally(Generic[KeyT]):
             if (meter := self.meters.get(key)) is None:
                 continue  # The key was deleted between two steps.
             if new_slot:
-                _update_history(self._histories, key, meter, now_s)
+                _update_history(self.histories, key, meter, now_s)
                 self.update_totals((key,))
             meter.sample(now_s)
             if meter.idle:  # The history already includes all of this meter's traffic.
                 del self.meters[key]
             yield
-        yield from self._histories.sweep_steps(now_s)
+        yield from self.histories.sweep_steps(now_s)
 
     def forget(self, position: int, name: str) -> None:
         """Remove all counts whose key contains `name` at index `position`."""
         self.meters.remove_with(position, name)
-        self._histories.forget(position, name)
+        self.histories.forget(position, name)
         self.totals.forget(position, name)
 
 
@@ -142,6 +143,7 @@ class Rates:
 
     names_max: int = 0
     """The maximum number of keys that get separate totals."""
+    limits: ReachedLimits = field(factory=ReachedLimits)
     put: Meter = field(factory=Meter)  # messages stored for this member's clients
     put_bytes: Meter = field(factory=Meter)
     put_refused: Meter = field(factory=Meter)
@@ -178,6 +180,7 @@ class Rates:
     def __attrs_post_init__(self) -> None:
         for tally in self._tallies():
             tally.totals.names_max = self.names_max
+            tally.histories.limits = self.limits
 
     def stored(self, topic: str, messages: int, size: int) -> None:
         """Count messages that were stored in a topic. `size` is the total size of their bodies."""

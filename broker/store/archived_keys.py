@@ -20,6 +20,7 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, SearchAborted
 from dledger_py.broker.formats import UNIT_LOCATION
+from dledger_py.broker.owners import BROKER
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.stored_records import KeyQuery
@@ -50,6 +51,7 @@ class ArchivedKeySearch:
 
     broker: BrokerContext
     query: KeyQuery
+    owner: str = BROKER
     _chunks: list[Chunk] = field(init=False)
     """The chunks that have not been searched, oldest first."""
     _candidates: list[_Candidate] = field(factory=list, init=False)
@@ -92,7 +94,7 @@ class ArchivedKeySearch:
                 )
                 candidates.sort()
                 continue
-            # Searches run one at a time, so this one must not wait for a bucket that hangs.
+            # Only a few searches run at a time, so this one must not wait for a bucket that hangs.
             left_s = (self._until_ms - self.broker.monotonic_ms()) / 1000
             with trio.move_on_after(max(0, left_s)) as timeout, self._postponing_failure():
                 if (record := await self._read(candidates.pop())) is not None:
@@ -140,10 +142,10 @@ class ArchivedKeySearch:
         record: bytes
         if unit.chunks and (chunk := unit.chunks.parts[0].chunk).in_bucket:
             download = partial(self._download, chunk, candidate)
-            record = await broker.archive.cold_reads.wait_for(download)
+            record = await broker.archive.cold_reads.wait_for(download, self.owner)
         else:
             read = partial(broker.reader.read, unit, (0,))
-            record = (await wait_for_read(read, broker.run_in_thread)).body
+            record = (await wait_for_read(read, broker.cold_reads, self.owner)).body
         return record if self.query.matches_record(decode_record(record)) else None
 
     def _download(self, chunk: Chunk, candidate: _Candidate) -> bytes:

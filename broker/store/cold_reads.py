@@ -2,9 +2,11 @@
 
 A read that detects corruption raises `FailStop`, which stops the process. A member that cannot read
 acknowledged messages must not serve clients.
+
+The owners of the waiting reads take turns, so a replay does not starve other readers.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Never, Protocol
 
@@ -13,6 +15,8 @@ from attrs import define, field
 
 from dledger_py.actors import Inbox
 from dledger_py.broker.errors import TooBusy
+from dledger_py.broker.owners import BROKER, Turns
+from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.router import Refused
 from dledger_py.runtime.host import Host
 
@@ -46,14 +50,12 @@ def threads_for(error: BlockingIOError, default: "ColdReads") -> "ColdReads":
     return error.cold_reads if isinstance(error, BucketReadNeeded) else default
 
 
-async def wait_for_read(read: Read, run_in_thread: Callable[..., Awaitable[Any]]) -> Any:
+async def wait_for_read(read: Read, cold_reads: "ColdReads", owner: str = BROKER) -> Any:
     """Like `ColdReads.read`, but for a task. Return the result, or raise the read's error."""
     try:
         return read(nowait=True)
-    except BucketReadNeeded as error:
-        return await error.cold_reads.wait_for(partial(read, nowait=False))
-    except BlockingIOError:
-        return await run_in_thread(partial(read, nowait=False), abandon_on_cancel=True)
+    except BlockingIOError as error:
+        return await threads_for(error, cold_reads).wait_for(partial(read, nowait=False), owner)
 
 
 @define(eq=False)
@@ -65,13 +67,16 @@ class ColdReads:
     loop, which normally sends them.
     """
     host: Host
+    limits: ReachedLimits
+    limit_name: str
     limiter: trio.CapacityLimiter | None = None
     """The limit that the threads count towards, if it is not the process's common limit."""
-    _jobs: tuple[trio.MemorySendChannel[Job], trio.MemoryReceiveChannel[Job]] = field(
-        factory=lambda: trio.open_memory_channel[Job](WAITING_MAX)
-    )
+    _jobs: Turns[Job] = field(factory=Turns)
+    _idle_workers: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot)
 
-    def read(self, read: Read, on_result: ResultCallback, on_error: ErrorCallback) -> None:
+    def read(
+        self, read: Read, on_result: ResultCallback, on_error: ErrorCallback, owner: str = BROKER
+    ) -> None:
         """Read from the page cache if possible, and in a worker thread otherwise.
 
         Then call `on_result` with the result on the event loop. If the read or `on_result` raises
@@ -87,26 +92,32 @@ class ColdReads:
         try:
             result = read(nowait=True)
         except BlockingIOError as error:
-            threads_for(error, self).submit(partial(read, nowait=False), deliver, on_error)
+            threads_for(error, self).submit(partial(read, nowait=False), deliver, on_error, owner)
         except Refused as error:
             on_error(error)
         else:
             deliver(result)
 
     def submit(
-        self, read: Callable[[], Any], on_result: ResultCallback, on_error: ErrorCallback
+        self,
+        read: Callable[[], Any],
+        on_result: ResultCallback,
+        on_error: ErrorCallback,
+        owner: str = BROKER,
     ) -> None:
         """Run `read` in a worker thread, and pass its result to `on_result` on the event loop.
 
-        If too many reads are queued, call `on_error` immediately instead. If the read raises
-        `Refused`, call `on_error` on the event loop.
+        If the owner has too many queued reads, call `on_error` immediately instead. If the read
+        raises `Refused`, call `on_error` on the event loop.
         """
-        try:
-            self._jobs[0].send_nowait((read, on_result, on_error))
-        except trio.WouldBlock:
+        if self._jobs.usage.has_room(WAITING_MAX, owner):
+            self._jobs.append(owner, (read, on_result, on_error))
+            self._idle_workers.unpark()
+        else:
+            self.limits.record(self.limit_name, owner)
             on_error(TooBusy())
 
-    async def wait_for(self, read: Callable[[], Any]) -> Any:
+    async def wait_for(self, read: Callable[[], Any], owner: str = BROKER) -> Any:
         """Like `submit`, but return the result or raise the error."""
         results: list[Any] = []
         finished = trio.Event()
@@ -115,7 +126,7 @@ class ColdReads:
             results.append(result)
             finished.set()
 
-        self.submit(read, on_finished, on_finished)
+        self.submit(read, on_finished, on_finished, owner)
         await finished.wait()
         if isinstance(results[0], Refused):
             raise results[0]
@@ -131,7 +142,10 @@ class ColdReads:
             nursery.cancel_scope.cancel()
 
     async def _work(self) -> None:
-        async for read, on_result, on_error in self._jobs[1]:
+        while True:
+            while not self._jobs:
+                await self._idle_workers.park()
+            read, on_result, on_error = self._jobs.popleft()
             try:
                 # A hung disk must not prevent the process from exiting.
                 result = await self.host.run_in_thread(

@@ -10,12 +10,13 @@ topic, key and time interval, and is present in a consume queue. Trimmed message
 deleted topics are therefore not returned. A search that had to stop early is marked as incomplete.
 
 Only one search of the log runs at a time, and it occupies a worker thread for at most a few
-milliseconds at a stretch. Searches of the archive take turns separately, because they may wait for
-the bucket.
+milliseconds at a stretch. Searches of the archive are queued separately, because they may wait for
+the bucket. In both cases, the owners of the waiting searches take turns.
 """
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, TypeVar
 
 import structlog
@@ -29,6 +30,7 @@ from dledger_py.broker.errors import (
     SearchAborted,
     TooManyQueries,
 )
+from dledger_py.broker.owners import BROKER, FairSemaphore
 from dledger_py.broker.store.archived_keys import ArchivedKeySearch
 from dledger_py.broker.store.key_files import CorruptKeyFile, KeyFile, candidate_ranges_in_file
 from dledger_py.broker.store.key_index import IndexedLog, KeyIndex
@@ -61,6 +63,11 @@ another topic could make every range a candidate.
 WAITING_MAX: Final = 32
 """The maximum number of searches that may wait for the running search to finish."""
 
+ARCHIVE_SEARCHES_MAX: Final = 4
+"""How many owners may search the archive concurrently. One search can take so long that another
+owner's search would time out while waiting for it.
+"""
+
 _MATCHES_MAX: Final = 4 * MESSAGES_MAX
 """The number of matches to keep from a scan. This is more than a client can request, because
 some matches may belong to declined commands or deleted topics.
@@ -82,11 +89,18 @@ class KeySearch:
 
     broker: BrokerContext
     index: KeyIndex
-    _lock: trio.Lock = field(factory=trio.Lock, init=False)
-    _archive_lock: trio.Lock = field(factory=trio.Lock, init=False)
+    _log_searches: FairSemaphore = field(factory=lambda: FairSemaphore(1), init=False)
+    _archive_searches: FairSemaphore = field(
+        factory=lambda: FairSemaphore(ARCHIVE_SEARCHES_MAX), init=False
+    )
 
     async def find(
-        self, query: KeyQuery, messages_max: int, *, accepts: Callable[[bytes], bool] | None = None
+        self,
+        query: KeyQuery,
+        messages_max: int,
+        *,
+        accepts: Callable[[bytes], bool] | None = None,
+        owner: str = BROKER,
     ) -> SearchResult:
         """Find up to `messages_max` records that match the query, newest first.
 
@@ -96,26 +110,28 @@ class KeySearch:
         cannot be read, `Reopen` if a message is corrupt, and `ArchiveUnavailable` if nothing was
         found and a chunk cannot be read.
         """
-        if self._lock.statistics().tasks_waiting >= WAITING_MAX:
-            raise TooManyQueries()
-        results = _ResultCollector(min(messages_max, MESSAGES_MAX), accepts)
-        async with self._lock:
+        results = _ResultCollector(min(messages_max, MESSAGES_MAX), accepts, owner)
+        async with self._turn(self._log_searches, owner):
             result = await self._find(query, results)
         if results.full or not result.complete or not self.broker.state.archive.chunks:
             return result
         complete = await self._search_archive(query, results)
         return SearchResult(records=tuple(results.records), complete=complete)
 
+    def _turn(self, searches: FairSemaphore, owner: str) -> AbstractAsyncContextManager[None]:
+        if not searches.usage.has_room(WAITING_MAX + 1, owner):
+            self.broker.limits.record("key_searches", owner)
+            raise TooManyQueries()
+        return searches.turn(owner)
+
     async def _search_archive(self, query: KeyQuery, results: "_ResultCollector") -> bool:
         """Add archived records. Return False if the search had to stop early."""
-        search = ArchivedKeySearch(self.broker, query)
+        search = ArchivedKeySearch(self.broker, query, results.owner)
         if not search.has_chunks:
             return True
-        if self._archive_lock.statistics().tasks_waiting >= WAITING_MAX:
-            raise TooManyQueries()
         found_in_log = set(results.records)  # A message may be in both places.
         try:
-            async with self._archive_lock:
+            async with self._turn(self._archive_searches, results.owner):
                 while not results.full and (record := await search.next_record()) is not None:
                     if record not in found_in_log:
                         results.add(record)
@@ -216,7 +232,7 @@ class KeySearch:
             if results.full:
                 return
             record = await record_in_log(
-                broker.log_reader, broker.queues, position, broker.run_in_thread
+                broker.log_reader, broker.queues, broker.cold_reads, position, results.owner
             )
             if record is not None:
                 results.add(record)
@@ -246,6 +262,7 @@ class _ResultCollector:
 
     messages_max: int
     accepts: Callable[[bytes], bool] | None
+    owner: str
     records: list[bytes] = field(factory=list)
     full: bool = False
     _bytes: int = 0

@@ -6,10 +6,11 @@ if its consume queue has an entry for that position. If the log has no such mess
 cover the position are searched.
 """
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
+from dledger_py.broker.owners import BROKER
 from dledger_py.broker.store.cold_reads import ColdReads, ErrorCallback, wait_for_read
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.broker.store.message_reader import ReadableLog, corrupt_record
@@ -27,8 +28,9 @@ RECORD_BYTES_MAX: Final = 16 * 1024 * 1024  # A record cannot be larger than the
 async def record_at(
     log: ReadableLog,
     queues: ConsumeQueues,
+    cold_reads: ColdReads,
     position: int,
-    run_in_thread: Callable[..., Awaitable[Any]],
+    owner: str = BROKER,
 ) -> bytes | None:
     """Return the message at a log position, or None if there is none.
 
@@ -36,10 +38,10 @@ async def record_at(
 
     **Raises** `Reopen` if the message is corrupt in the log, or `ArchiveUnavailable`.
     """
-    record = await record_in_log(log, queues, position, run_in_thread)
+    record = await record_in_log(log, queues, cold_reads, position, owner)
     archive = queues.archive
     if record is None and archive is not None and (read := archive.search_position(position)):
-        record = await wait_for_read(read, run_in_thread)
+        record = await wait_for_read(read, cold_reads, owner)
         return record if record and archive.is_readable(record) else None
     return record
 
@@ -47,11 +49,12 @@ async def record_at(
 async def record_in_log(
     log: ReadableLog,
     queues: ConsumeQueues,
+    cold_reads: ColdReads,
     position: int,
-    run_in_thread: Callable[..., Awaitable[Any]],
+    owner: str = BROKER,
 ) -> bytes | None:
     """Like `record_at`, but do not search the archive."""
-    candidate = await wait_for_read(partial(candidate_at, log, position), run_in_thread)
+    candidate = await wait_for_read(partial(candidate_at, log, position), cold_reads, owner)
     return confirm_record(queues, position, candidate) if candidate else None
 
 
@@ -62,6 +65,7 @@ def find_record(
     position: int,
     on_result: Callable[[bytes | None], None],
     on_error: ErrorCallback,
+    owner: str = BROKER,
 ) -> None:
     """Like `record_at`, but with the callbacks of `ColdReads.read`."""
     archive = queues.archive
@@ -72,11 +76,11 @@ def find_record(
     def on_candidate(candidate: bytearray | None) -> None:
         record = confirm_record(queues, position, candidate) if candidate else None
         if record is None and archive is not None and (read := archive.search_position(position)):
-            cold_reads.read(read, on_archived, on_error)
+            cold_reads.read(read, on_archived, on_error, owner)
         else:
             on_result(record)
 
-    cold_reads.read(partial(candidate_at, log, position), on_candidate, on_error)
+    cold_reads.read(partial(candidate_at, log, position), on_candidate, on_error, owner)
 
 
 def candidate_at(log: ReadableLog, position: int, *, nowait: bool = False) -> bytearray | None:

@@ -23,7 +23,9 @@ from dledger_py import native
 from dledger_py.actors import FailStop
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION, UNIT_TAGS_CODE
+from dledger_py.broker.owners import FairSemaphore
 from dledger_py.broker.state.log_losses import LogLosses
+from dledger_py.broker.store.cold_reads import THREADS
 from dledger_py.broker.store.consume_queues import Boundary, ConsumeQueues
 from dledger_py.broker.store.units import GAP_BYTES_MAX, ArchivedRecords, Units
 from dledger_py.ledger.errors import Reopen, as_fail_stop
@@ -290,6 +292,8 @@ class StoredTimes:
     queues: ConsumeQueues
     reader: MessageReader
     host: Host
+    _threads: FairSemaphore = field(factory=lambda: FairSemaphore(THREADS), init=False)
+    """Keeps lookups from occupying the process's common threads, which the log needs too."""
 
     async def of(self, topic: str, queue_id: int, offset: int) -> int | None:
         """Return the store time, in ms, of the message at this offset, or None if there is none.
@@ -306,7 +310,7 @@ class StoredTimes:
         if unit.chunks is not None:
             return ArchivedRecords(unit, unit.chunks).stored_ms()
         try:
-            return await self._stored_ms(unit.location()[0])
+            return await self._stored_ms(topic, unit.location()[0])
         except MessagesTrimmed:
             if not self.queues.has_moved(topic, queue_id, unit):
                 raise
@@ -331,7 +335,7 @@ class StoredTimes:
                 return self.search_nowait(topic, queue_id, time_ms, boundary, known_times)
             except RecordNotCached as error:
                 try:
-                    known_times[error.position] = await self._stored_ms(error.position)
+                    known_times[error.position] = await self._stored_ms(topic, error.position)
                 except MessagesTrimmed:
                     if self.queues.offset_of(topic, queue_id, error.position) is not None:
                         raise
@@ -360,11 +364,12 @@ class StoredTimes:
 
         return self.queues.offset_by_time(stored_ms, topic, queue_id, time_ms, boundary)
 
-    async def _stored_ms(self, position: int) -> int:
+    async def _stored_ms(self, topic: str, position: int) -> int:
         try:
             return self.reader.stored_ms(position, nowait=True)
         except BlockingIOError:
-            return await self.host.run_in_thread(self.reader.stored_ms, position)
+            async with self._threads.turn(topic):
+                return await self.host.run_in_thread(self.reader.stored_ms, position)
 
 
 @define(eq=False)

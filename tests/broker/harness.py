@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import trio
 from attrs import define, evolve, field
 from msgspec import Struct
 
@@ -17,6 +18,7 @@ from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
+from dledger_py.broker.owners import BROKER as BROKER_OWNER
 from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
@@ -292,11 +294,19 @@ class FakeColdReads:
     """Queues cold reads until the test runs them or fails them."""
 
     jobs: list[tuple[Any, Any, Any]] = field(factory=list)
+    owners: list[str] = field(factory=list)
+    """The owner of every read so far."""
 
     read = ColdReads.read
 
-    def submit(self, read: Any, found: Any, failed: Any) -> None:
+    def submit(self, read: Any, found: Any, failed: Any, owner: str = BROKER_OWNER) -> None:
         self.jobs.append((read, found, failed))
+        self.owners.append(owner)
+
+    async def wait_for(self, read: Any, owner: str = BROKER_OWNER) -> Any:
+        self.owners.append(owner)
+        await trio.lowlevel.checkpoint()
+        return read()
 
     def run(self) -> None:
         jobs, self.jobs = self.jobs, []

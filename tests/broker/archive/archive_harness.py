@@ -22,9 +22,6 @@ from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 @define(eq=False)
 class BucketThreads(FakeColdReads):
-    async def wait_for(self, read: Any) -> Any:
-        return read()
-
     def run(self) -> None:
         jobs, self.jobs = self.jobs, []
         for read, on_result, on_error in jobs:

@@ -139,7 +139,7 @@ async def test_expired_messages_are_not_found_in_a_chunk_that_still_has_them(har
     assert "3" == response.fields["nextBeginOffset"] == response.fields["minOffset"]
     context = harness.context
     position = record.physical_offset
-    assert not await record_at(context.log_reader, context.queues, position, context.run_in_thread)
+    assert not await record_at(context.log_reader, context.queues, context.cold_reads, position)
 
 
 @pytest.mark.parametrize("fault", ["has_indexes", "is_reachable"])

@@ -17,6 +17,7 @@ from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.ledger.machine import RoleView
+from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request, encode_response
 from tests.broker.harness import Connection
@@ -38,6 +39,7 @@ class Gate:
     redispatched: list[Frame] = field(factory=list)
     flushes: int = 0
     client: Connection = field(factory=lambda: Connection(1))
+    limits: ReachedLimits = field(factory=ReachedLimits)
     leadership: Leadership = field(init=False)
     _opaque: int = 0
 
@@ -47,6 +49,8 @@ class Gate:
             view=lambda: self.view,
             ledger=self,  # The ledger is only used for `alone`.
             redispatch=lambda connection, frame: self.redispatched.append(frame),
+            limits=self.limits,
+            owner_of=lambda context, topic: f"topic {topic}",
             flush=lambda: None,
             flush_now=lambda: None,
         )
@@ -404,6 +408,24 @@ async def test_waiting_requests_are_bounded(monkeypatch, name, bound) -> None:
         await member.wait_idle()
 
     assert 4 == len(member.client.answers)
+
+
+@pytest.mark.parametrize("field_name", ["topic", "b"])
+@pytest.mark.parametrize("name, bound", [("PENDING_MAX", 8), ("PENDING_BYTES_MAX", 9_600)])
+async def test_one_topic_cannot_use_up_the_waiting_requests(
+    monkeypatch, name, bound, field_name
+) -> None:
+    monkeypatch.setattr(module, name, bound)
+    async with gate() as member:
+        member.become("follower", None)
+        for _ in range(8):
+            member.relay(bytes(1_000), **{field_name: "A"})
+        with pytest.raises(TooBusy):
+            member.relay(bytes(1_000), **{field_name: "A"})
+        member.relay(bytes(1_000), **{field_name: "B"})
+
+        assert 9 == member.leadership.statistics().pending
+        assert {"forwarded_requests": {"topic A": 1}} == member.limits.counts
 
 
 async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() -> None:

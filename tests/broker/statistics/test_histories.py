@@ -63,6 +63,22 @@ def test_the_number_of_histories_is_limited(monkeypatch) -> None:
     assert TrafficWindows(minute=2, hour=2, day=2) == table.recent("a", START_S)
 
 
+def test_one_topic_cannot_use_up_the_histories(monkeypatch) -> None:
+    monkeypatch.setattr(histories, "HISTORIES_MAX", 4)
+    rates = Rates()
+    table = rates.delivered_by_group.histories
+    for key in [("A", f"g{number}") for number in range(5)] + [("B", "g0")]:
+        table.add(key, 1, START_S)
+    assert list("AAAAB") == [topic for topic, _group in table]
+    assert {"traffic_histories": {"topic A": 1}} == rates.limits.counts
+
+    table.forget(1, "g0")
+    list(table.sweep_steps(START_S + 2 * DAY_S))
+    for number in range(5):
+        table.add(("A", f"g{number}"), 1, START_S + 2 * DAY_S)
+    assert 4 == len(list(table))
+
+
 def test_a_dropped_meter_is_still_recorded_in_the_history() -> None:
     rates = Rates()
     for second in range(30):

@@ -1,5 +1,6 @@
 """Tests of the key index and key searches over an in-memory log."""
 
+from contextlib import suppress
 from functools import partial
 from types import SimpleNamespace
 
@@ -13,6 +14,7 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.store import key_index, key_search
 from dledger_py.broker.store.key_index import KeyIndex, indexing_time_share
 from dledger_py.broker.store.key_search import KeySearch
+from dledger_py.limits import ReachedLimits
 from dledger_py.storage import Corrupt
 from tests.broker.store.keyed_messages import ListLog, log_of, put, record, wanted
 
@@ -36,6 +38,8 @@ def index_of(log: ListLog, folder, *, applied: int | None = None) -> KeyIndex:
         log_reader=Bytes(log),
         queues=AnyQueue(),
         state=Tables(),
+        cold_reads=None,
+        limits=ReachedLimits(),
     )
     return KeyIndex(broker, folder)
 
@@ -224,13 +228,53 @@ async def test_the_number_of_waiting_searches_is_bounded(tmp_path, monkeypatch) 
         except TooManyQueries:
             results.append("refused")
 
-    async with trio.open_nursery() as nursery, search._lock:
+    async with trio.open_nursery() as nursery, search._log_searches.turn("another"):
         nursery.start_soon(ask)
         await trio.testing.wait_all_tasks_blocked()
         nursery.start_soon(ask)
         await trio.testing.wait_all_tasks_blocked()
 
     assert ["refused", 1] == results
+
+
+async def test_one_user_cannot_use_up_the_waiting_searches(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr(key_search, "WAITING_MAX", 7)
+    search = search_of(index_of(log_of(1), tmp_path))
+    served = []
+
+    async def ask(owner: str) -> None:
+        with suppress(TooManyQueries):
+            await search.find(wanted("k0"), 1, owner=owner)
+            served.append(owner)
+
+    async with trio.open_nursery() as nursery, search._log_searches.turn("user a"):
+        for owner in ["user a"] * 8 + ["user b"]:
+            nursery.start_soon(ask, owner)
+            await trio.testing.wait_all_tasks_blocked()
+
+    assert ["user b"] + ["user a"] * 7 == served
+    assert {"key_searches": {"user a": 1}} == search.broker.limits.counts
+
+
+async def test_a_slow_search_of_the_archive_delays_only_its_own_user(tmp_path, monkeypatch) -> None:
+    search, started = search_of(index_of(log_of(1), tmp_path)), []
+    search.broker.state.archive.chunks["id"] = "chunk"
+
+    def archived_search(_broker, _query, owner):
+        async def next_record():
+            started.append(owner)
+            await trio.sleep_forever()
+
+        return SimpleNamespace(has_chunks=True, next_record=next_record)
+
+    monkeypatch.setattr(key_search, "ArchivedKeySearch", archived_search)
+    async with trio.open_nursery() as nursery:
+        for owner in "aab":
+            nursery.start_soon(partial(search.find, wanted("none"), 1, owner=owner))
+            await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+
+    assert ["a", "b"] == started
 
 
 async def test_a_search_without_matches_stops_at_its_byte_limit(
