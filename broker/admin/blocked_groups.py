@@ -87,7 +87,8 @@ class BlockedGroupHandler:
                 return None
             properties: Mapping[str, str] = await wait_for_read(
                 lambda *, nowait: next(broker.reader.read_properties(unit, nowait=nowait)),
-                broker.run_in_thread,
+                broker.cold_reads,
+                f"topic {group.topic}",
             )
         except (ArchiveUnavailable, MessagesTrimmed):
             return None

@@ -70,6 +70,7 @@ class LookupHandler:
             query,
             min(request.max_num, UNIQUE_ID_RESULTS_MAX) if unique else request.max_num,
             accepts=accepts,
+            owner=self.broker.owner_of(context, topic=request.topic),
         )
         if not result.records:
             raise MessageNotFound(request.topic) if result.complete else SearchAborted()
@@ -103,8 +104,9 @@ class LookupHandler:
         record = await record_at(
             broker.log_reader,
             broker.queues,
+            broker.cold_reads,
             request.offset,
-            broker.run_in_thread,
+            broker.owner_of(context),
         )
         if record is None:
             raise Refused(f"can not find message by the offset, {request.offset}")

@@ -63,7 +63,7 @@ class RelayHandler:
         self, request: GetConsumerRunningInfo, context: RequestContext
     ) -> Response[None]:
         """Return the runtime state that a consumer reports."""
-        with self.calls.track_in_flight(context.frame.size):
+        with self.calls.track_in_flight(self.broker.owner_of(context), context.frame.size):
             client = self._consumer(request.consumer_group, request.client_id)
             if client is None:
                 return await self._forward_to_peers(
@@ -79,14 +79,14 @@ class RelayHandler:
             _host, _port, position = parse_offset_message_id(request.msg_id)
         except MalformedRecord as error:
             raise InvalidParameter(str(error)) from error
-        with self.calls.track_in_flight(context.frame.size):
+        with self.calls.track_in_flight(self.broker.owner_of(context), context.frame.size):
             client = self._consumer(request.consumer_group, client_id)
             if client is None:
                 return await self._forward_to_peers(request.consumer_group, client_id, context)
             message = (await self.lookups.view(ViewMessage(offset=position), context)).body
             if self.broker.guard.enforces:
                 self._check_recipient(client, request.consumer_group, decode_record(message))
-            with self.calls.track_in_flight(len(message)):
+            with self.calls.track_in_flight(self.broker.owner_of(context), len(message)):
                 client_request = evolve(request, broker_name=self.broker.config.broker_name)
                 return relayed_response(await self.calls.call(client, client_request, message))
 
@@ -114,7 +114,7 @@ class RelayHandler:
         async def query_consumer(client: ConnectedClient) -> None:
             nonlocal remaining_bytes
             try:
-                with self.calls.track_in_flight(context.frame.size):
+                with self.calls.track_in_flight(self.broker.owner_of(context), context.frame.size):
                     frame = await self.calls.call(client, status_request)
                 if frame.code != ResponseCode.SUCCESS or len(frame.body) > remaining_bytes:
                     return

@@ -209,7 +209,10 @@ class ResetHandler:
             search.remaining.pop()
             search.store_times_ms.clear()
         self.broker.cold_reads.submit(
-            _no_op, lambda _result: self._continue_search(search), search.deferred.refuse
+            _no_op,
+            lambda _result: self._continue_search(search),
+            search.deferred.refuse,
+            f"group {search.request.group}",
         )
 
     def _fetch(self, search: _Search, position: int) -> None:
@@ -226,7 +229,10 @@ class ResetHandler:
                 search.deferred.refuse(error)
 
         self.broker.cold_reads.submit(
-            lambda: self.broker.stored_times.reader.stored_ms(position), on_read, on_error
+            lambda: self.broker.stored_times.reader.stored_ms(position),
+            on_read,
+            on_error,
+            f"group {search.request.group}",
         )
 
     def _target_offset(self, search: _Search, queue_id: int) -> int:

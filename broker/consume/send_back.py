@@ -103,6 +103,7 @@ class SendBackHandler:
             request.offset,
             partial(self._store, request, context, group, retries_max, deferred=deferred),
             deferred.refuse,
+            broker.owner_of(context, group=request.group),
         )
         return deferred
 

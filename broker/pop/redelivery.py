@@ -23,6 +23,7 @@ Source: PopReviveService.java.
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Final
 
 import structlog
@@ -30,7 +31,7 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.leadership.scheduler import Scheduler
+from dledger_py.broker.leadership.scheduler import DueTurns, Scheduler
 from dledger_py.broker.original_topics import with_retried_topic
 from dledger_py.broker.pop.redelivered_copies import Delivery, RedeliveredCopies
 from dledger_py.broker.pop.retry_queues import retry_queue_count
@@ -104,6 +105,7 @@ class _DueBatch:
 class Redelivery(Scheduler[GroupQueue]):
     """Schedules redelivery for each queue in which a consumer group has messages in flight."""
 
+    due: DueTurns[GroupQueue] = field(factory=lambda: DueTurns(itemgetter(0)), init=False)
     retried: int = field(default=0, init=False)
     dead_lettered: int = field(default=0, init=False)
     _unreadable: PassedOver = field(factory=PassedOver, init=False)
@@ -152,6 +154,7 @@ class Redelivery(Scheduler[GroupQueue]):
                 partial(self._read, batch),
                 partial(self._propose, batch),
                 partial(self._on_read_failed, batch),
+                f"group {group_queue[0]}",
             )
         else:  # The messages are unreadable or were acknowledged, or the clock went back.
             self.finish(group_queue, not_before_ms=self._unreadable.retry_ms(group_queue) or 0)

@@ -262,7 +262,7 @@ class CheckBack(SupervisedTask):
             return None
         try:
             read = partial(read_half, source_of(broker, half), position, half)
-            record: Record = await wait_for_read(read, broker.environment.host.run_in_thread)
+            record: Record = await wait_for_read(read, broker.cold_reads)
         except Refused:  # The log has just been trimmed, or the archive is unavailable.
             if placed:
                 self._failed_reads[placed[1].id] += 1

@@ -96,7 +96,7 @@ class EndTransactionHandler:
             self._end(request, verdict, half, stored, deferred)
         else:
             on_read = partial(self._end_after_read, request, verdict, context, deferred)
-            self._read(position, half, on_read, deferred)
+            self._read(position, half, on_read, deferred, broker.owner_of(context))
         return deferred
 
     def _read(
@@ -105,6 +105,7 @@ class EndTransactionHandler:
         half: PendingHalfMessage,
         on_read: Callable[[StoredHalf], None],
         deferred: DeferredResponse[Any],
+        owner: str,
     ) -> None:
         """Read a half message, and follow it to the archive if the log is trimmed meanwhile."""
         broker = self.broker
@@ -116,7 +117,7 @@ class EndTransactionHandler:
                 deferred.refuse(error)
             else:
                 read_half = partial(read_stored_half, source, position, half.size)
-                broker.cold_reads.read(read_half, on_read, on_error)
+                broker.cold_reads.read(read_half, on_read, on_error, owner)
 
         def on_first_error(error: Exception) -> None:
             if isinstance(error, MessagesTrimmed):

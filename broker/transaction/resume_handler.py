@@ -60,6 +60,7 @@ class ResumeHandler:
             position,
             partial(self._store_half, context, position, deferred=deferred),
             deferred.refuse,
+            broker.owner_of(context),
         )
         return deferred
 

@@ -214,17 +214,19 @@ async def test_a_verdict_in_flight_takes_precedence_over_expiry(checker) -> None
     assert CHECKS_EXHAUSTED_TOPIC not in harness.machine.topics
 
 
-async def test_a_half_message_that_ended_during_its_read_does_not_expire(checker) -> None:
+async def test_a_half_message_that_ended_during_its_read_does_not_expire(
+    checker, monkeypatch
+) -> None:
     harness = checker.harness
     reply = prepared(harness)
 
-    async def read_slowly(read: Any, *args: Any, abandon_on_cancel: bool) -> Any:
+    async def read_slowly(_self: Any, read: Any, _owner: str) -> Any:
         harness.ledger.cached = True
         harness.ask(verdict(reply))
         await trio.lowlevel.checkpoint()
-        return read(*args)
+        return read()
 
-    harness.context.environment.host.run_in_thread = read_slowly
+    monkeypatch.setattr(type(harness.cold_reads), "wait_for", read_slowly)
     harness.ledger.cached = False
     await checker.after(72 * 3600)
 

@@ -39,7 +39,6 @@ class CheckBackHarness:
             transaction_hours_max=times.age_max_ms // HOUR_MS,
         )
         harness.ledger.commit = self._commit
-        context.environment.host.run_in_thread = self._run_in_thread
         context.flush = self._flush
         self.actor = CheckBack(context)
 
@@ -67,10 +66,6 @@ class CheckBackHarness:
         if self.meanwhile is not None:
             self.meanwhile()
         return self.harness.ledger.apply(payload)
-
-    async def _run_in_thread(self, read: Any, *args: Any, abandon_on_cancel: bool) -> Any:
-        await trio.lowlevel.checkpoint()
-        return read(*args)
 
     def _flush(self) -> None:
         self.flushed += 1
