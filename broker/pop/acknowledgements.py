@@ -30,9 +30,10 @@ from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
+from dledger_py.broker.state.claims import count_offsets, offsets_to_runs
 from dledger_py.broker.state.commands.pops import Ack, FailMessages, HandleChange, SuspendMessages
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, WORK_QUEUES
-from dledger_py.broker.state.pops import MESSAGES_MAX, count_offsets, offsets_to_runs
+from dledger_py.broker.state.pops import MESSAGES_MAX
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lite import lite_queue_name

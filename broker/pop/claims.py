@@ -7,8 +7,8 @@ from attrs import asdict
 from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
 from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.pop.selection import PopSelection
+from dledger_py.broker.state.claims import Claim, DeferringClaim
 from dledger_py.broker.state.commands.pops import DeferringPop, Pop
-from dledger_py.broker.state.pops import Claim, DeferringClaim
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.pop import PopMessage
 

@@ -35,9 +35,10 @@ from dledger_py.broker.pop.selected import (
     leading_offsets,
     spans_of,
 )
+from dledger_py.broker.state.claims import DeferringClaim, offsets_to_runs
 from dledger_py.broker.state.feature_level import WORK_QUEUES
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState, Refill
-from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX, DeferringClaim, offsets_to_runs
+from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.limits import room
 

@@ -9,7 +9,8 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
-from dledger_py.broker.state.pops import Claim, GroupQueue, Run, offsets_to_runs, runs_to_offsets
+from dledger_py.broker.state.claims import Claim, Run, offsets_to_runs, runs_to_offsets
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.pop import Origin

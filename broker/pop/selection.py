@@ -39,9 +39,10 @@ from dledger_py.broker.pop.selected import (
     unit_sizes,
 )
 from dledger_py.broker.state import pops
+from dledger_py.broker.state.claims import Claim, KeyedClaim, offsets_to_runs
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
 from dledger_py.broker.state.ordered_pops import OrderedQueue
-from dledger_py.broker.state.pops import Claim, GroupQueue, KeyedClaim, PopQueue, offsets_to_runs
+from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader, matching_indexes
 from dledger_py.broker.store.units import Units

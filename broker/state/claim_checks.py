@@ -3,16 +3,9 @@
 from collections.abc import Sequence
 from itertools import pairwise
 
+from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim, Run, count_offsets
 from dledger_py.broker.state.feature_level import WORK_QUEUES
-from dledger_py.broker.state.pops import (
-    MESSAGES_MAX,
-    Claim,
-    DeferringClaim,
-    GroupQueue,
-    KeyedClaim,
-    Run,
-    count_offsets,
-)
+from dledger_py.broker.state.pops import MESSAGES_MAX, GroupQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.commands.lite import split_lite_queue_name

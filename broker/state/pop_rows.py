@@ -7,8 +7,9 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from dledger_py.broker.state.cbor import Primitives
+from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED
-from dledger_py.broker.state.pops import Pops, offsets_to_runs
+from dledger_py.broker.state.pops import Pops
 
 DeferredRow = tuple[str, str, int, tuple[tuple[int, int], ...]]
 """(group, topic, queue id, the (key, offset) of each deferred key)."""

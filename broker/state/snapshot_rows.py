@@ -10,6 +10,7 @@ from typing import NamedTuple
 from attrs import frozen
 
 from dledger_py.broker.state.archive import Chunk, ChunkId
+from dledger_py.broker.state.claims import Run, count_offsets, runs_to_offsets
 from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.errors import MalformedCommand
@@ -19,14 +20,7 @@ from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.pop_rows import DeferredRow, KeyRow, Mark, Suspension
-from dledger_py.broker.state.pops import (
-    MESSAGES_MAX,
-    Checkpoint,
-    PopQueue,
-    Run,
-    count_offsets,
-    runs_to_offsets,
-)
+from dledger_py.broker.state.pops import MESSAGES_MAX, Checkpoint, PopQueue
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables

@@ -27,7 +27,7 @@ request.
 Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
 """
 
-from collections import Counter, deque
+from collections import Counter
 from functools import partial
 from typing import Final
 
@@ -39,6 +39,7 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.scheduler import DueList
+from dledger_py.broker.owners import Turns
 from dledger_py.broker.produce.half_records import (
     EXPIRED_TOPIC,
     check_body,
@@ -136,8 +137,8 @@ class CheckBack(SupervisedTask):
     _newest_position: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
     _metadata: dict[int, _HalfMetadata] = field(factory=dict, init=False)
-    _turns: dict[str, deque[int]] = field(factory=dict, init=False)
-    """The positions of the half messages to check or end, by topic. The next topic comes first."""
+    _turns: Turns[int] = field(factory=Turns, init=False)
+    """The positions of the half messages to check or end, by topic."""
     _failed_reads: Counter[ChunkId] = field(factory=Counter, init=False)
     """The number of failed reads of each chunk in the current scan."""
     _scan_lock: trio.Lock = field(factory=trio.Lock, init=False)
@@ -152,7 +153,7 @@ class CheckBack(SupervisedTask):
     def clock_stepped(self) -> None:
         """Recompute all due times in the next scan."""
         self._newest_position = -1
-        self._turns.clear()
+        self._turns = Turns()
 
     def _due_ms(self, half: PendingHalfMessage, immunity_ms: int) -> int:
         clamp_timestamp = self.broker.clock.clamp_timestamp
@@ -181,7 +182,7 @@ class CheckBack(SupervisedTask):
     def _forget(self) -> None:
         self._due.clear()
         self._metadata.clear()
-        self._turns.clear()
+        self._turns = Turns()
         self.broker.half_messages.overdue = Usage()
         self._newest_position = -1
 
@@ -196,7 +197,7 @@ class CheckBack(SupervisedTask):
         for _ in range(HANDLED_PER_SCAN_MAX):
             if not self._turns or read_bytes >= READ_BYTES_MAX:
                 break
-            position = self._next_turn()
+            position = self._turns.popleft()
             if (half := self.broker.state.transactions.get(position)) is None:
                 self._drop_metadata(position)
             elif not (self.times.is_expired(half, now_ms) or self._has_producers(position)):
@@ -231,18 +232,10 @@ class CheckBack(SupervisedTask):
             if (due_ms := self._due_ms(half, metadata.immunity_ms)) > now_ms:
                 self._due.add(position, due_ms)
             elif self.times.is_expired(half, now_ms) or self._has_producers(position):
-                self._turns.setdefault(metadata.topic, deque()).append(position)
+                self._turns.append(metadata.topic, position)
             else:
                 self._due.add(position, now_ms + self.times.interval_ms)
         return records
-
-    def _next_turn(self) -> int:
-        topic = next(iter(self._turns))
-        positions = self._turns.pop(topic)
-        position = positions.popleft()
-        if positions:
-            self._turns[topic] = positions
-        return position
 
     def _schedule_new(self) -> None:
         newest = self._newest_position

@@ -123,7 +123,7 @@ def test_a_table_has_no_reserve_at_older_feature_levels(
 def test_a_group_with_blocked_keys_leaves_a_look_ahead_to_another(harness, monkeypatch):
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_TOTAL_MAX", LIMIT)
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MIN", 1)
-    harness.send_keyed(" ".join(f"{chr(97 + number % 4)}{number}" for number in range(3 * LIMIT)))
+    harness.send_keyed(" ".join(f"{chr(0x100 + key)}1" for key in range(2 * LIMIT)))
     for owner in "aaabb":
         harness.pop_keyed(32, consumer_group=owner, init_mode=0)
 

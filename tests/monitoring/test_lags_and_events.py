@@ -9,7 +9,7 @@ from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
 from dledger_py.broker.monitoring.name_metrics import version_text
 from dledger_py.broker.settings.config import BrokerMetricsSettings
-from dledger_py.broker.state.pops import Claim
+from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.ledger.machine import RoleView

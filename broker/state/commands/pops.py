@@ -21,6 +21,7 @@ from dledger_py.broker.state.claim_checks import (
     is_well_formed_keyed,
     readable_range,
 )
+from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim, Run, offsets_to_runs
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReached, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
@@ -32,16 +33,7 @@ from dledger_py.broker.state.feature_level import (
     TRIMMED_ATTEMPTS,
     WORK_QUEUES,
 )
-from dledger_py.broker.state.pops import (
-    MESSAGES_MAX,
-    Change,
-    Claim,
-    DeferringClaim,
-    GroupQueue,
-    KeyedClaim,
-    Run,
-    offsets_to_runs,
-)
+from dledger_py.broker.state.pops import MESSAGES_MAX, Change, GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode

@@ -15,15 +15,9 @@ from typing import Final
 
 from attrs import define, field
 
+from dledger_py.broker.state.claims import Claim, offsets_to_runs
 from dledger_py.broker.state.commands.pops import Pop, PopMessages
-from dledger_py.broker.state.pops import (
-    CHECKPOINTS_MAX,
-    IN_FLIGHT_MAX,
-    MESSAGES_MAX,
-    Claim,
-    GroupQueue,
-    offsets_to_runs,
-)
+from dledger_py.broker.state.pops import CHECKPOINTS_MAX, IN_FLIGHT_MAX, MESSAGES_MAX, GroupQueue
 from dledger_py.migration.metadata import Metadata
 from dledger_py.migration.pending.evidence import SurveyedLog
 from dledger_py.migration.pending.pop_records import OrderedPop

@@ -12,11 +12,11 @@ from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.archive import Archive, Chunk
+from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.commands.archive import ExpireMessages, RecordChunk
 from dledger_py.broker.state.commands.pops import Ack, AcknowledgeMessages, Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import PutTopic
 from dledger_py.broker.state.feature_level import ARCHIVE
-from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.store.chunk_runs import key_hash, run_of
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.wire.message import (

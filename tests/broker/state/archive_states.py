@@ -1,6 +1,7 @@
 """A replicated state with an archive, and a builder for its chunks."""
 
 from dledger_py.broker.state.archive import Chunk, ChunkId, Span
+from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.archive import ExpireMessages, RecordChunk
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
@@ -9,7 +10,6 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, Put
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from tests.broker.state.example_commands import Entry

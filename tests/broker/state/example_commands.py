@@ -7,6 +7,7 @@ from dledger_py.access import policies
 from dledger_py.access.users import User
 from dledger_py.broker.state.archive import Chunk, ChunkId, Span
 from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES
+from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command, quotas, users
 from dledger_py.broker.state.commands.archive import (
@@ -72,7 +73,6 @@ from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.ordered_pops import Refill
-from dledger_py.broker.state.pops import Claim, DeferringClaim, KeyedClaim
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig

@@ -8,12 +8,12 @@ import attrs
 from dledger_py.broker.formats import UNIT, UNITS_PER_FILE
 from dledger_py.broker.state import put_messages, snapshot, snapshot_sections
 from dledger_py.broker.state.archive import Chunk, Span
+from dledger_py.broker.state.claims import Claim, KeyedClaim
 from dledger_py.broker.state.codec import COMMANDS, VERSION
 from dledger_py.broker.state.commands import delays, pops, transactions
 from dledger_py.broker.state.commands import transaction_batches as batches
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.moves import Move
-from dledger_py.broker.state.pops import Claim, KeyedClaim
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.topics import TopicConfig
 

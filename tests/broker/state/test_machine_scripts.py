@@ -22,6 +22,7 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.attributes import parse_changes
+from dledger_py.broker.state.claims import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
@@ -70,7 +71,6 @@ from dledger_py.broker.state.effects import (
 from dledger_py.broker.state.groups import GroupConfig, standard_groups
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
-from dledger_py.broker.state.pops import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, LocksGranted, Popped, Reason
 from dledger_py.broker.state.topics import TopicConfig, standard_topics

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.broker.state import pops
+from dledger_py.broker.state.claims import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.commands.pops import (
@@ -21,7 +22,6 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.pops import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Completed, Done, Popped, Reason
 from dledger_py.broker.state.topics import TopicConfig

@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
+from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
@@ -26,7 +27,6 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
-from dledger_py.broker.state.pops import Claim
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.snapshot import SnapshotPoint, capture, restore_snapshot
 from dledger_py.broker.state.topics import TopicConfig

@@ -1,0 +1,76 @@
+"""The messages that a pop claims from a queue, as they appear in its command.
+
+See also: `claim_checks` validates a claim, and `pops` puts its messages in flight.
+"""
+
+from collections.abc import Iterable, Sequence
+
+from attrs import frozen
+
+from dledger_py.broker.state.ordered_pops import Refill
+
+Run = tuple[int, int]
+"""(first offset, number of offsets)."""
+
+
+def offsets_to_runs(offsets: Iterable[int]) -> tuple[Run, ...]:
+    """Run-length encode ascending offsets. For example, 3, 4, 5, 9 becomes (3, 3), (9, 1)."""
+    runs: list[Run] = []
+    first = end = 0
+    for offset in offsets:
+        if offset != end:
+            if end != first:
+                runs.append((first, end - first))
+            first = offset
+        end = offset + 1
+    if end != first:
+        runs.append((first, end - first))
+    return tuple(runs)
+
+
+def runs_to_offsets(runs: Sequence[Run]) -> Sequence[int]:
+    """Expand runs into their offsets. This is the inverse of `offsets_to_runs`."""
+    if len(runs) == 1:
+        first, count = runs[0]
+        return range(first, first + count)
+    return tuple(offset for first, count in runs for offset in range(first, first + count))
+
+
+def count_offsets(runs: Sequence[Run]) -> int:
+    """Return the total number of offsets in the runs."""
+    return sum(count for _first, count in runs)
+
+
+@frozen(kw_only=True)
+class Claim:
+    """The messages that a pop claims from one queue."""
+
+    topic: str
+    queue_id: int
+    first_offset: int
+    """The group's position in the queue before the pop."""
+    next_offset: int
+    """The group's position after the pop. Any earlier messages that are not claimed are skipped."""
+    runs: tuple[Run, ...]
+    """The claimed offsets in ascending order. If there are none, the group only skips messages."""
+
+
+@frozen(kw_only=True)
+class KeyedClaim(Claim):
+    """The messages that a keyed pop admits and claims in one queue.
+
+    `first_offset` and `next_offset` delimit the messages that the pop examined. The claimed offsets
+    may precede them, if an earlier pop admitted those messages.
+    """
+
+    admitted: tuple[tuple[int, int], ...]
+    """The (offset, key) of each examined message that matches the filter, in offset order."""
+
+
+@frozen(kw_only=True)
+class DeferringClaim(KeyedClaim):
+    """A keyed claim that can also defer and refill keys."""
+
+    passed: tuple[tuple[int, int], ...] = ()
+    """The first (offset, key) of each key whose examined messages were not all admitted."""
+    refills: tuple[Refill, ...] = ()
