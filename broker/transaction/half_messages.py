@@ -26,13 +26,14 @@ from msgspec import Struct
 from dledger_py.broker.errors import TooManyHalfMessages
 from dledger_py.broker.produce.put_batch import BYTES_MAX, MESSAGES_MAX, Completed, Failed
 from dledger_py.broker.proposing.proposer import Proposer
+from dledger_py.broker.state import transactions
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.transaction_batches import encode_end_transactions
 from dledger_py.broker.state.commands.transactions import EndTransaction, Verdict
 from dledger_py.broker.state.feature_level import VERDICT_BATCHES, FeatureLevel
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import Declined, Ended, MessageReply, Reply
-from dledger_py.broker.state.transactions import HALF_MESSAGES_MAX, Transactions
+from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.transaction.recent_entries import RecentEntries
 from dledger_py.ledger.machine import Committed
@@ -68,7 +69,7 @@ class HalfMessages:
     rates: Rates
     now_ms: Callable[[], int]
     limits: ReachedLimits
-    half_messages_max: int = HALF_MESSAGES_MAX
+    half_messages_max: int = field(factory=lambda: transactions.HALF_MESSAGES_MAX)
     recent_entries: RecentEntries = field(factory=RecentEntries, init=False)
     overdue: Usage[str] = field(factory=Usage, init=False)
     """The number of half messages that `check_back` has read, by topic."""

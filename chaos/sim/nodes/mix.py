@@ -57,6 +57,8 @@ class Feature(StrEnum):
     # A consumer has received a suspect, or the leader has extended a silent consumer's lease.
     POISON = "poison"
     SILENCE = "silence"
+    # Another tenant has filled the table of messages in flight.
+    GREEDY_TENANT = "greedy-tenant"
 
 
 class Workload(StrEnum):
@@ -87,6 +89,7 @@ DENSITIES = (0.25, 0.5, 0.75)
 TRIMMING_PROBABILITY = 0.8  # Most other features interact with trimming.
 STRICT_PROBABILITY = 0.25
 BAD_JOB_PROBABILITY = 0.75
+GREEDY_TENANT_FACTOR = 0.7  # Its runs are slower, so it is drawn less often than other features.
 
 
 @frozen
@@ -128,8 +131,9 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
+    later = (*BAD_JOBS, Feature.GREEDY_TENANT)
     features = {
-        feature for feature in Feature if feature not in BAD_JOBS and random.random() < density
+        feature for feature in Feature if feature not in later and random.random() < density
     }
     if random.random() < TRIMMING_PROBABILITY:
         features.add(Feature.TRIMMING)
@@ -143,4 +147,6 @@ def draw_mix(random: Random) -> Mix:
         features.discard(Feature.LITE_TOPICS)
     if Feature.POPS in features:  # Otherwise, nearly every run would have pop consumers.
         features.update(feature for feature in BAD_JOBS if random.random() < BAD_JOB_PROBABILITY)
+    if random.random() < density * GREEDY_TENANT_FACTOR:
+        features.add(Feature.GREEDY_TENANT)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

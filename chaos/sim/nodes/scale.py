@@ -47,7 +47,7 @@ ARCHIVE_ROWS: dict[Workload | Feature, int] = {
     Workload.ARCHIVE: 80,
     **dict.fromkeys((Feature.MESSAGE_GROUPS, Feature.PRIORITIES, Feature.COMPACTION), 20),
     **dict.fromkeys((Feature.DELAYS, Feature.RETRIES, Feature.QUEUE_CHANGES), 16),
-    **dict.fromkeys((Feature.OUTAGE, Feature.POISON), 16),
+    **dict.fromkeys((Feature.OUTAGE, Feature.POISON, Feature.GREEDY_TENANT), 16),
     **dict.fromkeys((Feature.TRANSACTIONS, Feature.FAILING_KEY, Feature.LOST_CHUNK), 8),
 }
 """What each part of a run adds to the size of the archive's table. The table is so small that a run

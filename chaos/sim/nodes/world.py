@@ -22,6 +22,7 @@ from chaos.checkers.delivery_events import WritesLost
 from chaos.recorder import Recorder
 from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes import bad_jobs, scale
+from chaos.sim.nodes.applications import greedy_tenant
 from chaos.sim.nodes.applications.context import Context
 from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.archive_run import ArchiveRun
@@ -207,6 +208,7 @@ class World:
             *scale.patches_of(self.mix, random_source(self.seed, "secrets")),
             *bad_jobs.limits_of(self.mix, random_source(self.seed, "limits")),
             *bad_jobs.observers(self.mix, self.exercised),
+            *greedy_tenant.patches_of(self.mix, self.exercised),
         )
         with ExitStack() as stack:
             stack.enter_context(apply_patches(patches))

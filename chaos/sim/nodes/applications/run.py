@@ -13,6 +13,7 @@ from chaos.checkers.delivery_events import Subscribed
 from chaos.sim.nodes.applications.administrator import Administrator
 from chaos.sim.nodes.applications.consumers import GroupConsumer
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
+from chaos.sim.nodes.applications.greedy_tenant import GreedyTenant
 from chaos.sim.nodes.applications.model import Group, Mode, draw_groups, draw_topics
 from chaos.sim.nodes.applications.producers import Producer
 from chaos.sim.nodes.applications.proxy import Proxy
@@ -84,6 +85,10 @@ class Applications:
                     )
                     nursery.start_soon(consumer.run)
                 nursery.start_soon(self._produce, proxy)
+                if Feature.GREEDY_TENANT in self.context.mix:
+                    random = self._random("greedy tenant")
+                    tenant = GreedyTenant(clients=self.clients, members=self.members, random=random)
+                    nursery.start_soon(tenant.run)
 
     def _consumers(self) -> Iterator[tuple[Group, str]]:
         """Yield each consumer's group and name. Where writes may be lost, some groups have two."""
