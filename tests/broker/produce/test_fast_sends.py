@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dledger_py import native
+from dledger_py.broker.state.archive import Archive
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
@@ -179,6 +180,15 @@ def test_the_fast_path_notices_a_changed_topic(pair, changed) -> None:
     pair.both(lambda harness: harness.ask(evolve(topic, **changed)))
     pair.send(common_send())
     assert 1 == pair.taken
+
+
+def test_the_fast_path_notices_that_a_topic_has_filled_the_archive(pair, monkeypatch) -> None:
+    assert 0 == pair.send(common_send()).code
+    monkeypatch.setattr(Archive, "is_over_limit", True)
+    assert 0 == pair.send(common_send()).code
+    monkeypatch.setattr(Archive, "exceeds_share", lambda _archive, topic: topic == "orders")
+
+    assert (14, 2) == (pair.send(common_send()).code, pair.taken)
 
 
 def test_the_fast_path_notices_a_restored_snapshot(pair) -> None:
