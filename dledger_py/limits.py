@@ -20,7 +20,7 @@ switches" (1998).
 """
 
 from collections.abc import Hashable
-from typing import Final, Generic, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from attrs import define, field
 
@@ -70,6 +70,21 @@ class Usage(Generic[OwnerT]):
     def has_room(self, limit: int, owner: OwnerT, amount: int = 1) -> bool:
         """Check whether an owner may add `amount`."""
         return has_room(limit, total=self.total, used=self.by_owner.get(owner, 0), amount=amount)
+
+    def reserve_for(self, limit: int, owner: OwnerT) -> int:
+        """Return the `amount` up to which `has_room` admits an owner beyond the limit.
+
+        This is for tables that learn a size only after they have admitted it. An owner that has
+        overshot the limit in this way does not reduce the reserve of the others.
+        """
+        overshoot = max(0, max(self.by_owner.values()) - limit) if self.total > limit else 0
+        return capacity(limit) - (self.total - overshoot) - self.by_owner.get(owner, 0)
+
+
+class LimitRecorder(Protocol):
+    """A `ReachedLimits`, or an object that forwards to one."""
+
+    def record(self, limit: str, owner: str) -> None: ...
 
 
 @define(eq=False)
