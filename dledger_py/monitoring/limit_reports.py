@@ -2,10 +2,13 @@
 
 from typing import Final
 
+import structlog
 from attrs import define, field
 
 from dledger_py.limits import ReachedLimits
 from dledger_py.monitoring.samples import Samples
+
+log = structlog.get_logger()
 
 REPEAT_INTERVAL_S: Final = 300.0
 """How long a limit and its owner are not reported again."""
@@ -48,3 +51,8 @@ class LimitEvents:
             (limit, owner, f"{owner} has used up its share of the limit {limit!r}")
             for limit, owner in new
         ]
+
+    def log_due(self, now_s: float) -> None:
+        """Log the events that are due, for a server that has no table of events."""
+        for limit, owner, text in self.due(now_s):
+            log.warning("limit.reached", subject=owner, text=text, limit=limit)
