@@ -39,8 +39,11 @@ class GrpcCall(Protocol):
         **Blocks** while the call's previous messages are waiting for flow control.
         """
 
-    def mark_authenticated(self) -> None:
-        """Exempt this call's connection from the limits on unauthenticated connections."""
+    def mark_authenticated(self, user: str) -> None:
+        """If this call's connection is unauthenticated, count it as one of the user's connections.
+
+        **Raises** GrpcError if the user has too many. The connection then stays unauthenticated.
+        """
 
 
 class Cancellable(Protocol):

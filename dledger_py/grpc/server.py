@@ -5,9 +5,9 @@ call per event-loop iteration. A connection has a separate task only during its 
 call has one only if the service does not accept it in `Service.try_start`.
 
 Invariants:
-- Invalid input from a client closes only that client's connection. At a server-wide connection
-  limit, the server closes connections from the address with the most connections. At the memory
-  limit, it closes the connections that use the most memory.
+- Invalid input from a client closes only that client's connection. At a limit on pending
+  connections, the server closes connections from the address with the most. Established connections
+  and memory are shared between owners, as in the remoting server.
 - The reading task yields after `READ_SLICE_S`, because a broker's heartbeats may share the event
   loop.
 """
@@ -23,13 +23,14 @@ import structlog
 import trio
 from attrs import Factory, define
 
-from dledger_py.grpc.calls import GrpcCall, GrpcStatus, Service
+from dledger_py.grpc.calls import GrpcCall, GrpcError, GrpcStatus, Service
 from dledger_py.grpc.connection import OUTPUT_BUFFER_BYTES, Http2Connection
 from dledger_py.grpc.frames import ErrorCode, Http2Error
 from dledger_py.grpc.headers import encode_trailers
 from dledger_py.grpc.limits import GrpcLimits
 from dledger_py.grpc.stream import TIMEOUT_TRAILERS, Stream
 from dledger_py.grpc.tls import TlsAcceptor
+from dledger_py.limits import LimitRecorder, ReachedLimits, capacity
 from dledger_py.remoting.log_limit import LogRateLimiter
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
@@ -38,7 +39,7 @@ from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
 from dledger_py.runtime import system
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.alarm import Alarm
-from dledger_py.runtime.descriptors import ConnectionSlot, connection_budget
+from dledger_py.runtime.descriptors import ConnectionShares, ConnectionSlot, connection_budget
 from dledger_py.runtime.host import Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
@@ -84,6 +85,7 @@ class GrpcServer:
         *,
         authenticates: bool,
         proxy_protocol_from: Sequence[str] = (),
+        reached: LimitRecorder | None = None,
     ) -> None:
         """Create a server.
 
@@ -93,6 +95,8 @@ class GrpcServer:
         self.limits = limits
         self.budget = MemoryBudget(limits.memory_bytes)
         self.message_bytes_max = min(limits.message_bytes_max, self.budget.limit_bytes // 2)
+        self.reached = reached or ReachedLimits()
+        self._shares = ConnectionShares("grpc_connections", limits.connections_max, self.reached)
         self._service = service
         self._tls = tls
         self._authenticates = authenticates
@@ -164,10 +168,19 @@ class GrpcServer:
             self._flusher.unpark()
         self._dirty.add(connection)
 
-    def mark_authenticated(self, connection: Http2Connection) -> None:
+    def mark_authenticated(self, connection: Http2Connection, user: str) -> None:
+        owner, transport = f"user {user}", self._transports.get(connection)
+        if transport and not self._shares.try_assign(transport.slot, owner):
+            text = f"{owner} has too many connections to this proxy; close some of them"
+            raise GrpcError(GrpcStatus.RESOURCE_EXHAUSTED, text)
+        self._set_owner(connection, owner)
         connection.unauthenticated = False
         self._unauthenticated.discard(connection)
         self._mark_used(connection)
+
+    def _set_owner(self, connection: Http2Connection, owner: str) -> None:
+        self.budget.forget(connection)  # The memory is charged again by the next flush.
+        connection.owner = owner
 
     def _mark_used(self, connection: Http2Connection) -> None:
         if transport := self._transports.get(connection):
@@ -200,9 +213,11 @@ class GrpcServer:
         )
         slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None and self._unauthenticated:
-            self._close(self._unauthenticated.victim_by_connection_count(), "too many connections")
+            victim = self._unauthenticated.victim_by_connection_count()
+            self._evict(victim, "open_files", "too many connections")
             slot = connection_budget().acquire("grpc", join_address(*remote), close)
         if slot is None:
+            self.reached.record("open_files", connection.owner)
             sock.close()
             return
         transport = self._transports[connection] = _Transport(sock, slot)
@@ -211,15 +226,16 @@ class GrpcServer:
             connection.unauthenticated = True
             self._unauthenticated.add(connection, now_s + limits.unauthenticated_timeout_s)
         if len(self._handshakes) > limits.handshakes_max:
-            self._close(
-                self._handshakes.victim_by_connection_count(), "too many unfinished handshakes"
-            )
+            victim = self._handshakes.victim_by_connection_count()
+            self._evict(victim, "pending_connections", "too many unfinished handshakes")
         if len(self._unauthenticated) > limits.unauthenticated_max:
             victim = self._unauthenticated.victim_by_connection_count()
-            self._close(victim, "too many unauthenticated connections")
-        if len(self._transports) > limits.connections_max:
+            self._evict(victim, "pending_connections", "too many unauthenticated connections")
+        if len(self._transports) > capacity(limits.connections_max):
             pending = self._unauthenticated or self._handshakes
-            self._close(pending.victim_by_connection_count(), "too many connections")
+            self._evict(
+                pending.victim_by_connection_count(), "grpc_connections", "too many connections"
+            )
         self._nursery.start_soon(self._establish, connection, transport)
 
     async def _establish(self, connection: Http2Connection, transport: _Transport) -> None:
@@ -231,6 +247,8 @@ class GrpcServer:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 early_data = await self._read_proxy_header(connection, sock)
                 transport.socket = await self._tls.accept(sock) or sock
+                if not self._authenticates and connection in self._transports:
+                    self._assign_to_address(connection, transport)
                 if early_data:
                     connection.on_received(early_data, trio.current_time())
                 self._epoll.register(sock.fileno(), READABLE)
@@ -242,6 +260,11 @@ class GrpcServer:
             connection.start()
             if transport.socket is not sock:  # Epoll cannot report data that TLS has buffered.
                 self._read(connection)
+
+    def _assign_to_address(self, connection: Http2Connection, transport: _Transport) -> None:
+        if not self._shares.try_assign(transport.slot, connection.owner):
+            reason = "the client's address has too many connections"
+            raise Http2Error(reason, ErrorCode.ENHANCE_YOUR_CALM)
 
     async def _read_proxy_header(self, connection: Http2Connection, sock: socket.socket) -> bytes:
         """Read an optional PROXY protocol header, and return any client data that was consumed.
@@ -256,6 +279,7 @@ class GrpcServer:
         reader = HeaderReader(sock)
         if endpoints := (await reader.read()).endpoints:
             connection.remote = endpoints.source
+            self._set_owner(connection, f"address {connection.remote[0]}")
             self._transports[connection].slot.peer = join_address(*endpoints.source)
             self._handshakes.update_address(connection)
             self._unauthenticated.update_address(connection)
@@ -334,11 +358,15 @@ class GrpcServer:
             limit_bytes = min(self.limits.unauthenticated_bytes_max, budget.limit_bytes // 2)
             while pending.held_bytes > limit_bytes:
                 reason = "unauthenticated connections use too much memory"
-                self._close(pending.victim_by_bytes(), reason)
+                self._evict(pending.victim_by_bytes(), "pending_connections", reason)
         if budget.exceeded:
             # Rank by size alone, because a consumer in a long poll also looks idle.
             for victim in budget.choose_victims((conn, 0.0) for conn in self._transports):
-                self._close(victim, "connections use too much memory")
+                self._evict(victim, "grpc_memory", "connections use too much memory")
+
+    def _evict(self, connection: Http2Connection, limit: str, reason: str) -> None:
+        self.reached.record(limit, connection.owner)
+        self._close(connection, reason)
 
     async def _sweep(self) -> None:
         limits = self.limits
@@ -414,7 +442,7 @@ class GrpcServer:
             self._epoll.unregister(transport.socket.fileno())
         trio.lowlevel.notify_closing(transport.socket)
         transport.socket.close()
-        connection_budget().release(transport.slot)
+        self._shares.release(transport.slot)
         self._handshakes.discard(connection)
         self._unauthenticated.discard(connection)
         self.budget.forget(connection)

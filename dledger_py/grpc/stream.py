@@ -166,9 +166,9 @@ class Stream:
         if not self._closed:
             self._connection.server.start_task(self, serve)
 
-    def mark_authenticated(self) -> None:
+    def mark_authenticated(self, user: str) -> None:
         if self._connection.unauthenticated:
-            self._connection.server.mark_authenticated(self._connection)
+            self._connection.server.mark_authenticated(self._connection, user)
 
     def _next_size(self) -> int:
         """Return the next message's size including its prefix, or the prefix size if the length is

@@ -1,9 +1,10 @@
 """Accepts, tracks and closes the connections of a server.
 
 Invariants:
-- At most `ServerLimits.connections_max` connections are open. At the limit, a new connection
-  replaces one that is unauthenticated or still in its handshake. If there is none, the new
-  connection is closed immediately.
+- A user or an address that has used up its share of `ServerLimits.connections_max` gets no further
+  connections (see `descriptors.ConnectionShares`).
+- If the reserve is used up too, a new connection replaces one that is unauthenticated or still in
+  its handshake. If there is none, the new connection is closed immediately.
 - Each connection also needs a slot in a process-wide budget, which is shared by all client ports
   (see `descriptors`).
 - No connections are accepted while the process is out of file descriptors.
@@ -22,17 +23,20 @@ import structlog
 import trio
 
 from dledger_py.actors.incarnation import FailStop
+from dledger_py.limits import ReachedLimits, capacity
 from dledger_py.remoting.fair_queue import FairQueue
 from dledger_py.remoting.handshakes import Handshakes
 from dledger_py.remoting.inbound import ConnectionQuota, InboundConnection, ServerLimits
 from dledger_py.remoting.listeners import open_listener
 from dledger_py.remoting.log_limit import LogRateLimiter
-from dledger_py.remoting.memory_budget import MemoryBudget
+from dledger_py.remoting.memory_budget import FREE_SHARE_DIVISOR, MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import TrustedBalancers
+from dledger_py.remoting.router import Refused
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.runtime.client_tls import ClientTls
-from dledger_py.runtime.descriptors import connection_budget
+from dledger_py.runtime.descriptors import ConnectionShares, connection_budget
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 
@@ -69,12 +73,15 @@ class ConnectionTable(ABC):
         host: Host,
         budget: MemoryBudget,
         *,
+        reached: ReachedLimits,
         tls: ClientTls | None,
         authenticates: bool,
         proxy_protocol_from: Sequence[str] = (),
     ) -> None:
         self.limits = limits
         self.budget = budget
+        self.reached = reached
+        self._shares = ConnectionShares("connections", limits.connections_max, reached)
         self.quota = ConnectionQuota(0, 0, 0)
         self.addresses: tuple[tuple[str, int], ...] = ()
         self.closes_after_responses = False
@@ -104,18 +111,51 @@ class ConnectionTable(ABC):
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
         """Schedule the connection for the next flush."""
 
-    @abstractmethod
     def establish(self, connection: InboundConnection) -> None:
-        """Start serving a connection that has completed its handshakes."""
+        """Start serving a connection that has completed its handshakes, or close it."""
+        self._established[connection.socket.fileno()] = connection
+        if not self._authenticates and not self._shares.try_assign(
+            connection.slot, connection.owner
+        ):
+            self._rejected_count += 1
+            self.close(connection, "the client's address has too many connections", broken=True)
 
-    def mark_authenticated(self, connection: InboundConnection) -> None:
-        """Exempt the connection from the limits on unauthenticated connections."""
-        connection.unauthenticated = False
+    def mark_authenticated(self, connection: InboundConnection, user: str) -> None:
+        """Implement `Connection.mark_authenticated`."""
+        owner = f"user {user}"
+        if not connection.closed and not self._shares.try_assign(connection.slot, owner):
+            raise Refused(
+                f"{owner} has too many connections to this server; close some of them",
+                code=ResponseCode.SYSTEM_BUSY,
+            )
+        self._set_owner(connection, owner)
+        connection.unauthenticated, connection.slot.used = False, True
         self._unauthenticated.discard(connection)
+
+    def _set_owner(self, connection: InboundConnection, owner: str) -> None:
+        self.budget.forget(connection)  # The memory is charged again after the next read.
+        connection.owner = owner
+
+    def quota_for(self, connection: InboundConnection) -> ConnectionQuota:
+        """Return `quota`, or a larger one if other owners have used up the memory budget."""
+        if not self.budget.is_low:
+            return self.quota
+        share_bytes = self.budget.reserve_bytes(connection.owner) // FREE_SHARE_DIVISOR
+        if share_bytes <= self.budget.share_bytes:
+            return self.quota
+        quota = ConnectionQuota(0, 0, 0)
+        quota.update(self.limits, share_bytes)
+        return quota
+
+    def evict(self, connection: InboundConnection, limit: str, reason: str) -> None:
+        """Close a connection because a limit has been reached."""
+        self.reached.record(limit, connection.owner)
+        self.close(connection, reason, broken=True)
 
     def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None:
         """Record the connection's real client address, as reported by a load balancer."""
         connection.set_endpoints(endpoints)
+        self._set_owner(connection, f"address {connection.remote[0]}")
         self._unauthenticated.update_address(connection)
 
     def established(self) -> Iterable[InboundConnection]:
@@ -160,13 +200,15 @@ class ConnectionTable(ABC):
                 if error.errno in _BROKEN_LISTENER:
                     raise
                 # Linux also reports network errors on the new connection here. See accept(2).
-                if error.errno in _OUT_OF_RESOURCES and not self._close_one_pending():
+                if error.errno in _OUT_OF_RESOURCES and not self._close_one_pending("open_files"):
                     self._stop_accepting(error)
                 return
             self._admit(sock, peer)
 
     def _admit(self, sock: Socket, peer: Any) -> None:
-        if len(self._connections) >= self.limits.connections_max and not self._close_one_pending():
+        is_full = len(self._connections) >= capacity(self.limits.connections_max)
+        if is_full and not self._close_one_pending("connections"):
+            self.reached.record("connections", f"address {peer[0]}")
             self._rejected_count += 1
             sock.close()
             # Log only one rejection in a hundred, because rejected clients retry immediately.
@@ -187,6 +229,7 @@ class ConnectionTable(ABC):
             sock.close()
             return
         if not self._acquire_slot(connection):
+            self.reached.record("open_files", connection.owner)
             self._rejected_count += 1
             sock.close()
             return
@@ -198,13 +241,13 @@ class ConnectionTable(ABC):
         self._epoll.register(sock.fileno(), READABLE)
         log.debug("remoting.connection_opened", peer=connection.peer, conn=connection.id)
         if self._handshakes is None:
-            self._established[sock.fileno()] = connection
+            self.establish(connection)
         else:
             self._handshakes.admit(connection)
         if self._authenticates:
             if len(self._unauthenticated) >= self.limits.unauthenticated_max:
                 victim = self._unauthenticated.victim_by_connection_count()
-                self.close(victim, "too many unauthenticated connections", broken=True)
+                self.evict(victim, "pending_connections", "too many unauthenticated connections")
             connection.unauthenticated = True
             deadline_s = self._host.monotonic_s() + self.limits.unauthenticated_timeout_s
             self._unauthenticated.add(connection, deadline_s)
@@ -213,18 +256,18 @@ class ConnectionTable(ABC):
         reason = "evicted at the connection limit before its first request"
         close = partial(self.close, connection, reason, broken=True)
         slot = connection_budget().acquire("remoting", connection.peer, close)
-        if slot is None and self._unauthenticated and self._close_one_pending():
+        if slot is None and self._unauthenticated and self._close_one_pending("open_files"):
             slot = connection_budget().acquire("remoting", connection.peer, close)
         if slot is not None:
             connection.slot = slot
         return slot is not None
 
-    def _close_one_pending(self) -> bool:
+    def _close_one_pending(self, limit: str) -> bool:
         """Close an unauthenticated or handshaking connection, and return whether there was one."""
         pending = self._unauthenticated or (self._handshakes and self._handshakes.unfinished)
         if not pending:
             return False
-        self.close(pending.victim_by_connection_count(), "too many connections", broken=True)
+        self.evict(pending.victim_by_connection_count(), limit, "too many connections")
         return True
 
     def _stop_accepting(self, error: OSError) -> None:
@@ -289,7 +332,7 @@ class ConnectionTable(ABC):
         limit_bytes = min(self.limits.unauthenticated_bytes_max, self.budget.limit_bytes // 2)
         while pending.held_bytes > limit_bytes:
             reason = "unauthenticated connections use too much memory"
-            self.close(pending.victim_by_bytes(), reason, broken=True)
+            self.evict(pending.victim_by_bytes(), "pending_connections", reason)
 
     def close(self, connection: InboundConnection, reason: str, *, broken: bool = False) -> None:
         """Close the connection immediately and discard its unsent data."""
@@ -338,7 +381,7 @@ class ConnectionTable(ABC):
         assert self._epoll is not None
         self._epoll.unregister(fd)
         connection.socket.close()
-        connection_budget().release(connection.slot)
+        self._shares.release(connection.slot)
         self._resume_accepting()
         if not self._connections:
             self._drain_waiters.unpark_all()

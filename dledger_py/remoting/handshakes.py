@@ -61,6 +61,7 @@ class ConnectionOwner(Protocol):
     def watch(self, connection: InboundConnection) -> None: ...
     def establish(self, connection: InboundConnection) -> None: ...
     def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None: ...
+    def evict(self, connection: InboundConnection, limit: str, reason: str) -> None: ...
     def close(
         self, connection: InboundConnection, reason: str, *, broken: bool = False
     ) -> None: ...
@@ -199,7 +200,7 @@ class Handshakes:
         limits = self._table.limits
         if len(self.unfinished) >= limits.handshakes_max:
             victim = self.unfinished.victim_by_connection_count()
-            self._table.close(victim, "too many unfinished TLS handshakes", broken=True)
+            self._table.evict(victim, "pending_connections", "too many unfinished TLS handshakes")
         self.unfinished.add(connection, self._host.monotonic_s() + limits.handshake_timeout_s)
 
     def _receive(self, connection: InboundConnection, handshake: _Handshake) -> None:

@@ -46,7 +46,8 @@ class ServerLimits:
     data.
     """
 
-    # The file descriptor limit may be lower. See `dledger_py.runtime.descriptors`.
+    # There is also a reserve for the owners that have few connections, and the file descriptor
+    # limit may be lower. See `dledger_py.runtime.descriptors`.
     connections_max: int = 10_000
     # A consumer keeps one pull outstanding per queue. Java clients allow up to 65535 calls.
     outstanding_requests_max: int = 16_384
@@ -122,8 +123,11 @@ class ServerView(Protocol):
     def mark_dirty(self, connection: "InboundConnection", *, wake: bool = True) -> None:
         """Schedule the connection for the next flush."""
 
-    def mark_authenticated(self, connection: "InboundConnection") -> None:
-        """Exempt the connection from the limits on unauthenticated connections."""
+    def mark_authenticated(self, connection: "InboundConnection", user: str) -> None:
+        """Implement `Connection.mark_authenticated`."""
+
+    def quota_for(self, connection: "InboundConnection") -> "ConnectionQuota":
+        """Return `quota`, or a larger one if other owners have used up the memory budget."""
 
 
 class InboundConnection:
@@ -152,6 +156,7 @@ class InboundConnection:
         "out_bytes",
         "outstanding_bytes",
         "outstanding_requests",
+        "owner",
         "packed_remote",
         "paused",
         "queued",
@@ -176,6 +181,7 @@ class InboundConnection:
         self.unauthenticated = False  # whether the server is waiting for a valid signature
         self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages
         self.remote = unpack_host(self.packed_remote)
+        self.owner = f"address {self.remote[0]}"  # See `ConnectionShares`.
         local = sock.getsockname()
         self.local: tuple[str, int] = (local[0], local[1])
         self.closed = False
@@ -288,11 +294,9 @@ class InboundConnection:
                 with suppress(OSError):  # The connection has closed.
                     self.socket.setsockopt(level, option, value)
 
-    def mark_authenticated(self) -> None:
-        """Exempt the connection from the limits on unauthenticated connections."""
+    def mark_authenticated(self, user: str) -> None:
         if self.unauthenticated:
-            self.slot.used = True
-            self._server.mark_authenticated(self)
+            self._server.mark_authenticated(self, user)
 
     # --- methods for the server
 
@@ -303,7 +307,9 @@ class InboundConnection:
         self.slot.peer = self.peer
 
     def is_full(self) -> bool:
-        quota = self._server.quota
+        return self.exceeds(self._server.quota) and self.exceeds(self._server.quota_for(self))
+
+    def exceeds(self, quota: ConnectionQuota) -> bool:
         return (
             self.outstanding_requests >= quota.outstanding_requests
             or self.outstanding_bytes >= quota.outstanding_bytes
@@ -312,7 +318,7 @@ class InboundConnection:
 
     def can_resume(self) -> bool:
         """Check whether usage is below half of every limit, so that reading can resume."""
-        quota = self._server.quota
+        quota = self._server.quota_for(self)
         return (
             self.outstanding_requests * 2 <= quota.outstanding_requests
             and self.outstanding_bytes * 2 <= quota.outstanding_bytes
@@ -411,7 +417,7 @@ class InboundConnection:
         """Check whether the client has too much unread data or too many outstanding requests."""
         return (
             len(self._reply_callbacks) >= OUTSTANDING_REQUESTS_MAX
-            or self.out_bytes >= self._server.quota.out_bytes
+            or self.out_bytes >= self._server.quota_for(self).out_bytes
         )
 
     def _put(self, head: bytes, body: bytes) -> None:

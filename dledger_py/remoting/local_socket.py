@@ -56,6 +56,11 @@ class LocalServers:
     after_delivery: Callable[[], None] | None = None
     """Called when a server has passed frames to a client, which may then have output to send."""
 
+    def record(self, limit: str, owner: str) -> None:
+        """Report a limit that a client has reached, together with those of the first server."""
+        if self.owners:
+            self.owners[0].server.reached.record(limit, owner)
+
     def try_attach(self, client: LocalClient) -> bool:
         """Bypass the socket if one of the servers has established the client's connection.
 

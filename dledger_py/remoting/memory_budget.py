@@ -5,12 +5,16 @@ connection may use a fraction of the remaining budget. A single client can there
 memory, but even a thousand slow clients cannot exhaust the budget. If the total reaches the limit
 anyway, the server closes the connections that use the most memory and have been idle the longest.
 
+An owner (a user or an address) can exhaust the budget with many connections. Owners that use little
+are then served from the reserve of `dledger_py.limits`, and their connections are not closed.
+
 See also: `dledger_py.runtime.machine_memory` determines how much memory is available.
 """
 
 from collections.abc import Iterable
 from typing import Final, Protocol, TypeVar
 
+from dledger_py.limits import Usage, capacity
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.machine_memory import memory_bytes
@@ -30,6 +34,9 @@ COUNTED_MIN_BYTES: Final = 8 << 10
 IDLE_MIN_S: Final = 0.001
 """A constant that is added to every idle time, so that active connections still rank by size."""
 
+STALLED_S: Final = 5.0
+"""A connection that has been idle for longer can be closed even if its owner uses little memory."""
+
 MACHINE_MEMORY_DIVISOR: Final = 4
 """By default, the budget is a quarter of the available memory, within the bounds below."""
 
@@ -42,6 +49,7 @@ class MemoryConsumer(Protocol):
     """The interface through which the budget tracks a connection's memory use."""
 
     counted_bytes: int
+    owner: str
 
     def held_bytes(self) -> int:
         """Return the number of bytes that the connection keeps in memory."""
@@ -58,11 +66,11 @@ ConnectionT = TypeVar("ConnectionT", bound=MemoryConsumer)
 class MemoryBudget:
     """The memory budget that all servers in a process share."""
 
-    __slots__ = ("limit_bytes", "share_bytes", "used_bytes")
+    __slots__ = ("_usage", "limit_bytes", "share_bytes")
 
     def __init__(self, limit_bytes: int = 0) -> None:
         """Create a budget. A limit of 0 derives the limit from the machine's memory."""
-        self.used_bytes = 0
+        self._usage = Usage[str]()
         self.limit_bytes = 0
         self.share_bytes = 0
         """The number of bytes that one connection may use before it is paused."""
@@ -74,8 +82,22 @@ class MemoryBudget:
         self._update_share()
 
     @property
+    def used_bytes(self) -> int:
+        return self._usage.total
+
+    @property
     def exceeded(self) -> bool:
-        return self.used_bytes > self.limit_bytes
+        return self._usage.total > self.limit_bytes
+
+    @property
+    def is_low(self) -> bool:
+        """Whether the free part of the budget is smaller than the reserve."""
+        return self.limit_bytes - self._usage.total < capacity(self.limit_bytes) - self.limit_bytes
+
+    def reserve_bytes(self, owner: str) -> int:
+        """Return how much more an owner may use when the budget is low. This can be negative."""
+        limit_bytes = self.limit_bytes
+        return min(self._usage.reserve_for(limit_bytes, owner), capacity(limit_bytes) - limit_bytes)
 
     def count(self, connection: MemoryConsumer) -> None:
         """Charge the connection's current memory use to the budget."""
@@ -83,13 +105,13 @@ class MemoryBudget:
         if size_bytes < COUNTED_MIN_BYTES:
             size_bytes = 0
         if size_bytes != connection.counted_bytes:
-            self.used_bytes += size_bytes - connection.counted_bytes
+            self._usage.add(connection.owner, size_bytes - connection.counted_bytes)
             connection.counted_bytes = size_bytes
             self._update_share()
 
     def forget(self, connection: MemoryConsumer) -> None:
-        """Release the memory that was charged for a closed connection."""
-        self.used_bytes -= connection.counted_bytes
+        """Release the memory that was charged for a connection that closes or changes its owner."""
+        self._usage.add(connection.owner, -connection.counted_bytes)
         connection.counted_bytes = 0
         self._update_share()
 
@@ -97,13 +119,18 @@ class MemoryBudget:
         """Choose which connections to close to free an eighth of the budget.
 
         `candidates` pairs each connection with its idle time in seconds. Connections are ranked by
-        memory use multiplied by idle time.
+        memory use multiplied by idle time. If some owners have exceeded their shares, only their
+        connections and stalled ones are chosen.
         """
+        # The reserve that is left is the same for all owners, except for what they use themselves.
+        left_bytes = self._usage.reserve_for(self.limit_bytes, "")
+        owners = {owner for owner, size in self._usage.by_owner.items() if size > left_bytes}
         ranking = sorted(
             (
                 (size * (IDLE_MIN_S + idle_s), connection)
                 for connection, idle_s in candidates
-                if (size := connection.droppable_bytes()) >= COUNTED_MIN_BYTES
+                if (not owners or connection.owner in owners or idle_s > STALLED_S)
+                and (size := connection.droppable_bytes()) >= COUNTED_MIN_BYTES
             ),
             key=lambda entry: entry[0],
             reverse=True,
@@ -118,7 +145,7 @@ class MemoryBudget:
         return victims
 
     def _update_share(self) -> None:
-        free_bytes = self.limit_bytes - self.used_bytes
+        free_bytes = self.limit_bytes - self._usage.total
         self.share_bytes = max(SHARE_MIN_BYTES, free_bytes // FREE_SHARE_DIVISOR)
 
 

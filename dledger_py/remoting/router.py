@@ -127,8 +127,11 @@ class Connection(Protocol):
     def watch_peer(self) -> None:
         """Close the connection if the client's machine stops responding, but never when idle."""
 
-    def mark_authenticated(self) -> None:
-        """Exempt the connection from the limits on unauthenticated connections."""
+    def mark_authenticated(self, user: str) -> None:
+        """Count an unauthenticated connection as one of the user's connections.
+
+        **Raises** Refused if the user has too many. The connection then stays unauthenticated.
+        """
 
 
 class ResponseWriter(Connection, Protocol):

@@ -37,6 +37,7 @@ import structlog
 import trio
 
 from dledger_py.actors.incarnation import FailStop
+from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.connections import STOPPED, ConnectionTable
 from dledger_py.remoting.inbound import (
     InboundConnection,
@@ -85,6 +86,7 @@ class Server(ConnectionTable):
         limits: ServerLimits | None = None,
         host: Host | None = None,
         budget: MemoryBudget | None = None,
+        reached: ReachedLimits | None = None,
         tls: ClientTls | None = None,
         authenticates: bool = False,
         proxy_protocol_from: Sequence[str] = (),
@@ -99,6 +101,7 @@ class Server(ConnectionTable):
             limits or ServerLimits(),
             host or RealHost(),
             budget or MemoryBudget(),
+            reached=reached or ReachedLimits(),
             tls=tls,
             authenticates=authenticates,
             proxy_protocol_from=proxy_protocol_from,
@@ -199,8 +202,8 @@ class Server(ConnectionTable):
             self._wakeups.unpark()
 
     def establish(self, connection: InboundConnection) -> None:
-        """Start serving a connection that has completed its handshakes."""
-        self._established[connection.socket.fileno()] = connection
+        """Start serving a connection that has completed its handshakes, or close it."""
+        super().establish(connection)
         if connection.tls is not None and connection.tls.has_unread:  # Epoll cannot detect this.
             self._pause(connection, queued=True)
             self._wakeups.unpark()
@@ -438,7 +441,7 @@ class Server(ConnectionTable):
         Return the number of bytes that the handler consumed.
         """
         bulk, quota = self._routes.bulk, self.quota
-        if bulk is None or self._overloaded or connection.backlog or connection.is_full():
+        if bulk is None or self._overloaded or connection.backlog or connection.exceeds(quota):
             return 0
         try:
             requests, consumed_bytes = bulk.try_handle_bulk(
@@ -502,6 +505,8 @@ class Server(ConnectionTable):
             return
         if queued:
             self._queue.add(connection)
+        elif self.budget.is_low and self.quota_for(connection) is self.quota:
+            self.reached.record("client_memory", connection.owner)
         if not connection.paused:
             connection.paused = True
             self.watch(connection)
@@ -528,7 +533,12 @@ class Server(ConnectionTable):
                 return
             connection.outstanding_requests += 1
             connection.outstanding_bytes += frame.size
-            if self._overloaded and frame.size > COUNTED_MIN_BYTES:
+            if (
+                self._overloaded
+                and frame.size > COUNTED_MIN_BYTES
+                and frame.size > self.budget.reserve_bytes(connection.owner)
+            ):
+                self.reached.record("client_memory", connection.owner)
                 raise Overloaded(self.budget)
             pending_response = self._routes.respond(connection, frame)
         except FailStop:
@@ -567,7 +577,7 @@ class Server(ConnectionTable):
             (connection, connection.stalled_s(now_ns)) for connection in self._connections.values()
         )
         for connection in self.budget.choose_victims(candidates):
-            self.close(connection, "the client used too much memory for too long", broken=True)
+            self.evict(connection, "client_memory", "the client used too much memory for too long")
 
     # --- sending -------------------------------------------------------------------------------
 

@@ -5,6 +5,8 @@ Invariants:
   aside. A server can therefore always open its files, connect to its peers and respond to probes.
 - At the limit, a new connection replaces the oldest connection that has not sent a request within
   `FIRST_REQUEST_TIMEOUT_S`. If there is no such connection, the new one is rejected.
+- The last fifth of the budget is the reserve of `dledger_py.limits`, so an owner that leaks
+  connections is rejected before the others are. See `ConnectionShares`.
 
 There is one budget per event loop, and it is unlimited until a program calls `reserve`. An embedded
 server does not call it, because the descriptors belong to the application.
@@ -22,6 +24,8 @@ from typing import Final
 import structlog
 import trio
 from attrs import define, field
+
+from dledger_py.limits import LimitRecorder, Usage
 
 log = structlog.get_logger()
 
@@ -50,6 +54,8 @@ class ConnectionSlot:
     """A callback that closes the socket synchronously."""
     used: bool = False
     """Whether the connection has sent a request (a signed one, if signatures are required)."""
+    owner: str = ""
+    """The user or address whose share the connection uses, once `ConnectionShares` knows it."""
 
 
 @define(eq=False)
@@ -60,9 +66,10 @@ class ConnectionBudget:
     refused: Counter[str] = field(factory=Counter, init=False)
     """The number of connections that were rejected or replaced, by port."""
     _slots: set[ConnectionSlot] = field(factory=set, init=False)
-    # The oldest slot comes first. Slots that have since been used are dropped when they reach the
-    # front.
+    # The oldest slot comes first. Slots that have since been used are dropped when a search
+    # passes them.
     _unused_slots: OrderedDict[ConnectionSlot, None] = field(factory=OrderedDict, init=False)
+    _usage: Usage[str] = field(factory=Usage, init=False)
     _logged_s: dict[str, float] = field(factory=dict, init=False)
 
     @property
@@ -79,24 +86,43 @@ class ConnectionBudget:
         self._unused_slots[slot] = None
         return slot
 
+    def try_assign(self, slot: ConnectionSlot, owner: str) -> bool:
+        """Add a slot to an owner's share. If that is full, replace an unused slot of the owner."""
+        if not (
+            self.limit is None
+            or self._usage.has_room(self.limit - self.limit // 5, owner)
+            or self._close_unused(owner)
+        ):
+            self._count_refusal(slot.port, slot.peer)
+            return False
+        slot.owner = owner
+        self._usage.add(owner)
+        return True
+
     def release(self, slot: ConnectionSlot) -> None:
         """Free the slot of a closed connection. A second call has no effect."""
+        if slot.owner and slot in self._slots:
+            self._usage.add(slot.owner, -1)
         self._slots.discard(slot)
         self._unused_slots.pop(slot, None)
 
-    def _close_unused(self) -> bool:
-        while self._unused_slots:
-            slot = next(iter(self._unused_slots))
+    def _close_unused(self, owner: str | None = None) -> bool:
+        """Close the oldest unused connection, of `owner` if given. Return whether there was one."""
+        used_slots, victim = [], None
+        for slot in self._unused_slots:
             if slot.used:
-                del self._unused_slots[slot]
-                continue
-            if trio.current_time() < slot.opened_s + FIRST_REQUEST_TIMEOUT_S:
+                used_slots.append(slot)
+            elif owner in (None, slot.owner):
+                victim = slot
                 break
-            self.release(slot)
-            self._count_refusal(slot.port, slot.peer)
-            slot.close()
-            return True
-        return False
+        for slot in used_slots:
+            del self._unused_slots[slot]
+        if victim is None or trio.current_time() < victim.opened_s + FIRST_REQUEST_TIMEOUT_S:
+            return False
+        self.release(victim)
+        self._count_refusal(victim.port, victim.peer)
+        victim.close()
+        return True
 
     def _count_refusal(self, port: str, peer: str) -> None:
         self.refused[port] += 1
@@ -112,6 +138,37 @@ class ConnectionBudget:
             advice="client connections have exhausted the available file descriptors; raise the "
             "limit (LimitNOFILE, ulimit -n), or find the client that leaks connections",
         )
+
+
+@define(eq=False)
+class ConnectionShares:
+    """Shares one server's connection limit, and the process's budget, between owners.
+
+    If the server requires signatures, a connection belongs to the first user who signs a request on
+    it. Otherwise, it belongs to the client's address as soon as the handshakes are complete.
+    """
+
+    limit_name: str
+    _limit: int
+    _reached: LimitRecorder
+    _usage: Usage[str] = field(factory=Usage, init=False)
+
+    def try_assign(self, slot: ConnectionSlot, owner: str) -> bool:
+        """Add a connection to an owner's shares, or return False if one of them is used up."""
+        if not self._usage.has_room(self._limit, owner):
+            self._reached.record(self.limit_name, owner)
+            return False
+        if not connection_budget().try_assign(slot, owner):
+            self._reached.record("open_files", owner)
+            return False
+        self._usage.add(owner)
+        return True
+
+    def release(self, slot: ConnectionSlot) -> None:
+        """Free the slot of a closed connection. Call this only once."""
+        if slot.owner:
+            self._usage.add(slot.owner, -1)
+        connection_budget().release(slot)
 
 
 _BUDGET: Final = trio.lowlevel.RunVar[ConnectionBudget]("connection budget")

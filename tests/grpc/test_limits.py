@@ -231,7 +231,8 @@ async def test_address_with_the_most_pending_connections_loses_one_at_the_limit(
         user = await running.connect()
         await user.check("/login")
         slow = await running.connect(b"", source="127.0.0.2")
-        flood = [await running.connect(b"") for _ in range(3)]
+        reserve = 1 if "connections_max" in limit else 0
+        flood = [await running.connect(b"") for _ in range(3 + reserve)]
 
         await flood[0].closed()
         await slow.send(HELLO)

@@ -95,7 +95,7 @@ class Echo:
                 case "/held":
                     await self.release.wait()
                 case "/login":
-                    call.mark_authenticated()
+                    call.mark_authenticated(call.metadata.get("user", "shop"))
                 case "/zeros":
                     await call.send(bytes(int(await call.receive())))
                 case "/words":

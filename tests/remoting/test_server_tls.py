@@ -52,7 +52,7 @@ def serve(tmp_path, host):
 async def authenticate(served, client):
     await client.send(encode_request(DeleteTopic.code, 1, {"topic": "T"}))
     await client.receive_frames()
-    served.handler.connections[-1].mark_authenticated()
+    served.handler.connections[-1].mark_authenticated("shop")
 
 
 @pytest.mark.parametrize("version", [TLS_1_2, TLS_1_3])
@@ -275,7 +275,7 @@ async def test_flood_of_unauthenticated_connections_does_not_lock_out_clients(li
         early = await plain(served, OTHER_ADDRESS)
         *_, newest = [await plain(served) for _ in range(8)]
 
-        assert 4 == served.connections()
+        assert (5 if "connections_max" in limit else 4) == served.connections()  # with the reserve
         for client in (known, early, newest):
             await client.works()
 
