@@ -233,6 +233,7 @@ class BrokerContext:
             on_iteration_end=self.end_iteration,
             host=self.environment.host,
             budget=self.environment.memory,
+            reached=self.limits,
             tls=self.tls,
             authenticates=self.config.access.enforces,
             proxy_protocol_from=self.config.proxy_protocol_from,

@@ -115,7 +115,7 @@ class RemoteConnection:
     def watch_peer(self) -> None:
         """Do nothing, because the socket belongs to another member."""
 
-    def mark_authenticated(self) -> None:
+    def mark_authenticated(self, user: str) -> None:
         """Do nothing. The member that holds the real connection enforces authentication limits."""
 
 

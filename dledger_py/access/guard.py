@@ -255,7 +255,7 @@ class Guard:
         source = forwarding.verified_client_address(frame.fields, self.keys)
         if source is None:
             raise AccessDenied("the request was forwarded by a server that lacks the cluster key")
-        connection.mark_authenticated()
+        connection.mark_authenticated(SERVER_USER)
         return source
 
     def _authenticate(
@@ -288,8 +288,8 @@ class Guard:
             # not be able to lock the servers out.
             if name != SERVER_USER and self._refusals.is_locked(name, source):
                 raise AccessDenied("too many invalid signatures were received this minute")
+            connection.mark_authenticated(name)
             signers[name] = verified_accounts[0].secret
-            connection.mark_authenticated()
         return verified_accounts
 
     def _accounts(self, name: str) -> Sequence[Account]:

@@ -106,7 +106,7 @@ class Connection:
     def watch_peer(self) -> None:
         self.attributes["watched"] = True
 
-    def mark_authenticated(self) -> None:
+    def mark_authenticated(self, user: str) -> None:
         self.authenticated = True
 
     def forget(self, number: int) -> None:

@@ -49,7 +49,7 @@ class _Call:
     async def send(self, *messages: bytes) -> None:
         self.responses += messages
 
-    def mark_authenticated(self) -> None:
+    def mark_authenticated(self, user: str) -> None:
         pass
 
 
