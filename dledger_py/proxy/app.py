@@ -125,6 +125,7 @@ async def _run(
                     limits,
                     authenticates=config.access.enforces,
                     proxy_protocol_from=config.proxy_protocol_from,
+                    reached=service.proxy.reached,
                 )
                 if local_servers is not None:
                     # Otherwise responses would wait while the broker starts its next round.

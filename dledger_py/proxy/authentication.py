@@ -86,7 +86,7 @@ class Authenticator:
         return None
 
     def _caller(self, call: GrpcCall, credentials: Credentials | None) -> Caller:
-        call.mark_authenticated()
+        call.mark_authenticated(credentials.access_key if credentials else "")
         metadata = call.metadata
         client_id = metadata.get("x-mq-client-id", "")
         if not client_id.strip():

@@ -26,8 +26,9 @@ from dledger_py.client.transport.connection import Connection, HeaderT, Reply, R
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S, CALL_TIMEOUT_S, BackOff
 from dledger_py.proxy.clocks import BrokerClocks
-from dledger_py.proxy.connections import Connections
+from dledger_py.proxy.connections import Connections, FairConnections
 from dledger_py.proxy.name_servers import NameServers
+from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError, Transient, to_proxy_error
 from dledger_py.remoting.commands.operations import GetBrokerConfig
@@ -73,13 +74,13 @@ class Brokers:
     def __init__(
         self,
         name_servers: NameServers,
-        short_requests: Connections,
-        long_polls: Connections,
-        pops: Connections,
+        short_requests: FairConnections,
+        long_polls: FairConnections,
+        pops: FairConnections,
     ) -> None:
         """Create the sender. Long polls and pops have separate connection pools and quotas."""
         self._name_servers = name_servers
-        self._short_requests = short_requests
+        self.short_requests = short_requests
         self._long_polls = long_polls
         self._pops = pops
         self._members = MemberChooser()
@@ -90,6 +91,8 @@ class Brokers:
     async def run(self) -> None:
         """Refresh the list of broker groups periodically, and drop unresponsive former leaders."""
         leaders: set[str] = set()
+        kinds = (self.short_requests, self._long_polls, self._pops)
+        pools = [pool for kind in kinds for pool in (kind.shared, kind.overflow)]
         async with trio.open_nursery() as nursery:
             while True:
                 with suppress(Transient):
@@ -100,7 +103,7 @@ class Brokers:
                     {group.leader for group in groups if group.leader},
                 )
                 for address in previous_leaders - leaders:
-                    for connections in (self._short_requests, self._long_polls, self._pops):
+                    for connections in pools:
                         if connection := connections.get_if_open(address):
                             nursery.start_soon(_abort_if_unresponsive, connection)
                 await trio.sleep(REFRESH_INTERVAL_S)
@@ -141,7 +144,7 @@ class Brokers:
     def as_server(self) -> RequestSender:
         """Return a sender that uses the server's credentials and has enough time for one retry."""
         return _ServerSender(
-            self._short_requests.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5
+            self.short_requests.shared.credentials, trio.current_time() + ATTEMPT_TIMEOUT_S + 0.5
         )
 
     async def exists(self, broker: str) -> bool:
@@ -210,17 +213,24 @@ class Brokers:
             return await self.retry(error, sender.deadline, broker, code, fields, body, wait_s)
 
     def try_start(
-        self, broker: str, code: int, fields: dict[str, str], body: bytes, handler: ResponseHandler
+        self,
+        pool: Connections,
+        broker: str,
+        code: int,
+        fields: dict[str, str],
+        body: bytes,
+        handler: ResponseHandler,
     ) -> tuple[Connection, int] | None:
         """Make the first attempt of a short request, and report its outcome to `handler`.
 
-        `fields` must be signed. Return the connection and the request id, or None if the request
-        cannot be sent immediately. After a failure, call `record_failure` and then `retry`.
+        `pool` must be acquired from `short_requests`, and `fields` must be signed. Return the
+        connection and the request id, or None if the request cannot be sent immediately. After a
+        failure, call `record_failure` and then `retry`.
         """
         group = self._name_servers.groups.get(broker)
         if group is None:
             return None
-        connection = self._short_requests.get_if_open(self._members.address(group))
+        connection = pool.get_if_open(self._members.address(group))
         if connection is None:
             return None
         opaque = connection.next_opaque()
@@ -271,8 +281,10 @@ class Brokers:
         is_pop = code in _POP_CODES
         # A timeout closes the request's connection if the broker is unresponsive. Pops use a
         # separate connection so that another request's timeout cannot abort them.
-        connections = self._pops if is_pop else self._long_polls if wait_s else self._short_requests
+        kind = self._pops if is_pop else self._long_polls if wait_s else self.short_requests
         timeout_s = POP_TIMEOUT_S if is_pop else ATTEMPT_TIMEOUT_S
+        owner = CURRENT_OWNER.get()
+        connections = kind.acquire(owner, body)
         try:
             connection = connections.get_if_open(address) or await connections.get(address)
             opaque = connection.next_opaque()
@@ -284,6 +296,8 @@ class Brokers:
             reason = f"{address}: {response.remark}"
         except ClientError as error:
             reason = str(error)
+        finally:
+            kind.release(owner, body, connections)
         raise self.record_failure(broker, address, reason)
 
 

@@ -11,6 +11,8 @@ from typing import Final, Generic, TypeVar
 import trio
 from attrs import define, field
 
+from dledger_py.limits import LimitRecorder, ReachedLimits, Usage
+from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
@@ -27,6 +29,7 @@ ValueT = TypeVar("ValueT")
 @define(eq=False)
 class _Load:
     started_at: float
+    owner: str
     done: trio.Event = field(factory=trio.Event)
     error: ProxyError | None = None
 
@@ -37,8 +40,10 @@ class Cache(Generic[KeyT, ValueT]):
 
     _nursery: trio.Nursery
     _load: Callable[[KeyT], Awaitable[ValueT]]
+    _reached: LimitRecorder = field(factory=ReachedLimits)
     _entries: dict[KeyT, tuple[float, ValueT]] = field(factory=dict, init=False)
     _loads: dict[KeyT, _Load] = field(factory=dict, init=False)
+    _usage: Usage[str] = field(factory=Usage, init=False)
 
     def peek(self, key: KeyT) -> ValueT | None:
         entry = self._entries.get(key)
@@ -73,9 +78,12 @@ class Cache(Generic[KeyT, ValueT]):
 
     def _start(self, key: KeyT) -> _Load:
         if key not in self._loads:
-            if len(self._loads) >= LOADS_MAX:
+            owner = CURRENT_OWNER.get()
+            if not self._usage.has_room(LOADS_MAX, owner):
+                self._reached.record("proxy_lookups", owner)
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "flow limit")
-            self._loads[key] = _Load(trio.current_time())
+            self._loads[key] = _Load(trio.current_time(), owner)
+            self._usage.add(owner)
             self._nursery.start_soon(self._run, key)
         return self._loads[key]
 
@@ -92,4 +100,5 @@ class Cache(Generic[KeyT, ValueT]):
             self._entries[key] = trio.current_time(), value
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]
+        self._usage.add(load.owner, -1)
         self._loads.pop(key).done.set()

@@ -40,6 +40,12 @@ class Caller:
         return self._credentials.access_key if self._credentials else ""
 
     @property
+    def owner(self) -> str:
+        """The user, or else the address, whose share of the proxy's limits the client uses."""
+        credentials = self._credentials
+        return f"user {credentials.access_key}" if credentials else f"address {self.remote[0]}"
+
+    @property
     def key(self) -> tuple[str, str]:
         """The client's user and client id. The id alone is not unique across users."""
         return self.user, self.client_id

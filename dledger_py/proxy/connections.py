@@ -4,6 +4,7 @@ from typing import Final
 from weakref import WeakSet
 
 import trio
+from attrs import define, field
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.client.credentials import Credentials
@@ -11,10 +12,23 @@ from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
+from dledger_py.limits import LimitRecorder, Usage
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
 CONNECT_TIMEOUT_S: Final = 1.0  # After this, the caller tries another server.
+
+SHARED_BYTES_MAX: Final = 32 << 20
+"""The size of the outstanding requests on the shared connections of one kind.
+
+This is less than a broker allows a connection, and one owner can use half of it.
+"""
+
+REQUEST_BYTES: Final = 8 << 10
+"""The size that a request counts as, in addition to its body."""
+
+CONGESTED_BYTES: Final = 64 << 20
+"""An owner with this much outstanding is reported, because brokers pause such a connection."""
 
 
 class Connections(Pool):
@@ -66,3 +80,37 @@ class Connections(Pool):
         with trio.move_on_after(CONNECT_TIMEOUT_S):
             return await super().get(address)
         raise Unreachable(address, f"could not connect within {CONNECT_TIMEOUT_S:g} s")
+
+
+@define(eq=False)
+class FairConnections:
+    """The connections for one kind of request, which no owner can congest for the others.
+
+    A broker stops reading from a connection that has too many outstanding requests. An owner that
+    has more outstanding than is left on the shared connections therefore uses overflow connections,
+    where it delays only owners like itself.
+    """
+
+    shared: Connections
+    overflow: Connections
+    _reached: LimitRecorder
+    _shared_bytes: int = field(default=0, init=False)
+    _usage: Usage[str] = field(factory=Usage, init=False)
+
+    def acquire(self, owner: str, body: bytes) -> Connections:
+        """Return the pool for a request. Call `release` when the request has ended."""
+        size_bytes = REQUEST_BYTES + len(body)
+        self._usage.add(owner, size_bytes)
+        used_bytes = self._usage.by_owner[owner]
+        if used_bytes <= SHARED_BYTES_MAX - self._shared_bytes:
+            self._shared_bytes += size_bytes
+            return self.shared
+        if used_bytes > CONGESTED_BYTES:
+            self._reached.record("proxy_requests", owner)
+        return self.overflow
+
+    def release(self, owner: str, body: bytes, pool: Connections) -> None:
+        size_bytes = REQUEST_BYTES + len(body)
+        self._usage.add(owner, -size_bytes)
+        if pool is self.shared:
+            self._shared_bytes -= size_bytes

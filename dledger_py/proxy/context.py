@@ -3,6 +3,7 @@
 import trio
 from attrs import frozen
 
+from dledger_py.limits import LimitRecorder
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.sessions import Sessions
@@ -16,3 +17,4 @@ class ProxyContext:
     brokers: Brokers
     metadata: Metadata
     sessions: Sessions
+    reached: LimitRecorder

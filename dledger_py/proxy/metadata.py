@@ -14,6 +14,7 @@ import trio
 from attrs import evolve, field, frozen
 
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
+from dledger_py.limits import LimitRecorder
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.cache import Cache
 from dledger_py.proxy.name_servers import NameServers
@@ -88,12 +89,18 @@ class Metadata:
     All methods raise ProxyError if the metadata cannot be loaded.
     """
 
-    def __init__(self, nursery: trio.Nursery, name_servers: NameServers, brokers: Brokers) -> None:
+    def __init__(
+        self,
+        nursery: trio.Nursery,
+        name_servers: NameServers,
+        brokers: Brokers,
+        reached: LimitRecorder,
+    ) -> None:
         self._name_servers = name_servers
         self._brokers = brokers
-        self._topics = Cache(nursery, self._load_topic)
-        self._groups = Cache(nursery, self._load_group)
-        self._settings = Cache(nursery, self._load_settings)
+        self._topics = Cache(nursery, self._load_topic, reached)
+        self._groups = Cache(nursery, self._load_group, reached)
+        self._settings = Cache(nursery, self._load_settings, reached)
 
     async def topic(self, name: str) -> Topic:
         topic = await self._topics.get(name)

@@ -9,18 +9,21 @@ import trio
 from dledger_py.access.settings import AccessSettings
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.grpc.calls import Cancellable, GrpcCall, GrpcError, GrpcStatus, TasklessCall
+from dledger_py.limits import LimitRecorder, ReachedLimits
+from dledger_py.monitoring.limit_reports import LimitEvents
 from dledger_py.proxy.authentication import Authenticator
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.clients.registrar import SessionRegistrar
 from dledger_py.proxy.clients.relays import ClientRelays
 from dledger_py.proxy.clients.telemetry import Telemetry
-from dledger_py.proxy.connections import Connections
+from dledger_py.proxy.connections import Connections, FairConnections
 from dledger_py.proxy.consume.lite_subscriptions import LiteSubscriptionHandler
 from dledger_py.proxy.consume.methods import consumer_methods
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.methods import Method, Unary
 from dledger_py.proxy.name_servers import NameServers
+from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.produce.send_handler import SendMessageHandler
 from dledger_py.proxy.produce.transactions import TransactionHandler
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -33,6 +36,7 @@ from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
 PATH: Final = "/apache.rocketmq.v2.MessagingService/"
+LIMIT_REPORT_INTERVAL_S: Final = 1.0
 
 
 class MessagingService:
@@ -72,7 +76,9 @@ class MessagingService:
         if method is None:
             raise GrpcError(GrpcStatus.UNIMPLEMENTED, f"Method not found: {call.method[1:200]}")
         try:
-            await method.serve(await self._authenticator.authenticate_call(call), call)
+            caller = await self._authenticator.authenticate_call(call)
+            CURRENT_OWNER.set(caller.owner)
+            await method.serve(caller, call)
         except ProxyError as error:
             await call.send(error_response(method, error))
 
@@ -89,21 +95,31 @@ async def open_service(
     """Run the service for the cluster that uses these name servers.
 
     The name servers and brokers do not have to be running yet. Requests to `local_servers` bypass
-    the socket. A simulation replaces the network with its `environment`.
+    the socket, and those servers report the limits that the proxy's clients reach. Without them,
+    the proxy logs the limits itself. A simulation replaces the network with its `environment`.
 
     **Raises** SettingsError if the cluster key cannot be read.
     """
     keys = await trio.to_thread.run_sync(access.read_keys)
     async with trio.open_nursery() as nursery:
-        pools = [Connections(nursery, keys, tls, local_servers, environment) for _ in range(4)]
-        connections, long_polls, pops, registrations = pools
-        name_server_client = NameServers(name_servers, connections)
-        brokers = Brokers(
-            name_server_client, short_requests=connections, long_polls=long_polls, pops=pops
+        pools = [Connections(nursery, keys, tls, local_servers, environment) for _ in range(7)]
+        registrations, shared_pools, overflow_pools = pools[0], pools[1:4], pools[4:]
+        reached = local_servers or _start_logging_limits(nursery)
+        short_requests, long_polls, pops = (
+            FairConnections(shared, overflow, reached)
+            for shared, overflow in zip(shared_pools, overflow_pools, strict=True)
         )
-        metadata = Metadata(nursery, name_server_client, brokers)
+        name_server_client = NameServers(name_servers, short_requests.shared)
+        brokers = Brokers(
+            name_server_client, short_requests=short_requests, long_polls=long_polls, pops=pops
+        )
+        metadata = Metadata(nursery, name_server_client, brokers, reached)
         proxy = ProxyContext(
-            nursery=nursery, brokers=brokers, metadata=metadata, sessions=Sessions()
+            nursery=nursery,
+            brokers=brokers,
+            metadata=metadata,
+            sessions=Sessions(reached),
+            reached=reached,
         )
         transactions = TransactionHandler(proxy)
         relays = ClientRelays(proxy, name_server_client, transactions)
@@ -117,6 +133,19 @@ async def open_service(
             nursery.start_soon(users.run)
         yield MessagingService(proxy, users, _methods(proxy, transactions))
         nursery.cancel_scope.cancel()
+
+
+def _start_logging_limits(nursery: trio.Nursery) -> LimitRecorder:
+    reached = ReachedLimits()
+    events = LimitEvents(reached)
+
+    async def run() -> None:
+        while True:
+            await trio.sleep(LIMIT_REPORT_INTERVAL_S)
+            events.log_due(trio.current_time())
+
+    nursery.start_soon(run)
+    return reached
 
 
 def _methods(proxy: ProxyContext, transactions: TransactionHandler) -> dict[str, Method]:

@@ -9,6 +9,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.grpc.calls import GrpcCall
+from dledger_py.limits import LimitRecorder, ReachedLimits, Usage
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.lite_groups import LITE_CLIENT_TYPES, client_type_error
 from dledger_py.proxy.proto import definition_pb2 as pb
@@ -67,11 +68,12 @@ class Session:
 class Sessions:
     """Tracks each client's current session, which is the last stream on which it sent settings."""
 
+    _reached: LimitRecorder = field(factory=ReachedLimits)
     watchers: list[Watcher] = field(factory=list)
     changed: trio.Event = field(factory=trio.Event)
     """An event that is set and replaced whenever the sessions change."""
     _sessions: dict[tuple[str, str], Session] = field(factory=dict)
-    _size_bytes: int = 0
+    _usage: Usage[str] = field(factory=Usage)
     _rejected_clients: dict[tuple[str, str], tuple[pb.Code, str]] = field(factory=dict)
     """The status code and reason for each rejected client, least recently seen first."""
 
@@ -122,12 +124,14 @@ class Sessions:
     def put(self, session: Session, settings: pb.Settings) -> None:
         """Store a session's new settings. The caller must call `close` when the stream ends.
 
-        **Raises** ProxyError if the memory limit for sessions would be exceeded.
+        **Raises** ProxyError if the client's owner has used up its share of the memory.
         """
         growth = _SESSION_BYTES + _SETTINGS_MEMORY_FACTOR * settings.ByteSize() - session.size_bytes
-        if self._size_bytes + growth > SESSIONS_BYTES_MAX:
-            raise ProxyError(pb.TOO_MANY_REQUESTS, "this proxy has reached its client limit")
-        self._size_bytes += growth
+        owner = session.caller.owner
+        if growth > 0 and not self._usage.has_room(SESSIONS_BYTES_MAX, owner, growth):
+            self._reached.record("proxy_sessions", owner)
+            raise ProxyError(pb.TOO_MANY_REQUESTS, f"{owner} has too many clients on this proxy")
+        self._usage.add(owner, growth)
         session.size_bytes += growth
         session.settings = settings
         self._sessions[session.caller.key] = session
@@ -147,7 +151,7 @@ class Sessions:
 
     def close(self, session: Session) -> None:
         """Remove a session whose stream has ended."""
-        self._size_bytes -= session.size_bytes
+        self._usage.add(session.caller.owner, -session.size_bytes)
         if self.get(session.caller) is session:
             del self._sessions[session.caller.key]
             self._notify_changed()

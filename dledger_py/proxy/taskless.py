@@ -14,7 +14,9 @@ from functools import partial
 from dledger_py.grpc.calls import GrpcCall, TasklessCall
 from dledger_py.proxy.brokers import Brokers, is_transient
 from dledger_py.proxy.callers import Caller
+from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.methods import Method, Translation
+from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.wire.frame import Frame
 
@@ -27,6 +29,8 @@ class TasklessRequest:
         "_call",
         "_fields",
         "_method",
+        "_owner",
+        "_pool",
         "_sent",
         "_translation",
         "due",
@@ -51,13 +55,22 @@ class TasklessRequest:
         self._translation = translation
         broker, code, body = translation.broker, translation.code, translation.body
         self._fields = caller.signed(translation.fields, body)
-        self._sent = brokers.try_start(broker, code, self._fields, body, self)
+        self._owner = owner = caller.owner
+        pool = brokers.short_requests.acquire(owner, body)
+        self._pool: Connections | None = pool
+        try:
+            self._sent = brokers.try_start(pool, broker, code, self._fields, body, self)
+        except ProxyError:
+            self._release()
+            raise
         if self._sent is None:
+            self._release()
             self._continue(
                 partial(brokers.exchange, caller, broker, code, translation.fields, body)
             )
 
     def set_response(self, frame: Frame) -> None:
+        self._release()
         if frame.code and is_transient(frame):
             assert self._sent is not None
             self._retry(f"{self._sent[0].address}: {frame.remark}")
@@ -70,12 +83,19 @@ class TasklessRequest:
             self._call.complete(response)
 
     def fail(self, error: Exception) -> None:
+        self._release()
         self._retry(str(error))
 
     def cancel(self) -> None:
+        self._release()
         if self._sent is not None:
             connection, opaque = self._sent
             connection.forget(opaque)
+
+    def _release(self) -> None:
+        if self._pool is not None:
+            self._brokers.short_requests.release(self._owner, self._translation.body, self._pool)
+            self._pool = None
 
     def _retry(self, reason: str) -> None:
         assert self._sent is not None
@@ -86,6 +106,7 @@ class TasklessRequest:
 
     def _continue(self, exchange: Callable[[], Awaitable[Frame]]) -> None:
         async def serve(call: GrpcCall) -> None:
+            CURRENT_OWNER.set(self._owner)
             outcome: Frame | ProxyError
             try:
                 outcome = await exchange()

@@ -81,7 +81,7 @@ class MemoryCall:
             self.answers.append(self._response.FromString(data))
             self._sent.send_nowait(self.answers[-1])
 
-    def mark_authenticated(self):
+    def mark_authenticated(self, user):
         self.authenticated = True
 
     def complete(self, data):

@@ -1,6 +1,7 @@
 """Tests for running the proxy inside a broker, as a separate process, and in a local cluster."""
 
 from contextlib import ExitStack, asynccontextmanager, closing
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -72,7 +73,8 @@ async def test_failed_proxy_is_restarted_and_shutdown_lets_calls_finish(monkeypa
     async def open_service(name_servers, *, access, tls, local_servers):
         if failures:
             raise failures.pop()
-        yield Echo()
+        echo, proxy = Echo(), SimpleNamespace(reached=None)
+        yield SimpleNamespace(try_start=echo.try_start, serve=echo.serve, proxy=proxy)
 
     monkeypatch.setattr(service, "open_service", open_service)
     monkeypatch.setattr(app, "RESTART_DELAY_MIN_S", 0)

@@ -7,8 +7,9 @@ import pytest
 import trio
 
 from dledger_py.client.transport.route_tables import BrokerGroup
+from dledger_py.limits import ReachedLimits
 from dledger_py.proxy.brokers import Brokers
-from dledger_py.proxy.connections import Connections
+from dledger_py.proxy.connections import Connections, FairConnections
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GetGroup
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, RequestCode
@@ -36,7 +37,8 @@ async def start_member(nursery, answers, asked):
 
 def brokers_of(nursery, groups):
     name_servers = SimpleNamespace(groups=groups, refresh=trio.lowlevel.checkpoint)
-    return Brokers(name_servers, *(Connections(nursery, None, None) for _ in range(3)))
+    pools = [[Connections(nursery, None, None) for _ in range(2)] for _ in range(3)]
+    return Brokers(name_servers, *(FairConnections(*pair, ReachedLimits()) for pair in pools))
 
 
 async def test_only_errors_caused_by_a_leader_change_are_retried(nursery):

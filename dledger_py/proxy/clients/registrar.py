@@ -9,8 +9,11 @@ Invariants:
   broker.
 - Heartbeats and pops never share a connection. Otherwise, when one consumer left, the broker would
   release the popped messages of all consumers.
+- Owners take turns, so the many clients of one owner do not delay the registration of another's.
 """
 
+from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -38,6 +41,7 @@ from dledger_py.remoting.wire.frame import Frame
 HEARTBEAT_INTERVAL_S: Final = 30.0  # the same as in RocketMQ's clients
 CHECK_INTERVAL_S: Final = 1.0  # for new members, lost connections and permission changes
 BATCH_DELAY_S: Final = 0.05  # the delay for batching session changes
+TURN_REQUESTS_MAX: Final = 5_000  # per owner, before the sessions are examined again
 
 
 class _Membership(NamedTuple):
@@ -78,22 +82,29 @@ class SessionRegistrar:
         """
         with suppress(ClientError):
             connection = await self._connections.get(address)
-            registered_memberships: _Memberships = {}
-            heartbeat_at = 0.0
+            registered: _Memberships = {}
+            due_at: dict[_Membership, float] = {}
             while not connection.closed:
                 change_event, memberships = self._sessions.changed, self._memberships(broker)
-                for old_membership in registered_memberships.keys() - memberships.keys():
-                    await connection.call(UnregisterClient(**old_membership._asdict()))
-                if trio.current_time() >= heartbeat_at:
-                    registered_memberships, heartbeat_at = (
-                        {},
-                        trio.current_time() + HEARTBEAT_INTERVAL_S,
-                    )
-                for membership, details in memberships.items():
-                    if registered_memberships.get(membership) != details:
+                now, known = trio.current_time(), registered | memberships
+                due = [
+                    membership
+                    for membership in known
+                    if registered.get(membership) != memberships.get(membership)
+                    or due_at[membership] <= now
+                ]
+                due.sort(key=lambda membership: due_at.get(membership, now))
+                turn = _one_turn(due, known)
+                for membership in turn:
+                    if details := memberships.get(membership):
                         await self._send_heartbeat(connection, membership, *details)
-                registered_memberships = memberships
-                await _wait_change(change_event)
+                        registered[membership] = details
+                        due_at[membership] = now + HEARTBEAT_INTERVAL_S
+                    else:
+                        await connection.call(UnregisterClient(**membership._asdict()))
+                        del registered[membership], due_at[membership]
+                if len(turn) == len(due):
+                    await _wait_change(change_event)
         self._active_members.remove((broker, address))
 
     def _memberships(self, broker: str) -> _Memberships:
@@ -136,6 +147,17 @@ class SessionRegistrar:
                 body=body,
             )
         )
+
+
+def _one_turn(due: Iterable[_Membership], known: _Memberships) -> list[_Membership]:
+    """Return the first `TURN_REQUESTS_MAX` memberships of each owner."""
+    counts, turn = Counter[str](), []
+    for membership in due:
+        owner = known[membership][0].owner
+        counts[owner] += 1
+        if counts[owner] <= TURN_REQUESTS_MAX:
+            turn.append(membership)
+    return turn
 
 
 async def _wait_change(change_event: trio.Event) -> None:

@@ -19,6 +19,7 @@ from attrs import define, field
 from dledger_py.access.permissions import PUB, SUB, on_group, on_topic
 from dledger_py.client.transport.connection import Connection
 from dledger_py.grpc.calls import GrpcError
+from dledger_py.limits import Usage
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.name_servers import NameServers
@@ -61,18 +62,21 @@ class ClientRelays:
     proxy: ProxyContext
     name_servers: NameServers
     transactions: TransactionHandler
-    _in_progress_bytes: int = field(default=0, init=False)
+    _usage: Usage[str] = field(factory=Usage, init=False)
 
     def on_request(self, connection: Connection, frame: Frame) -> None:
         if frame.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
             return
-        if self._in_progress_bytes > IN_PROGRESS_BYTES_MAX:
+        group = frame.fields.get("consumerGroup")
+        owner = f"group {group}" if group else f"topic {frame.fields.get('topic')}"
+        if not self._usage.has_room(IN_PROGRESS_BYTES_MAX, owner, frame.size + _TASK_BYTES):
+            self.proxy.reached.record("proxy_relays", owner)
             connection.respond_nowait(frame, ResponseCode.SYSTEM_BUSY, remark="the proxy is busy")
             return
-        self._in_progress_bytes += frame.size + _TASK_BYTES
-        self.proxy.nursery.start_soon(self._relay, connection, frame)
+        self._usage.add(owner, frame.size + _TASK_BYTES)
+        self.proxy.nursery.start_soon(self._relay, connection, frame, owner)
 
-    async def _relay(self, connection: Connection, frame: Frame) -> None:
+    async def _relay(self, connection: Connection, frame: Frame, owner: str) -> None:
         groups = self.name_servers.groups.values()
         broker = next((group.name for group in groups if connection.address in group.addresses), "")
         try:
@@ -84,7 +88,7 @@ class ClientRelays:
             code = error.code if isinstance(error, Refused) else ResponseCode.SYSTEM_ERROR
             connection.respond_nowait(frame, code, remark=str(error))
         finally:
-            self._in_progress_bytes -= frame.size + _TASK_BYTES
+            self._usage.add(owner, -frame.size - _TASK_BYTES)
 
     async def _handle(self, broker: str, frame: Frame) -> bytes:
         match frame.code:

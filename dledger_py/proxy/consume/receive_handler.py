@@ -101,10 +101,10 @@ class ReceiveMessageHandler:
         queue = request.message_queue
         name, group = caller.topic(queue.topic, SUB), caller.group(request.group)
         invisible_ms = INVISIBLE_MS
-        if not request.auto_renew:
+        if request.auto_renew:
+            self.renewals.check_room(group)
+        else:
             invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=INVISIBLE_MS_MIN)
-        elif self.renewals.is_full:
-            raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are awaiting acknowledgement")
         subscription = to_subscription(name, request.filter_expression)
         topic = await self.proxy.metadata.topic(name)
         queues = readable_queues(topic)

@@ -20,9 +20,11 @@ from typing import Final
 import trio
 from attrs import define, evolve, field
 
+from dledger_py.limits import Usage
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.consume.receipts import ReceiptHandle
 from dledger_py.proxy.context import ProxyContext
+from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 
@@ -57,7 +59,8 @@ class Renewals:
     """Manages the leases on push consumers' messages. It implements `sessions.Watcher`."""
 
     proxy: ProxyContext
-    count: int = field(default=0, init=False)
+    _usage: Usage[str] = field(factory=Usage, init=False)
+    """The number of leases of each consumer group."""
     _consumers: dict[tuple[str, str], _Consumer] = field(factory=dict, init=False)
     _in_progress: set[tuple[_Consumer, str]] = field(factory=set, init=False)
     """The renewals in progress. They are tracked per broker group, so an unavailable group does not
@@ -65,8 +68,15 @@ class Renewals:
     """
 
     @property
-    def is_full(self) -> bool:
-        return self.count >= LEASES_MAX
+    def count(self) -> int:
+        return self._usage.total
+
+    def check_room(self, group: str) -> None:
+        """**Raises** ProxyError if the consumer group has used up its share of the leases."""
+        # The receive calls that are already waiting can take a group beyond the limit.
+        if self.count >= LEASES_MAX and self._usage.reserve_for(LEASES_MAX, group) <= 0:
+            self.proxy.reached.record("proxy_leases", f"group {group}")
+            raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are awaiting acknowledgement")
 
     def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
         """Start the leases on messages that were popped with `INVISIBLE_MS`.
@@ -75,10 +85,11 @@ class Renewals:
         """
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
         self.on_heartbeat(caller)
-        now, count_before = trio.current_time(), len(leases)
+        now = trio.current_time()
         for receipt in receipts:
+            if receipt not in leases:
+                self._usage.add(receipt.group)
             leases[receipt] = _Lease(now + RENEW_AFTER_S, now + LEASE_S_MAX)
-        self.count += len(leases) - count_before
 
     def has(self, caller: Caller, receipt: ReceiptHandle) -> bool:
         """Check whether the proxy renews this message for the caller."""
@@ -91,7 +102,7 @@ class Renewals:
         lease = consumer.leases.pop(receipt, None) if consumer else None
         if lease is None:
             return receipt
-        self.count -= 1
+        self._usage.add(receipt.group, -1)
         return lease.renewed_receipt.renewable() if lease.renewed_receipt else receipt
 
     def release(
@@ -130,7 +141,8 @@ class Renewals:
         them.
         """
         if consumer := self._consumers.pop(caller.key, None):
-            self.count -= len(consumer.leases)
+            for receipt in consumer.leases:
+                self._usage.add(receipt.group, -1)
             consumer.leases.clear()
 
     def terminated(self, caller: Caller) -> None:
@@ -162,6 +174,7 @@ class Renewals:
     async def _renew_all(
         self, consumer: _Consumer, broker: str, receipts: list[ReceiptHandle]
     ) -> None:
+        CURRENT_OWNER.set(consumer.caller.owner)
         pending_receipts = iter(receipts)
         async with trio.open_nursery() as nursery:
             for _ in receipts[:CONCURRENT_REQUESTS_MAX]:
