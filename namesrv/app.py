@@ -11,6 +11,7 @@ from attrs import define, field
 from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
 from dledger_py.monitoring.endpoint import Endpoint, open_name_waiter
+from dledger_py.monitoring.limit_reports import LimitEvents
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.handlers import (
     ConfigEntryHandler,
@@ -87,6 +88,7 @@ class NameServer:
             guard.protect(routes(handlers)),
             [self.config.listen_address],
             host=self.host,
+            reached=self.table.reached,
             tls=tls,
             authenticates=self.config.access.enforces and not public_codes,
             proxy_protocol_from=self.config.proxy_protocol_from,
@@ -120,9 +122,12 @@ class NameServer:
         return self.clock() if self.clock else self.host.monotonic_ns() // 1_000_000
 
     async def _expire(self) -> None:
+        """Remove expired brokers, and report the limits that have been reached."""
+        limit_events = LimitEvents(self.table.reached)
         while True:
             await trio.sleep(self.config.expiry_scan_ms / 1000)
             log_removed(self.table.expire(now_ms=self._now_ms()), reason="expired")
+            limit_events.log_due(self._now_ms() / 1000)
 
 
 async def serve(config: NamesrvConfig) -> None:

@@ -3,6 +3,7 @@
 from attrs import frozen
 
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
+from dledger_py.monitoring.limit_reports import collect_limits
 from dledger_py.monitoring.samples import Pacer, Samples
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.remoting.server import Server
@@ -23,6 +24,7 @@ class NameServerMonitor:
     async def collect(self, samples: Samples) -> None:
         writer, pacer = samples.labelled(node_type="nameserver"), Pacer()
         collect_server(writer, self.server.statistics(), ready=not self.why_not_ready())
+        collect_limits(writer, self.table.reached)
         writer.gauge(
             "dledger_route_topics",
             "The number of topics that have a route.",

@@ -16,6 +16,8 @@ Invariants:
   do not.
 - A topic exists as long as a registered group hosts it. By default, a topic is not removed when it
   is missing from a later registration.
+- The topics that exceed a broker group's share of `TOPICS_MAX` get no route. The registration is
+  still accepted, so that the group's other topics follow a change of leader.
 - A partial registration results in the same routes as a full one would (`can_update`).
 - A member is removed when the connection over which it registered is closed.
 - Routes show a group as a single broker at its stable address only if every member has registered a
@@ -28,11 +30,12 @@ for requests.
 Source: RocketMQ `namesrv/routeinfo/RouteInfoManager.java`.
 """
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from attrs import define, evolve, field
 
+from dledger_py.limits import ReachedLimits, has_room
 from dledger_py.namesrv.records import (
     MASTER_ID,
     ConnectionId,
@@ -65,7 +68,7 @@ GROUPS_MAX = 4096
 """The maximum number of broker groups per name server. Real installations have a few dozen."""
 
 TOPICS_MAX = 200_000
-"""The maximum number of topics per name server.
+"""The limit on topics per name server, which the broker groups share.
 
 For comparison, RocketMQ's name server remains usable up to about 50,000 topics.
 """
@@ -141,6 +144,7 @@ class RouteTable:
 
     policy: RoutePolicy = RoutePolicy()
     """The optional behaviours. The policy can be replaced at any time."""
+    reached: ReachedLimits = field(factory=ReachedLimits, eq=False)
     _groups: dict[str, _Group] = field(factory=dict, init=False)
     _topics: dict[str, dict[str, QueueData]] = field(factory=dict, init=False)
     _members: dict[_MemberKey, _Member] = field(factory=dict, init=False)
@@ -157,9 +161,9 @@ class RouteTable:
     ) -> RegistrationResult:
         """Add or update a member, unless its id is held by a member with a newer data version.
 
-        **Raises** RegistrationRefused if the broker name belongs to another group, if a table is
-        full, or if a member whose id is not registered yet sends exactly one topic. In the last
-        case, the request is an incremental update that arrived before the member's first full
+        **Raises** RegistrationRefused if the broker name belongs to another group, if there are too
+        many groups, or if a member whose id is not registered yet sends exactly one topic. In the
+        last case, the request is an incremental update that arrived before the member's first full
         registration.
         """
         key = (registration.cluster, registration.address)
@@ -396,7 +400,8 @@ class RouteTable:
             queue.broker_name: queue for queue in queues if queue.broker_name in self._groups
         }
         if queues_by_group:
-            self._check_topics_max([topic])
+            if topic not in self._topics and len(self._topics) >= TOPICS_MAX:
+                raise RegistrationRefused(f"too many topics (the limit is {TOPICS_MAX})")
             self._topics.setdefault(topic, {}).update(queues_by_group)
 
     # -- registration, step by step --------------------------------------------------------------
@@ -464,16 +469,23 @@ class RouteTable:
             raise RegistrationRefused("register broker failed")  # The remark is RocketMQ's.
         if group is None and len(self._groups) >= GROUPS_MAX:
             raise RegistrationRefused(f"too many broker groups (the limit is {GROUPS_MAX})")
-        self._check_topics_max([topic.topic_name for topic in registration.topics])
 
-    def _check_topics_max(self, topics: list[str]) -> None:
-        if len(self._topics) + len(topics) <= TOPICS_MAX:
-            return
-        new_count = sum(1 for topic in set(topics) if topic not in self._topics)
-        if len(self._topics) + new_count > TOPICS_MAX:
-            raise RegistrationRefused(
-                f"cannot register {new_count} more topics: the limit is {TOPICS_MAX}"
-            )
+    def _within_share(self, name: str, configs: Collection[TopicConfig]) -> Iterable[TopicConfig]:
+        """Return the topics that have a route, and the new ones that fit into the group's share."""
+        total = len(self._topics)
+        if total + len(configs) <= TOPICS_MAX:
+            return configs
+        used = sum(name in queues for queues in self._topics.values())
+        admitted = []
+        for config in configs:
+            if config.topic_name in self._topics:
+                admitted.append(config)
+            elif has_room(TOPICS_MAX, total=total, used=used):
+                admitted.append(config)
+                total, used = total + 1, used + 1
+        if len(admitted) < len(configs):
+            self.reached.record("route_topics", f"broker group {name}")
+        return admitted
 
     def _leave_other_group(self, key: _MemberKey, broker_name: str) -> None:
         """Remove a renamed broker from its old group."""
@@ -516,7 +528,7 @@ class RouteTable:
                 if candidate not in registered_topics
             ]:
                 self._drop_queues(topic, name)
-        for config in registration.topics:
+        for config in self._within_share(name, registration.topics):
             queues = self._topics.setdefault(config.topic_name, {})
             if keep_existing and name in queues:
                 continue
