@@ -1,6 +1,7 @@
 """Tests that one user or address cannot use up a server's connections or memory."""
 
 import struct
+from math import inf
 
 import pytest
 import trio
@@ -15,6 +16,11 @@ from tests.remoting.echo_server import SEND_FIELDS, ask, serving
 from tests.remoting.tls_clients import OTHER_ADDRESS, plain
 
 GREEDY = "address 127.0.0.1"
+
+
+@pytest.fixture(autouse=True)
+def nothing_stalls(monkeypatch):
+    monkeypatch.setattr("dledger_py.remoting.memory_budget.STALLED_S", inf)
 
 
 def send(size_bytes):
@@ -67,6 +73,7 @@ async def test_an_address_at_its_share_replaces_only_its_own_unused_connection(m
         other = await plain(served, OTHER_ADDRESS)
         oldest, *_ = [await plain(served) for _ in range(7)]
         mock_clock.jump(FIRST_REQUEST_TIMEOUT_S)
+        mock_clock.rate = 1
         await (await plain(served)).works()
 
         await oldest.wait_closed()

@@ -62,6 +62,16 @@ def test_accounting_follows_actual_memory_use() -> None:
     assert budget.used_bytes == 0
 
 
+def test_an_owner_within_its_share_loses_only_a_stalled_connection() -> None:
+    budget = MemoryBudget(80 * MB)
+    greedy, small = Connection(0, in_work=80 * MB), Connection(MB, owner="user b")
+    for connection in (greedy, small):
+        budget.count(connection)
+
+    assert budget.choose_victims([(greedy, 0), (small, 1)]) == []
+    assert budget.choose_victims([(greedy, 0), (small, 60)]) == [small]
+
+
 def test_connections_holding_the_most_memory_for_longest_are_closed() -> None:
     budget = MemoryBudget(80 * MB)
     reads = Connection(30 * MB)
