@@ -72,7 +72,7 @@ class Usage(Generic[OwnerT]):
         return has_room(limit, total=self.total, used=self.by_owner.get(owner, 0), amount=amount)
 
     def reserve_for(self, limit: int, owner: OwnerT) -> int:
-        """Return the `amount` up to which `has_room` admits an owner beyond the limit.
+        """Return what is left of the capacity, minus what the owner already uses.
 
         This is for tables that learn a size only after they have admitted it. An owner that has
         overshot the limit in this way does not reduce the reserve of the others.

@@ -67,7 +67,7 @@ class Http2Connection:
     def __init__(self, server: GrpcServer, remote: tuple[str, int], now_s: float) -> None:
         self.server = server
         self.remote = remote
-        self.owner = f"address {remote[0]}"  # See `ConnectionShares`.
+        self.owner = f"host {remote[0]}"  # See `ConnectionShares`.
         self.reader = Http2FrameReader()
         self.streams: dict[int, Stream] = {}
         self.unauthenticated = False

@@ -279,7 +279,7 @@ class GrpcServer:
         reader = HeaderReader(sock)
         if endpoints := (await reader.read()).endpoints:
             connection.remote = endpoints.source
-            self._set_owner(connection, f"address {connection.remote[0]}")
+            self._set_owner(connection, f"host {connection.remote[0]}")
             self._transports[connection].slot.peer = join_address(*endpoints.source)
             self._handshakes.update_address(connection)
             self._unauthenticated.update_address(connection)

@@ -43,7 +43,7 @@ class Caller:
     def owner(self) -> str:
         """The user, or else the address, whose share of the proxy's limits the client uses."""
         credentials = self._credentials
-        return f"user {credentials.access_key}" if credentials else f"address {self.remote[0]}"
+        return f"user {credentials.access_key}" if credentials else f"host {self.remote[0]}"
 
     @property
     def key(self) -> tuple[str, str]:

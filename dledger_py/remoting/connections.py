@@ -155,7 +155,7 @@ class ConnectionTable(ABC):
     def set_endpoints(self, connection: InboundConnection, endpoints: Endpoints) -> None:
         """Record the connection's real client address, as reported by a load balancer."""
         connection.set_endpoints(endpoints)
-        self._set_owner(connection, f"address {connection.remote[0]}")
+        self._set_owner(connection, f"host {connection.remote[0]}")
         self._unauthenticated.update_address(connection)
 
     def established(self) -> Iterable[InboundConnection]:
@@ -208,7 +208,7 @@ class ConnectionTable(ABC):
     def _admit(self, sock: Socket, peer: Any) -> None:
         is_full = len(self._connections) >= capacity(self.limits.connections_max)
         if is_full and not self._close_one_pending("connections"):
-            self.reached.record("connections", f"address {peer[0]}")
+            self.reached.record("connections", f"host {peer[0]}")
             self._rejected_count += 1
             sock.close()
             # Log only one rejection in a hundred, because rejected clients retry immediately.

@@ -181,7 +181,7 @@ class InboundConnection:
         self.unauthenticated = False  # whether the server is waiting for a valid signature
         self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages
         self.remote = unpack_host(self.packed_remote)
-        self.owner = f"address {self.remote[0]}"  # See `ConnectionShares`.
+        self.owner = f"host {self.remote[0]}"  # See `ConnectionShares`.
         local = sock.getsockname()
         self.local: tuple[str, int] = (local[0], local[1])
         self.closed = False

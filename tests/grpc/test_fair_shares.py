@@ -15,7 +15,7 @@ async def test_an_address_that_leaks_connections_does_not_lock_out_another():
         other = await running.connect(source="127.0.0.2")
         await other.check()
 
-        assert {"grpc_connections": {"address 127.0.0.1": 3}} == running.server.reached.counts
+        assert {"grpc_connections": {"host 127.0.0.1": 3}} == running.server.reached.counts
         for client in (leaked, other):
             await client.stream.send_eof()
             await client.closed()
@@ -48,4 +48,4 @@ async def test_many_small_connections_are_closed_before_the_large_one_of_another
         await wait_until(lambda: server.reached.counts)
 
         await other.check()
-        assert {"address 127.0.0.1"} == server.reached.counts["grpc_memory"].keys()
+        assert {"host 127.0.0.1"} == server.reached.counts["grpc_memory"].keys()

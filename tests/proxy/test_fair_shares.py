@@ -26,7 +26,7 @@ from tests.proxy.consumers import GROUP, queue, receive, receiving, renew, send
 from tests.proxy.harness import message, open_site, publishing
 
 OTHER_HOST = "127.0.0.2"
-GREEDY = "address 127.0.0.1"
+GREEDY = "host 127.0.0.1"
 
 
 async def owners_at(site, limit):

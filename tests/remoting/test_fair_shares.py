@@ -15,7 +15,7 @@ from tests.polling import wait_until
 from tests.remoting.echo_server import SEND_FIELDS, ask, serving
 from tests.remoting.tls_clients import OTHER_ADDRESS, plain
 
-GREEDY = "address 127.0.0.1"
+GREEDY = "host 127.0.0.1"
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +64,7 @@ async def test_clients_behind_a_load_balancer_have_their_own_shares():
         await (await connect("192.0.2.1")).wait_closed()
         await (await connect("192.0.2.2")).works()
 
-        assert {"connections": {"address 192.0.2.1": 1}} == served.server.reached.counts
+        assert {"connections": {"host 192.0.2.1": 1}} == served.server.reached.counts
 
 
 async def test_an_address_at_its_share_replaces_only_its_own_unused_connection(mock_clock):

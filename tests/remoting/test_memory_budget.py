@@ -20,7 +20,7 @@ class Connection:
     unread: int
     in_work: int = 0
     counted_bytes: int = 0
-    owner: str = "address 127.0.0.1"
+    owner: str = "host 127.0.0.1"
 
     def held_bytes(self) -> int:
         return self.unread + self.in_work
