@@ -1,71 +1,64 @@
-"""Lets sends that have a quota use the fast path while they are well within it.
+"""Applies quotas to the sends on the fast path.
 
-The compiled code knows nothing about quotas. One call stores at most one log entry's worth of
-messages. It may therefore accept a topic or a user whose budgets cover a whole entry, and the sends
-are charged after the call. All other sends with a quota are left to `SendHandler`.
+The compiled code asks for a *gate* once for each run of sends with the same topic and user. It
+stores the sends that the gate admits. If the quota is so far in debt that they must be rejected, it
+only collects their request ids, which makes a rejection much cheaper than storing the message. A
+send that must wait for its quota is left to `SendHandler`.
+
+See also: `quotas.sends` is the reference, which makes the same decisions for one send at a time.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from attrs import define, field
 
-from dledger_py.access.guard import Guard
-from dledger_py.broker.produce.put_batch import BYTES_MAX, MESSAGES_MAX, FastSend
-from dledger_py.broker.quotas.budgets import Budget
+from dledger_py.broker.quotas.budgets import Budget, longest_wait
+from dledger_py.broker.quotas.sends import RejectedSend, must_reject
 from dledger_py.broker.quotas.throttles import Throttles
-from dledger_py.remoting.router import Connection
+from dledger_py.remoting.router import ResponseWriter
+from dledger_py.remoting.wire.frame import JSON
+
+Gate = Callable[[int, int], bool] | list[RejectedSend] | None
+"""None if no quota applies, or a list to which the rejected sends are appended. Otherwise, it is a
+function that is called with the messages and bytes of each send, and charges them if it admits it.
+"""
 
 
 @define(eq=False)
 class FastQuotas:
-    """Tracks the budgets that one call of the compiled code may spend."""
+    """Provides the gates for the compiled code, and responds to the sends that they reject."""
 
     _quotas: Throttles
-    _guard: Guard
-    must_settle: bool = field(default=False, init=False)
-    """Whether `settle` must be called after the current call of the compiled code."""
-    _topic_budgets: dict[str, Sequence[Budget]] = field(factory=dict, init=False)
-    _user_budgets: Sequence[Budget] = field(default=(), init=False)
-    _first_user: str | None = field(default=None, init=False)
+    rejected: list[tuple[Budget, list[RejectedSend]]] = field(factory=list, init=False)
+    """The runs of sends for which `respond_to_rejected` must be called."""
 
-    def admit_topic(self, topic: str) -> bool:
-        """Check whether the current call may store messages in this topic."""
-        if (topic, "") in self._quotas.sends.held:
-            return False
-        budgets = self._quotas.budgets.for_send(topic, "")
-        if not _cover_an_entry(budgets):
-            return False
-        if budgets:
-            self._topic_budgets[topic], self.must_settle = budgets, True
-        return True
-
-    def publisher_secret(self, connection: Connection, user: str, topic: str) -> bytes | None:
-        """Like `Guard.publisher_secret`, but also return None if a quota may be exceeded.
-
-        The compiled code does not report who signed each send. A user with a quota therefore never
-        shares a call with another user.
-        """
+    def gate_for(self, connection: ResponseWriter, topic: str, user: str) -> Gate:
+        """Return the gate for a run of sends. The user's signature has been verified."""
+        budgets = self._quotas.budgets.for_send(topic, user)
+        wait_ms, slowest = longest_wait(budgets)
+        if slowest is not None and must_reject(wait_ms, connection):
+            sends: list[RejectedSend] = []
+            self.rejected.append((slowest, sends))
+            return sends
         if (topic, user) in self._quotas.sends.held:
-            return None
-        budgets = self._quotas.budgets.for_user(user, "send")
-        if self._first_user is None:
-            self._first_user, self._user_budgets, self.must_settle = user, budgets, True
-        elif user != self._first_user and (budgets or self._user_budgets):
-            return None
-        if not _cover_an_entry(budgets):
-            return None
-        return self._guard.publisher_secret(connection, user, topic)
+            return _decline
+        return partial(_admit, budgets) if budgets else None
 
-    def settle(self, sends: Sequence[FastSend]) -> None:
-        """Charge the sends that the call has stored, and prepare for the next call."""
-        topic_budgets, user_budgets = self._topic_budgets, self._user_budgets
-        if topic_budgets or user_budgets:
-            for _, count, _, _, _, topic, _, _, body_bytes, _ in sends:
-                for budget in (*topic_budgets.get(topic.name, ()), *user_budgets):
-                    budget.charge(count, body_bytes)
-        topic_budgets.clear()
-        self._first_user, self._user_budgets, self.must_settle = None, (), False
+    def respond_to_rejected(self, connection: ResponseWriter) -> None:
+        for budget, sends in self.rejected:
+            self._quotas.sends.reject(connection, budget, sends, JSON)
+        self.rejected.clear()
 
 
-def _cover_an_entry(budgets: Sequence[Budget]) -> bool:
-    return all(budget.covers(MESSAGES_MAX, BYTES_MAX) for budget in budgets)
+def _admit(budgets: Sequence[Budget], messages: int, size_bytes: int) -> bool:
+    for budget in budgets:
+        if budget.wait_ms():
+            return False
+    for budget in budgets:
+        budget.charge(messages, size_bytes)
+    return True
+
+
+def _decline(_messages: int, _size_bytes: int) -> bool:
+    return False

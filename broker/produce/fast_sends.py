@@ -14,7 +14,7 @@ Invariants:
 - The fast path runs before the access-control guard. When access control is enabled, it accepts
   only sends with a valid signature from a user who may publish. It does not cache the guard's
   decisions between calls.
-- A topic with a quota is never cached, so `fast_quotas` is consulted in every call that uses it.
+- Quotas are applied by `fast_quotas`, which is consulted only if a quota may be involved.
 """
 
 from collections.abc import Callable
@@ -27,7 +27,7 @@ from dledger_py import native
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
-from dledger_py.broker.produce.fast_quotas import FastQuotas
+from dledger_py.broker.produce.fast_quotas import FastQuotas, Gate
 from dledger_py.broker.produce.fast_responses import FastResponses
 from dledger_py.broker.produce.message_encoding import MessageEncoder, encode_broker_properties
 from dledger_py.broker.produce.message_types import (
@@ -92,6 +92,7 @@ class _FastTopic(NamedTuple):
     """The topic's contribution to message identities (see `message_identity`), or None if the topic
     is not deduplicated.
     """
+    has_quota: bool
 
 
 class _Rules(NamedTuple):
@@ -107,6 +108,7 @@ class _Rules(NamedTuple):
     place: Callable[..., _NativePlacement | None]
     is_cached: Callable[[int], bool]
     hmac_states: Callable[[bytes], tuple[object, object]]
+    gate_for: Callable[[ResponseWriter, str, str], Gate]
 
 
 @define(eq=False)
@@ -140,7 +142,7 @@ class FastSends:
     def __attrs_post_init__(self) -> None:
         broker = self.broker
         self._settings = broker.settings
-        self._quotas = FastQuotas(broker.quotas, broker.guard)
+        self._quotas = FastQuotas(broker.quotas)
         self._topic_configs, self._batch = broker.state.topics, broker.put_batch
         self._disk, self._leadership = broker.disk, broker.leadership
         self._now_ms, self._store_host = broker.now_ms, broker.store_host
@@ -167,6 +169,7 @@ class FastSends:
             place=self._place,
             is_cached=self._is_cached,
             hmac_states=hmac_states,
+            gate_for=self._quotas.gate_for,
         )
 
     def try_handle_bulk(
@@ -188,10 +191,7 @@ class FastSends:
         ):
             self._reload_settings()
         cache_filter = self.duplicates.cache.filter() if self.duplicates else _EMPTY_CACHE_FILTER
-        broker, quotas, publisher_secret = self.broker, self._quotas, None
-        if broker.guard.checks:
-            has_quotas = broker.state.user_quotas.by_user or broker.quotas.sends.held
-            publisher_secret = (quotas if has_quotas else broker.guard).publisher_secret
+        broker = self.broker
         requests, bytes_read, record_bytes = compiled.read_sends(
             received,
             connection,
@@ -201,11 +201,12 @@ class FastSends:
             self._rules,
             batch.native_view(),
             cache_filter,
-            publisher_secret,
+            broker.guard.publisher_secret if broker.guard.checks else None,
+            bool(broker.state.user_quotas.by_user or broker.quotas.sends.held),
         )
         batch.record_bytes += record_bytes
-        if quotas.must_settle:
-            quotas.settle(batch.last_fast_sends(requests))
+        if self._quotas.rejected:
+            self._quotas.respond_to_rejected(connection)
         return requests, bytes_read
 
     def _place(
@@ -246,7 +247,7 @@ class FastSends:
     def _add_topic(self, name: str) -> _FastTopic | None:
         """Cache and return the topic's data. Return None if `SendHandler` must handle its sends."""
         config = self._topic_configs.get(name)
-        if config is None or not self._quotas.admit_topic(name):
+        if config is None:
             return None
         name = config.name
         if (
@@ -268,7 +269,7 @@ class FastSends:
         if checks_types(self._config, config):
             accepted_types = _TYPE_BITS.get(topic_type(config), 0)
         topic_hash = hash(name) if is_checked else None
-        topic = _FastTopic(config, name, config.queues, accepted_types, topic_hash)
-        if quota_in(config.attributes) is None:
-            self._topics[name] = topic
+        has_quota = quota_in(config.attributes) is not None
+        topic = _FastTopic(config, name, config.queues, accepted_types, topic_hash, has_quota)
+        self._topics[name] = topic
         return topic

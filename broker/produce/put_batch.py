@@ -131,10 +131,6 @@ class PutBatch:
             bytes_left,
         )
 
-    def last_fast_sends(self, count: int) -> Sequence[FastSend]:
-        """Return the latest `count` sends that were added through `native_view`."""
-        return self._fast_sends[len(self._fast_sends) - count :]
-
     def join(self, identity: int, completed: Completed, failed: Failed) -> None:
         """Register callbacks to run when the pending send with this identity completes."""
         self._duplicates.setdefault(identity, []).append((completed, failed))

@@ -8,7 +8,7 @@ Invariants:
   because every lookup compares the two.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from math import ceil
 from typing import Final, NamedTuple
 
@@ -90,13 +90,6 @@ class Budget:
             wait_s = max(wait_s, (1 - self.bytes) / byte_rate)
         return ceil(wait_s * 1000) if wait_s > 0 else 0
 
-    def covers(self, messages: int, size_bytes: int) -> bool:
-        """Check whether this much can be spent without going into debt."""
-        message_rate, byte_rate = self.quota
-        return (not message_rate or self.messages >= messages) and (
-            not byte_rate or self.bytes >= size_bytes
-        )
-
     def affordable(self, messages: int) -> int:
         """Estimate how many of these messages fit. The result is at least 1."""
         message_rate, byte_rate = self.quota
@@ -109,6 +102,15 @@ class Budget:
 
     def was_throttled_recently(self, now_ms: int) -> bool:
         return self.throttled_ms is not None and now_ms - self.throttled_ms < RECENT_MS
+
+
+def longest_wait(budgets: Sequence[Budget]) -> tuple[int, Budget | None]:
+    """Return the longest `wait_ms` and its budget, which is None if there is no wait."""
+    wait_ms, slowest = 0, None
+    for budget in budgets:
+        if (budget_wait_ms := budget.wait_ms()) > wait_ms:
+            wait_ms, slowest = budget_wait_ms, budget
+    return wait_ms, slowest
 
 
 @define(eq=False)
@@ -143,10 +145,10 @@ class Budgets:
         """Return a quota's budget, or None if no request has used it."""
         return self._budgets.get(key)
 
-    def count_throttled(self, budget: Budget, outcome: str) -> None:
-        budget.throttled_requests += 1
+    def count_throttled(self, budget: Budget, outcome: str, requests: int = 1) -> None:
+        budget.throttled_requests += requests
         budget.throttled_ms = budget.refilled_ms
-        self.totals.add((*budget.key, outcome))
+        self.totals.add((*budget.key, outcome), requests)
 
     def quotas(self) -> Iterator[tuple[QuotaKey, Quota]]:
         """Yield all the quotas in the replicated state."""

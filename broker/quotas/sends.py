@@ -20,7 +20,7 @@ import structlog
 from attrs import define, field
 
 from dledger_py.actors import FailStop
-from dledger_py.broker.quotas.budgets import Budget, Budgets
+from dledger_py.broker.quotas.budgets import Budget, Budgets, longest_wait
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS
 from dledger_py.remoting.commands.send import SendMessage
@@ -30,9 +30,11 @@ from dledger_py.remoting.router import (
     Refused,
     RequestContext,
     Response,
+    ResponseWriter,
 )
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.remoting.wire.message import MalformedRecord, batch_items
+from dledger_py.remoting.wire.frame import RESPONSE, encode_head
+from dledger_py.remoting.wire.message import RECORD_OVERHEAD, MalformedRecord, batch_items
 
 log = structlog.get_logger()
 
@@ -51,6 +53,9 @@ _DELAYED_KEY: Final = "sends delayed by quotas"
 
 SendResult = Response[Any] | DeferredResponse[Any]
 Store = Callable[[SendMessage, RequestContext], SendResult]
+
+RejectedSend = tuple[int, int]
+"""The id (`opaque`) and the size of a request. The compiled code builds these."""
 
 
 @define(eq=False)
@@ -72,14 +77,17 @@ class _HeldSend(NamedTuple):
     store: Store
     budgets: Sequence[Budget]
     messages: int
-
-
-class _Rejection(NamedTuple):
-    due_ms: int
-    deferred: DeferredResponse[Any]
-    remark: str
-    delayed: _Delayed
     size_bytes: int
+
+
+class _Rejections(NamedTuple):
+    """The encoded responses to sends that were rejected together."""
+
+    due_ms: int
+    connection: ResponseWriter
+    requests: int
+    request_bytes: int
+    responses: bytes
 
 
 @define(eq=False)
@@ -89,7 +97,7 @@ class SendThrottle:
     _budgets: Budgets
     held: dict[tuple[str, str], deque[_HeldSend]] = field(factory=dict, init=False)
     """The sends that wait for their quota, keyed by topic and user. No queue is empty."""
-    _rejections: deque[_Rejection] = field(factory=deque, init=False)
+    _rejections: deque[_Rejections] = field(factory=deque, init=False)
 
     @property
     def busy(self) -> bool:
@@ -103,18 +111,16 @@ class SendThrottle:
         budgets = self._budgets.for_send(request.topic, user)
         if not (budgets or self.held) or names.is_retry_topic(request.topic):
             return store(request, context)
-        wait_ms, slowest = 0, None
-        for budget in budgets:
-            if (budget_wait_ms := budget.wait_ms()) > wait_ms:
-                wait_ms, slowest = budget_wait_ms, budget
-        if slowest is not None and (wait_ms > QUOTA_WAIT_MS or _is_full(context.connection)):
-            return self._reject(slowest, context)
+        wait_ms, slowest = longest_wait(budgets)
+        if slowest is not None and must_reject(wait_ms, context.connection):
+            return self._reject_one(slowest, context)
         body = context.frame.body
         messages = _count_batch(body) if request.batch else 1
+        size_bytes = charged_bytes(request, body, messages)
         for budget in budgets:
-            budget.charge(messages, len(body))
+            budget.charge(messages, size_bytes)
         due_ms = self._budgets.monotonic_ms() + wait_ms
-        send = _HeldSend(due_ms, request, context, store, budgets, messages)
+        send = _HeldSend(due_ms, request, context, store, budgets, messages, size_bytes)
         if slowest is not None:
             self._budgets.count_throttled(slowest, "delayed")
         elif (request.topic, user) not in self.held:
@@ -124,7 +130,7 @@ class SendThrottle:
         return context.deferred()  # `store` creates the one that is completed.
 
     def release_due(self, now_ms: float) -> None:
-        """Store the sends, and send the rejections, that are due at `now_ms`."""
+        """Store the sends that are due, and queue the due rejections for the next flush."""
         for key, sends in list(self.held.items()):
             while sends and sends[0].due_ms <= now_ms:
                 _release(sends.popleft())
@@ -132,20 +138,50 @@ class SendThrottle:
                 self.held.pop(key, None)
         rejections = self._rejections
         while rejections and rejections[0].due_ms <= now_ms:
-            _due_ms, deferred, remark, delayed, size_bytes = rejections.popleft()
-            delayed.add(-1, -size_bytes)
-            deferred.respond(Response(code=ResponseCode.SYSTEM_BUSY, remark=remark))
+            _due_ms, connection, requests, request_bytes, responses = rejections.popleft()
+            _delayed(connection).add(-requests, -request_bytes)
+            connection.respond_all(requests, request_bytes, responses)
 
-    def _reject(self, budget: Budget, context: RequestContext) -> SendResult:
-        self._budgets.count_throttled(budget, "rejected")
+    def reject(
+        self,
+        connection: ResponseWriter,
+        budget: Budget,
+        sends: Sequence[RejectedSend],
+        serialization: int,
+    ) -> None:
+        """Respond to sends with SYSTEM_BUSY, after a delay unless the connection is full."""
+        self._budgets.count_throttled(budget, "rejected", len(sends))
+        code, remark = int(ResponseCode.SYSTEM_BUSY), budget.remark
+        heads, request_bytes = [], 0
+        for opaque, size_bytes in sends:
+            heads.append(encode_head(code, RESPONSE, opaque, b"", remark, 0, serialization))
+            request_bytes += size_bytes
+        responses = len(sends), request_bytes, b"".join(heads)
+        if _is_full(connection):
+            connection.respond_all(*responses)
+        else:
+            _delayed(connection).add(len(sends), request_bytes)
+            due_ms = budget.refilled_ms + REJECTION_DELAY_MS
+            self._rejections.append(_Rejections(due_ms, connection, *responses))
+
+    def _reject_one(self, budget: Budget, context: RequestContext) -> SendResult:
         frame = context.frame
-        if frame.is_one_way or _is_full(context.connection):
-            return Response(code=ResponseCode.SYSTEM_BUSY, remark=budget.remark)
-        delayed, deferred = _delayed(context.connection), context.deferred()
-        delayed.add(1, frame.size)
-        due_ms = budget.refilled_ms + REJECTION_DELAY_MS
-        self._rejections.append(_Rejection(due_ms, deferred, budget.remark, delayed, frame.size))
-        return deferred
+        if frame.is_one_way:
+            self._budgets.count_throttled(budget, "rejected")
+            return Response(code=ResponseCode.SYSTEM_BUSY)
+        self.reject(context.connection, budget, [(frame.opaque, frame.size)], frame.serialization)
+        return context.deferred()  # `reject` responds without it.
+
+
+def charged_bytes(request: SendMessage, body: bytes, messages: int) -> int:
+    """Return the bytes that a send counts as, which is about the size of its records."""
+    overhead_bytes = messages * (RECORD_OVERHEAD + len(request.topic))
+    return len(body) + len(request.properties.encode()) + overhead_bytes
+
+
+def must_reject(wait_ms: int, connection: Connection) -> bool:
+    """Check whether a send that has to wait this long for its quota is rejected instead."""
+    return wait_ms > QUOTA_WAIT_MS or _is_full(connection)
 
 
 def _store(send: _HeldSend) -> SendResult:
@@ -153,7 +189,7 @@ def _store(send: _HeldSend) -> SendResult:
         return send.store(send.request, send.context)
     except Refused:
         for budget in send.budgets:
-            budget.charge(-send.messages, -len(send.context.frame.body))
+            budget.charge(-send.messages, -send.size_bytes)
         raise
 
 

@@ -25,6 +25,7 @@ class HotPath(Protocol):
         put_batch: tuple[Any, ...],
         cache_filter: tuple[bytearray, int],
         publisher_secret: Callable[[Any, str, str], bytes | None] | None,
+        gates_all_topics: bool,
         /,
     ) -> tuple[int, int, int]:
         """Parse send requests and add them to the put batch, stopping at the first declined frame.
@@ -32,7 +33,9 @@ class HotPath(Protocol):
         This is equivalent to `Framer.feed` followed by `SendHandler.send`. Return the number of
         frames handled, their total size, and the total size of their records. If the
         `publisher_secret` callback is given, each request must be signed with the secret that the
-        callback returns. Other requests are declined. (sends.c, signatures.c)
+        callback returns. Other requests are declined. Quotas are checked for the topics that have
+        one, or for all if `gates_all_topics` is true, and the sends that they reject count as
+        handled. (sends.c, signatures.c)
         """
 
     def render_answers(

@@ -14,7 +14,7 @@ typedef struct {
     /* These fields come from `_Rules`. */
     Span added_properties;
     Py_ssize_t body_bytes_max;
-    PyObject *special_words, *topics, *configs, *add_topic, *place, *is_cached;
+    PyObject *special_words, *topics, *configs, *add_topic, *place, *is_cached, *gate_for;
     /* These fields come from `PutBatch.native_view`. */
     PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
@@ -25,7 +25,12 @@ typedef struct {
     PyObject *topic, *topic_config, *topic_name, *topic_hash;
     Span topic_text;
     Py_ssize_t queues;
-    int accepted_types;
+    int accepted_types, topic_has_quota;
+    /* `gate` is the last `fast_quotas.Gate`, and is owned. It applies to the next two fields. */
+    PyObject *gate;
+    Span gate_topic, gate_user;
+    int gates_all_topics;
+    Py_ssize_t sent_bytes; /* the size of the current send's body and properties */
 } Reader;
 
 /* Where a send is stored, and how it is answered. The objects are borrowed. */
@@ -60,11 +65,42 @@ static Outcome look_up_topic(Reader *reader, Span name) {
     if (reader->topic == Py_None)
         return DECLINED;
     if (!reader->topic ||
-        !PyArg_ParseTuple(reader->topic, "OUniO", &reader->topic_config, &reader->topic_name,
-                          &reader->queues, &reader->accepted_types, &reader->topic_hash))
+        !PyArg_ParseTuple(reader->topic, "OUniOp", &reader->topic_config, &reader->topic_name,
+                          &reader->queues, &reader->accepted_types, &reader->topic_hash,
+                          &reader->topic_has_quota))
         return FAILED;
     known->at = PyUnicode_AsUTF8AndSize(reader->topic_name, &known->size);
     return known->at ? DONE : FAILED;
+}
+
+/* Set `gate` for a send whose signature, if one is required, has been verified. */
+static Outcome look_up_gate(Reader *reader, const SendHeader *header) {
+    if (!reader->topic_has_quota && !reader->gates_all_topics) {
+        Py_CLEAR(reader->gate);
+        return DONE;
+    }
+    bool has_users = reader->verifier.publisher_secret != Py_None;
+    Span user = has_users ? header->fields[ACCESS_KEY] : LITERAL("");
+    if (reader->gate && equals(header->topic, reader->gate_topic) &&
+        equals(user, reader->gate_user))
+        return DONE;
+    Py_XDECREF(reader->gate);
+    reader->gate_topic = header->topic;
+    reader->gate_user = user;
+    reader->gate = PyObject_CallFunction(reader->gate_for, "OOs#", reader->connection,
+                                         reader->topic_name, user.at, user.size);
+    return reader->gate ? DONE : FAILED;
+}
+
+/* Charge a send like `quotas.sends.charged_bytes`, or decline it if it must wait. */
+static Outcome pass_gate(Reader *reader, Py_ssize_t messages) {
+    if (!reader->gate || reader->gate == Py_None)
+        return DONE;
+    Py_ssize_t size = reader->sent_bytes + messages * (RECORD_OVERHEAD + reader->topic_text.size);
+    PyObject *admitted = PyObject_CallFunction(reader->gate, "nn", messages, size);
+    Outcome outcome = !admitted ? FAILED : admitted == Py_True ? DONE : DECLINED;
+    Py_XDECREF(admitted);
+    return outcome;
 }
 
 /* Find the unique id. It must be alphanumeric, because the response includes it without
@@ -199,6 +235,8 @@ static Outcome store_send(Reader *reader, const SendHeader *header, const Placem
                                        : encode_single(reader, placement, unique_id, &encoded);
     if (outcome == DONE && encoded.identity)
         outcome = check_is_new(reader, encoded.identity);
+    if (outcome == DONE) /* This is the last check, because it has a side effect. */
+        outcome = pass_gate(reader, encoded.count);
     if (outcome == DONE) {
         PyObject *send = Py_BuildValue(
             "nnOinOLOnO", PyList_Size(reader->messages), encoded.count, reader->connection,
@@ -288,6 +326,14 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     if (reader->verifier.publisher_secret != Py_None &&
         (outcome = verify_send(&reader->verifier, reader->connection, &header, body)) != DONE)
         return outcome;
+    if ((outcome = look_up_gate(reader, &header)) != DONE)
+        return outcome;
+    if (reader->gate && PyList_Check(reader->gate)) {
+        Py_ssize_t frame_bytes = PREFIX_BYTES + json.size + body.size;
+        PyObject *rejected = Py_BuildValue("in", (int)header.opaque, frame_bytes);
+        return append_new(reader->gate, rejected) ? DONE : FAILED;
+    }
+    reader->sent_bytes = sent.size + body.size;
 
     Record *record = &reader->record;
     record->flag = header.flag;
@@ -321,7 +367,7 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Reader r = {0};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
-    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOO)(O!O!O!O!O!nn)(Yi)O", &received,
+    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOOO)(O!O!O!O!O!nn)(Yi)Op", &received,
                           &r.connection, &r.record.born_host.at, &r.record.born_host.size,
                           &r.record.stored_ms, &requests_max,
                           /* rules */
@@ -329,12 +375,14 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
                           &r.added_properties.at, &r.added_properties.size, &r.body_bytes_max,
                           &PyTuple_Type, &r.special_words, &PyDict_Type, &r.topics, &PyDict_Type,
                           &r.configs, &r.add_topic, &r.place, &r.is_cached, &r.verifier.hmac_states,
+                          &r.gate_for,
                           /* gathered */
                           &PyList_Type, &r.messages, &PyList_Type, &r.sends, &PyDict_Type,
                           &r.identities, &PyList_Type, &r.other_identities, &PyDict_Type,
                           &r.pending, &r.messages_max, &r.bytes_left,
                           /* cache_filter */
-                          &r.slots, &r.generation, &r.verifier.publisher_secret))
+                          &r.slots, &r.generation, &r.verifier.publisher_secret,
+                          &r.gates_all_topics))
         return NULL;
     Py_ssize_t bytes_left = r.bytes_left;
     Outcome outcome = DONE;
@@ -346,6 +394,7 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
         used += PREFIX_BYTES + json.size + body.size;
     }
     Py_XDECREF(r.topic);
+    Py_XDECREF(r.gate);
     Py_XDECREF(r.verifier.asked);
     PyBuffer_Release(&received);
     if (outcome == FAILED)

@@ -1,7 +1,8 @@
 """Fuzz target that runs sends, signatures, deliveries and pulls on a Python and a compiled broker.
 
 No handler raises an exception. Both brokers store the same log and send the same responses, with
-and without access control. The stored messages can be pulled and decoded.
+and without access control. The stored messages can be pulled and decoded. With access control,
+the user has a quota.
 """
 
 import atexit
@@ -13,6 +14,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
+from dledger_py.remoting.commands.quotas import SetQuota
 from dledger_py.remoting.wire.frame import FrameError, Framer, encode_request
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
 from dledger_py.remoting.wire.signatures import SIGNATURE, compute_signature
@@ -117,6 +119,7 @@ def start_brokers(folder: Path, both: ExtensionComparer, *, guarded: bool) -> Pa
     if guarded:
         pair = GuardedPair(folder, both)
         pair.add(ALICE, "Topic:orders")
+        pair.ask(SetQuota(kind="user", name="alice", direction="send", messages_per_second=2))
     else:
         pair = Pair(folder, both, deduplication_messages=1000, auto_create=False)
     pair.connect = lambda harness, number: Recording(number, attributes=harness.client.attributes)
@@ -141,6 +144,9 @@ def deliver_due_messages(harness: BrokerHarness) -> bytes:
     """Let time pass, and return the log entries that move the delayed messages."""
     logged = len(harness.ledger.data)
     harness.now_ms += STEP_MS
+    harness.ticks_ms += STEP_MS
+    harness.context.quotas.release_due()
+    harness.end_iteration()
     start_due(harness)
     return harness.ledger.data[logged:]
 
@@ -181,6 +187,7 @@ def seeds() -> list[bytes]:
         inputs.join(ITEMS, pieces(batch(b""))[0], lines),
         inputs.join(0, *pieces(send(1, i=long_properties))),
         inputs.join(GUARDED, *pieces(signed(), signed(b="other"), signed())),
+        inputs.join(GUARDED, *pieces(*[signed()] * 8)),
         inputs.join(GUARDED | SIGNED, *pieces(signed(), signed(a=7800 * "g"))),
         inputs.join(GUARDED | SIGNED | ITEMS, pieces(signed_batch)[0], lines),
         *(inputs.join(0, *pieces(send(1, **case))) for case in (COMMON | SPECIAL).values()),

@@ -191,7 +191,7 @@ def test_sends_do_not_leak_objects(pair) -> None:
             compiled, rules = pair.both, harness.fast_sends._rules
             gathered = (messages, sends, {}, [], {}, 512, 1 << 20)
             cached = (bytearray(1), -1)
-            compiled.read_sends(data, None, bytes(8), 1, 512, rules, gathered, cached, None)
+            compiled.read_sends(data, None, bytes(8), 1, 512, rules, gathered, cached, None, False)
             assert 102 == len(messages)
             assert compiled.render_answers(sends[:2], [(0, 0)] * 2, (bytes(16),) * 6)
             messages = messages[2:]

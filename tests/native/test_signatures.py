@@ -200,7 +200,7 @@ def test_signature_checks_do_not_leak_objects(pair) -> None:
     harness = pair.brokers[1]
     data = memoryview(signed() + signed(BOB) + signed() + REFUSED["changed body"])
     first = (data, harness.client, bytes(8), 1, 512, harness.fast_sends._rules)
-    last = ((bytearray(1), -1), harness.context.guard.publisher_secret)
+    last = ((bytearray(1), -1), harness.context.guard.publisher_secret, False)
 
     def blocks_after(rounds: int) -> int:
         for _ in range(rounds):

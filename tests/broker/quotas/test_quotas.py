@@ -1,105 +1,30 @@
 """Tests how one member enforces quotas, with a clock that the test controls."""
 
-from importlib import import_module
-from itertools import count
-
 import pytest
 
 from dledger_py import native
-from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import forwarded_fields
-from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.quotas import sends
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
-from dledger_py.client.credentials import Credentials
 from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.access import DeleteUser
-from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.quotas import SetQuota, is_throttled
-from dledger_py.remoting.commands.send import SendMessage
-from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.commands.quotas import is_throttled
 from dledger_py.remoting.wire.codes import ResponseCode as Code
-from dledger_py.remoting.wire.frame import Framer, encode_request
-from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body
-from dledger_py.remoting.wire.schema import encode
+from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from tests.access.users import user
-from tests.broker.pop.pop_harness import GROUP, PopHarness, pop
+from tests.broker.pop.pop_harness import GROUP, pop
+from tests.broker.quotas.quota_requests import (
+    advance,
+    bodies,
+    limit,
+    offer,
+    pull,
+    send_bytes,
+    stored,
+)
 
-NUMBERS = count(1_000_000)
 MIB = 1 << 20
-
-
-@pytest.fixture
-def broker(tmp_path, monkeypatch):
-    """Create a broker with access control and the fast path, and the topics `orders` and `free`."""
-    monkeypatch.setattr(native, "compiled", import_module("dledger_py.native._hot_path"))
-    keys = ClusterKeys.create(tmp_path / "key")
-    access = AccessSettings(mode="enforcing", key_file=str(tmp_path / "key"))
-    broker = PopHarness(tmp_path / "data", access=access)
-    broker.client.credentials = Credentials(SERVER_USER, keys.server_secrets[0])
-    broker.ask(CreateTopic(topic="free", read_queue_nums=2, write_queue_nums=2, perm=6))
-    return broker.populate()
-
-
-def limit(broker, kind, name, messages=None, size=None, direction=None):
-    request = SetQuota(
-        kind=kind,
-        name=name,
-        direction=direction or ("receive" if kind == "group" else "send"),
-        messages_per_second=messages,
-        bytes_per_second=size,
-    )
-    return broker.ask(request)
-
-
-def send_bytes(connection, topic="orders", body=b"x", *, text="", one_way=False, **fields):
-    number = next(NUMBERS)
-    properties = f"UNIQ_KEY\x01{number}\x02{text}"
-    request = SendMessage(
-        producer_group="p", topic=topic, queue_id=0, properties=properties, **fields
-    )
-    signed = connection.credentials.signed(encode(request, 310), body)
-    return encode_request(310, number, signed, body, one_way=one_way)
-
-
-def offer(broker, *arguments, by=None, times=1, **how):
-    """Send as the server would, trying the fast path first. Return how many it accepted."""
-    connection, fast = by or broker.client, 0
-    for _ in range(times):
-        data = send_bytes(connection, *arguments, **how)
-        if broker.fast_sends.try_handle_bulk(connection, memoryview(data), 1)[0]:
-            fast += 1
-        else:
-            broker.routes.respond(connection, Framer().feed(data)[0])
-    broker.end_iteration()
-    return fast
-
-
-def advance(broker, ms):
-    broker.advance(ms)
-    broker.context.quotas.release_due()
-    broker.end_iteration()
-
-
-def stored(broker, topic="orders"):
-    return broker.queues.next_offset(topic, 0)
-
-
-def pull(queue_id=0, offset=0):
-    return PullMessage(
-        consumer_group=GROUP,
-        topic="orders",
-        queue_id=queue_id,
-        queue_offset=offset,
-        max_msg_nums=32,
-        sys_flag=CARRIES_SUBSCRIPTION,
-        subscription="*",
-    )
-
-
-def bodies(frame):
-    return [record.body for record in decode_records(frame.body)]
 
 
 def test_sends_beyond_a_quota_are_delayed_and_then_rejected_late(broker):
@@ -154,7 +79,7 @@ def test_a_message_larger_than_the_quota_gets_through_and_is_repaid(broker):
     advance(broker, 3500)
     assert 1 == stored(broker)
     offer(broker, body=bytes(5000))
-    advance(broker, 501)
+    advance(broker, 615)  # The unique id and the record's fixed part add 114 bytes.
     assert 2 == stored(broker)
 
 
@@ -200,18 +125,42 @@ def test_other_topics_and_users_keep_the_fast_path(broker):
     shop = user(broker, user_type="Super")
     limit(broker, "topic", "orders", messages=1)
     limit(broker, "user", "shop", messages=1)
-    assert 0 == offer(broker, times=5) + offer(broker, "free", by=shop, times=5)
+    offer(broker, times=5)
+    offer(broker, "free", by=shop, times=5)
     assert 20 == offer(broker, "free", times=20)
     assert (1, 21) == (stored(broker), stored(broker, "free"))
 
 
 @pytest.mark.parametrize(("kind", "name"), [("topic", "orders"), ("user", "shop")])
-def test_the_fast_path_is_charged_and_stops_before_the_quota_is_used_up(broker, kind, name):
+def test_the_fast_path_leaves_only_the_sends_that_must_wait(broker, kind, name):
     shop = user(broker, user_type="Super")
     offer(broker, by=shop)
-    limit(broker, kind, name, messages=520, size=MIB)
-    assert 9 == offer(broker, by=shop, times=530)
-    assert 1 + 520 == stored(broker)
+    limit(broker, kind, name, messages=10, size=MIB)
+    assert [10, 0, 30] == [offer(broker, by=shop, times=times) for times in (10, 10, 30)]
+    assert 1 + 10 == stored(broker)
+    advance(broker, 500)
+    assert 30 == sum(is_throttled(answer.code, answer.remark) for answer in shop.answers)
+
+
+@pytest.mark.parametrize("compiled", [True, False], ids=["compiled", "python"])
+@pytest.mark.parametrize(
+    "how",
+    [
+        {"text": f"note\x01{'é' * 1000}\x02"},
+        {"text": f"note\x01{'n' * 30_000}\x02"},
+        {"text": f"DELAY\x013\x02note\x01{'n' * 2000}\x02"},
+        {"body": encode_batch_body([BatchItem(0, b"x", b"UNIQ_KEY\x01A\x02")] * 20), "batch": True},
+        {"body": encode_batch_body([BatchItem(0, b"x", b"k\x01" + b"v" * 2000)]), "batch": True},
+    ],
+    ids=["properties", "large properties", "delayed", "tiny messages", "properties in a batch"],
+)
+def test_a_send_counts_about_what_it_stores(broker, monkeypatch, how, compiled):
+    if not compiled:
+        monkeypatch.setattr(native, "compiled", None)
+    limit(broker, "topic", "orders", size=100_000)
+    logged_bytes = len(broker.ledger.data)
+    offer(broker, times=100, **how)
+    assert 90_000 < len(broker.ledger.data) - logged_bytes < 130_000
 
 
 def test_users_on_one_connection_are_charged_separately(broker):
@@ -221,7 +170,7 @@ def test_users_on_one_connection_are_charged_separately(broker):
         offer(broker, by=shared)
         data += send_bytes(shared) + send_bytes(shared)
     limit(broker, "user", "other", messages=1000)
-    assert 2 == broker.fast_sends.try_handle_bulk(shared, memoryview(data), 4)[0]
+    assert 4 == broker.fast_sends.try_handle_bulk(shared, memoryview(data), 4)[0]
     assert 998 == broker.context.quotas.budgets.for_user("other", "send")[0].messages
 
 
