@@ -147,7 +147,7 @@ class BrokerContext:
         # Access control, quotas and TLS.
         self.guard = self._make_guard()
         self.quotas = Throttles(
-            state, monotonic_ms, has_users=self.guard.checks, names_max=config.metrics.names_max
+            state, queues, monotonic_ms, config.metrics.names_max, has_users=self.guard.checks
         )
         self.tls = ClientTls.of(config.tls)
         self.dialer = Dialer(environment.client.dial, self.guard.keys, self.tls)

@@ -82,7 +82,7 @@ class Ticker(SupervisedTask):
         broker.disk.check()
         if now_s % CLIENT_CHECK_INTERVAL_S == 0:
             self.heartbeats.expire()
-            broker.quotas.budgets.prune()
+            broker.quotas.prune()
             self.check_deduplication_window()
 
     def check_deduplication_window(self) -> None:

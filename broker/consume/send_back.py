@@ -118,8 +118,8 @@ class SendBackHandler:
     ) -> None:
         """Copy the message that was read, and respond once the copy is stored.
 
-        **Raises** `Refused` if the message does not exist, the user may not consume it, or the
-        retry topic is not writable.
+        **Raises** `Refused` if the message does not exist, the user may not consume it, the
+        retry topic is not writable, or the copy is not exempt from a quota that is used up.
         """
         broker = self.broker
         if encoded_record is None:
@@ -136,6 +136,9 @@ class SendBackHandler:
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
             delay = self._retry_delay(group, request.delay_level, record.reconsume_times)
             message = self._copy(record, topic, queue_id, delay)
+        user = broker.quotas.user_of(context)
+        if not broker.quotas.returns.exempt(user, group.name, [record.topic], len(encoded_record)):
+            broker.quotas.charge_write(context, len(message[3]))
 
         def on_stored(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):

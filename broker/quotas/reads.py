@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from attrs import define, field
 
 from dledger_py.broker.quotas.budgets import Budget, Budgets
+from dledger_py.broker.quotas.returns import Returns
 from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS
 from dledger_py.remoting.router import DeferredResponse, Refused
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -34,6 +35,7 @@ class ReadThrottle:
     """Decides how many messages each pull or pop may receive."""
 
     _budgets: Budgets
+    _returns: Returns
     _waiting: dict[tuple[str, str], deque[_WaitingRead]] = field(factory=dict, init=False)
     """The waiting reads, keyed by consumer group and user. The next to be served comes first."""
     _is_resuming: bool = field(default=False, init=False)
@@ -55,6 +57,8 @@ class ReadThrottle:
         """Record a delivery. Negative amounts refund one that did not take place."""
         for budget in self._budgets.for_read(group, user):
             budget.charge(messages, size_bytes)
+        if user:
+            self._returns.record_delivery(user, size_bytes)
 
     def wait(
         self, group: str, user: str, deferred: DeferredResponse[Any], resume: Callable[[], None]

@@ -9,7 +9,7 @@ Invariants:
 - Only the leader charges a send, so a forwarded send is charged once.
 - One user's sends to one topic are stored in their order of arrival, even if the quota changes.
 - A send that is rejected here, or that fails the handler's checks, is not charged.
-- A consumer's send to its retry topic is a negative acknowledgement, and is never throttled.
+- A send to a retry topic counts against the user's quota, unless `returns` exempts it.
 """
 
 from collections import deque
@@ -21,6 +21,7 @@ from attrs import define, field
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.quotas.budgets import Budget, Budgets, longest_wait
+from dledger_py.broker.quotas.returns import Returns
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.quotas import QUOTA_WAIT_MS
 from dledger_py.remoting.commands.send import SendMessage
@@ -95,6 +96,7 @@ class SendThrottle:
     """Decides whether each send is stored immediately, stored later or rejected."""
 
     _budgets: Budgets
+    _returns: Returns
     held: dict[tuple[str, str], deque[_HeldSend]] = field(factory=dict, init=False)
     """The sends that wait for their quota, keyed by topic and user. No queue is empty."""
     _rejections: deque[_Rejections] = field(factory=deque, init=False)
@@ -109,14 +111,19 @@ class SendThrottle:
     ) -> SendResult:
         """Call `store` now or later, or reject the send. `user` is empty if there is none."""
         budgets = self._budgets.for_send(request.topic, user)
-        if not (budgets or self.held) or names.is_retry_topic(request.topic):
+        if not (budgets or self.held):
             return store(request, context)
+        body = context.frame.body
+        if names.is_retry_topic(request.topic):
+            size_bytes = charged_bytes(request.topic, request.properties, body, 1)
+            if self._returns.exempt_copy(user, request, size_bytes):
+                return store(request, context)
+            budgets = self._budgets.for_user(user, "send")  # A retry topic has no quota.
         wait_ms, slowest = longest_wait(budgets)
         if slowest is not None and must_reject(wait_ms, context.connection):
             return self._reject_one(slowest, context)
-        body = context.frame.body
         messages = _count_batch(body) if request.batch else 1
-        size_bytes = charged_bytes(request, body, messages)
+        size_bytes = charged_bytes(request.topic, request.properties, body, messages)
         for budget in budgets:
             budget.charge(messages, size_bytes)
         due_ms = self._budgets.monotonic_ms() + wait_ms
@@ -173,10 +180,10 @@ class SendThrottle:
         return context.deferred()  # `reject` responds without it.
 
 
-def charged_bytes(request: SendMessage, body: bytes, messages: int) -> int:
+def charged_bytes(topic: str, properties: str, body: bytes, messages: int) -> int:
     """Return the bytes that a send counts as, which is about the size of its records."""
-    overhead_bytes = messages * (RECORD_OVERHEAD + len(request.topic))
-    return len(body) + len(request.properties.encode()) + overhead_bytes
+    overhead_bytes = messages * (RECORD_OVERHEAD + len(topic))
+    return len(body) + len(properties.encode()) + overhead_bytes
 
 
 def must_reject(wait_ms: int, connection: Connection) -> bool:

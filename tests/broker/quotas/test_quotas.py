@@ -198,7 +198,7 @@ def test_held_sends_are_forwarded_when_leadership_moves(broker):
     assert [b"3", b"4"] == [frame.body for frame in broker.leadership.relayed]
 
 
-def test_retries_and_acknowledgements_are_never_throttled(broker):
+def test_acknowledgements_are_never_throttled(broker):
     broker.send(b"a", b"b")
     shop = user(broker, user_type="Super")
     for direction in ("send", "receive"):
@@ -206,8 +206,6 @@ def test_retries_and_acknowledgements_are_never_throttled(broker):
     limit(broker, "group", GROUP, size=1)
     (handle,) = broker.pop(by=shop).handles
     offer(broker, by=shop, body=bytes(100))
-    offer(broker, f"%RETRY%{GROUP}", by=shop, reconsume_times=1, times=3)
-    assert 3 == stored(broker, f"%RETRY%{GROUP}")
     assert 0 == broker.ack(handle)
 
 
