@@ -74,13 +74,15 @@ class LookupHandler:
         )
         if not result.records:
             raise MessageNotFound(request.topic) if result.complete else SearchAborted()
+        body = b"".join(result.records)
+        await self.broker.quotas.wait_for_user(context, "receive", len(result.records), len(body))
         index = self.search.index
         return Response(
             QueryReply(
                 index_last_update_timestamp=index.last_ms,
                 index_last_update_phyoffset=index.next_position,
             ),
-            body=b"".join(result.records),
+            body=body,
         )
 
     def _visibility_check(
@@ -113,4 +115,5 @@ class LookupHandler:
         decoded = decode_record(record)
         broker.guard.require(context, on_topic(destination_of(decoded), LOOK_UP))
         require_original_topics(broker, context, decoded, LOOK_UP)
+        await broker.quotas.wait_for_user(context, "receive", 1, len(record))
         return Response(body=record)

@@ -41,6 +41,7 @@ class RecallHandler:
             raise TopicNotFound(request.topic)
         handle = decode_handle(request.recall_handle)
         self._validate(handle, request.topic)
+        broker.quotas.charge_write(context, len(request.recall_handle))
         table = broker.state.moves.recall_hashes_by_minute
         if not self._shares.take(table, handle.topic, handle.deliver_ms, broker.now_ms()):
             broker.limits.record("recalls", f"topic {handle.topic}")

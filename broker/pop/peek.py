@@ -102,6 +102,9 @@ class PeekHandler:
         self.pop_queues.check(request, request.max_msg_nums)
         failures: list[ArchiveUnavailable] = []
         parts, remaining_count = self._select_next(request, failures)
+        if parts:
+            messages, size = sum(part.count for part in parts), sum(part.size for part in parts)
+            self.broker.quotas.charge_peek(context, request.consumer_group, messages, size)
         deferred: DeferredResponse[Any] = context.deferred()
 
         def read(*, nowait: bool) -> bytes:

@@ -20,6 +20,7 @@ from typing import Any, Final
 import trio
 from attrs import define
 
+from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
@@ -32,6 +33,7 @@ from dledger_py.broker.errors import (
     QueueNotFound,
 )
 from dledger_py.broker.produce.message_encoding import REGION
+from dledger_py.broker.quotas.sends import charged_bytes
 from dledger_py.broker.request_checks import client_host, known_topic
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.relays import PushReply, SendReplyMessage
@@ -68,6 +70,9 @@ class ReplyHandler:
         client_id = props.find(request.properties, props.REPLY_TO_CLIENT)
         if client_id is None:
             raise Refused(f"cannot deliver the reply: missing {props.REPLY_TO_CLIENT} property")
+        if FORWARDED_BY not in context.frame.fields:
+            size_bytes = charged_bytes(request.topic, request.properties, context.frame.body, 1)
+            await self.broker.quotas.wait_for_user(context, "send", 1, size_bytes)
         with self.calls.track_in_flight(self.broker.owner_of(context), context.frame.size):
             client = await self._requester(client_id)
             if client is None:

@@ -81,6 +81,7 @@ class ResumeHandler:
             raise NoLeader  # The leader may have changed during the disk read.
         broker.disk.admit()
         message = self._as_half(context, position, encoded_record)
+        broker.quotas.charge_write(context, len(message[3]))
 
         def completed(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):
