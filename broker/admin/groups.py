@@ -9,6 +9,7 @@ from attrs import define, evolve
 
 from dledger_py.access.permissions import CREATE_GROUP, GET, SUB, UPDATE_GROUP, on_group, on_topic
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
+from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.clients.offset_restarts import reset_commands_for_deleted_group
 from dledger_py.broker.consume import retry_topics as retry_topics
@@ -57,7 +58,7 @@ class GroupHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         put = self._put_command(decode_body(GroupConfig, context.frame.body), context)
-        return broker.proposer.propose_and_respond([put], context)
+        return propose_authorised(broker, [put], context)
 
     @handles(CreateGroups)
     def create_all(
@@ -81,9 +82,10 @@ class GroupHandler:
             with errors_prefixed_with("group", config.group_name):
                 puts.append(self._put_command(config, context))
         if body.check_only:
+            authorise(broker, puts, context)
             dry_run_groups(broker.state, puts, body.created_before or 0)
             return Response()
-        return broker.proposer.propose_and_respond(puts, context)
+        return propose_authorised(broker, puts, context)
 
     def _put_command(self, wire_config: GroupConfig, context: RequestContext) -> commands.PutGroup:
         """Validate and authorise a group's settings, and return the command that stores them.
@@ -149,7 +151,7 @@ class GroupHandler:
         now_ms, name, clean_offsets = broker.now_ms(), request.group_name, request.clean_offset
         deletion = commands.DeleteGroup(stamped_ms=now_ms, name=name, clean_offsets=clean_offsets)
         if not clean_offsets:
-            return broker.proposer.propose_and_respond([deletion], context)
+            return propose_authorised(broker, [deletion], context)
         online_group = broker.client_table.consumer_group(name)
         resets = (
             [*reset_commands_for_deleted_group(broker.state, online_group, now_ms)]
@@ -160,7 +162,7 @@ class GroupHandler:
             commands.DeleteTopic(stamped_ms=now_ms, name=topic)
             for topic in retry_topics.of_group(broker.state, name)
         )
-        response = broker.proposer.propose_and_respond([deletion, *retry_topic_deletions], context)
+        response = propose_authorised(broker, [deletion, *retry_topic_deletions], context)
         if resets:
             recreate_group(broker, name)
         # The state machine rejects these resets if automatic group creation is disabled.

@@ -7,6 +7,7 @@ from attrs import define, evolve
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.access.users import check_name
+from dledger_py.broker.admin.quota_changes import propose_authorised
 from dledger_py.broker.admin.whole_group import combine_responses
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter, UpgradeIncomplete
@@ -56,7 +57,7 @@ class QuotaHandler:
             command = self._group_command(request)
         else:
             command = self._user_command(request, context)
-        return broker.proposer.propose_and_respond([command], context)
+        return propose_authorised(broker, [command], context)
 
     @handles(GetQuotas)
     async def get_quotas(self, request: GetQuotas, context: RequestContext) -> Response[None]:

@@ -9,6 +9,7 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.broker.admin.dry_run import dry_run_topics, errors_prefixed_with
+from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported, UpgradeIncomplete
@@ -79,7 +80,7 @@ class TopicHandler:
             order=request.order,
             attribute_changes=self._parse_attributes(request.attributes),
         )
-        return broker.proposer.propose_and_respond([command], context)
+        return propose_authorised(broker, [command], context)
 
     @handles(CreateTopics)
     def create_all(
@@ -103,9 +104,10 @@ class TopicHandler:
             with errors_prefixed_with("topic", config.topic_name):
                 puts.append(self._put_command(config))
         if body.check_only:
+            authorise(broker, puts, context)
             dry_run_topics(broker.state, puts, body.created_before or 0)
             return Response()
-        return broker.proposer.propose_and_respond(puts, context)
+        return propose_authorised(broker, puts, context)
 
     def _put_command(self, config: TopicConfig) -> commands.PutTopic:
         self._reject_system_topic(config.topic_name)
@@ -138,7 +140,7 @@ class TopicHandler:
             return Response()
         topics = (*retry_topics.of_topic(broker.state, request.topic), request.topic)
         deletions = [commands.DeleteTopic(stamped_ms=broker.now_ms(), name=name) for name in topics]
-        return broker.proposer.propose_and_respond(deletions, context)
+        return propose_authorised(broker, deletions, context)
 
     @handles(GetTopic)
     def get(self, request: GetTopic, context: RequestContext) -> Response[None]:
