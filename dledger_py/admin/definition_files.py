@@ -58,7 +58,7 @@ class DefinitionsError(ValueError):
 
 @frozen(kw_only=True)
 class DefinitionKind:
-    """A kind of definition, which is either a topic or a consumer group."""
+    """A kind of definition, which is a topic, a consumer group or a user's quotas."""
 
     noun: str
     table_key: str
@@ -79,17 +79,30 @@ GROUP: Final = DefinitionKind(
     name_key="groupName",
     example=plain(GroupConfig(group_name="")) | {"groupRetryPolicy": _RETRY_POLICY},
 )
+USER: Final = DefinitionKind(
+    noun="user",
+    table_key="userQuotaTable",
+    name_key="username",
+    example={
+        "username": "",
+        "sendMessagesPerSecond": 0,
+        "sendBytesPerSecond": 0,
+        "receiveMessagesPerSecond": 0,
+        "receiveBytesPerSecond": 0,
+    },
+)
 
 
 @frozen(kw_only=True)
 class Definitions:
-    """Topics and consumer groups, keyed by name.
+    """Topics, consumer groups and users' quotas, keyed by name.
 
     Definitions that were read from a file contain only the settings that appear in the file.
     """
 
     topics: Mapping[str, Settings]
     groups: Mapping[str, Settings]
+    users: Mapping[str, Settings] = field(factory=dict)
     notes: tuple[str, ...] = ()
     """Notes about the parts of the file that are not imported."""
 
@@ -99,6 +112,8 @@ class Definitions:
             TOPIC.table_key: dict(sorted(self.topics.items())),
             GROUP.table_key: dict(sorted(self.groups.items())),
         }
+        if self.users:  # Earlier releases reject the key.
+            tables[USER.table_key] = dict(sorted(self.users.items()))
         return json.dumps(tables, indent=2, ensure_ascii=False) + "\n"
 
 
@@ -126,7 +141,7 @@ class _Reader:
     _notes: dict[str, str] = field(factory=dict)
 
     def read(self, document: JsonObject) -> Definitions:
-        kinds = {kind.table_key: kind for kind in (TOPIC, GROUP)}
+        kinds = {kind.table_key: kind for kind in (TOPIC, GROUP, USER)}
         tables = {
             key: self._table(kinds[key], document[key], document.lines[key])
             for key in self._known_keys(document, kinds, "the file")
@@ -144,6 +159,7 @@ class _Reader:
         return Definitions(
             topics=tables.get(TOPIC.table_key, {}),
             groups=tables.get(GROUP.table_key, {}),
+            users=tables.get(USER.table_key, {}),
             notes=tuple(self._notes.values()),
         )
 

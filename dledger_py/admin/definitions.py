@@ -1,9 +1,9 @@
-"""Exports and imports the topics and consumer groups of a cluster.
+"""Exports and imports the topics, consumer groups and users' quotas of a cluster.
 
 The file format is the JSON that `mqadmin exportMetadata` writes, so definitions can be moved
 between RocketMQ and this broker. System topics, system consumer groups and retry topics are
 omitted, because each broker creates them. So are dead-letter topics, unless they have attributes
-such as a retention rule.
+such as a retention rule. Users' quotas are in an additional table.
 
 An import has three steps. First, `plan` compares the file with each broker group. Then `check` asks
 every broker group to validate its changes. Finally, `apply` makes the changes.
@@ -15,12 +15,14 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from attrs import frozen
+from attrs import field, frozen
 
+from dledger_py.admin import quota_definitions
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.definition_files import (
     GROUP,
     TOPIC,
+    USER,
     DefinitionKind,
     Definitions,
     DefinitionsError,
@@ -75,7 +77,7 @@ BATCH_SIZE: Final = 100
 
 @frozen(kw_only=True)
 class Change:
-    """A topic or consumer group that an import creates or updates in one broker group."""
+    """A topic, consumer group or user's quotas that an import changes in one broker group."""
 
     kind: DefinitionKind
     name: str
@@ -90,7 +92,7 @@ class Change:
             yield from ((key, old[key], None) for key in old if key not in new)
 
     def rules(self) -> tuple[RetentionRule | None, RetentionRule | None]:
-        """Return the old and the new retention rule. A consumer group has neither."""
+        """Return the old and the new retention rule. Only a topic can have them."""
         if self.kind is not TOPIC:
             return None, None
         return parse_rule((self.old or {}).get("attributes", {})), parse_rule(
@@ -111,6 +113,8 @@ class Plan:
     """The changes for each broker group, keyed by the address of one member."""
     left_out: tuple[str, ...]
     """The topics and consumer groups that are skipped because the brokers manage them."""
+    missing_users: tuple[str, ...] = ()
+    """The users whose quotas are skipped in a broker group, because they do not exist there."""
 
 
 @frozen(kw_only=True)
@@ -120,6 +124,8 @@ class _Tables:
     topics: Mapping[str, Settings]
     groups: Mapping[str, Settings]
     system_topics: frozenset[str]
+    users: Mapping[str, Settings] = field(factory=dict)
+    """The users that have a quota."""
 
     def table_for(self, kind: DefinitionKind) -> Mapping[str, Settings]:
         return self.topics if kind is TOPIC else self.groups
@@ -135,14 +141,16 @@ class _Tables:
 async def read_cluster(
     admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
 ) -> Definitions:
-    """Return the topics and consumer groups that users have created in a cluster.
+    """Return the topics and consumer groups that users have created, and the users' quotas.
 
     If a topic has different queue counts in different broker groups, the largest count is used.
     If it has different retention rules, a rule that keeps more is preferred to the others.
     """
     topics: dict[str, Settings] = {}
     groups: dict[str, Settings] = {}
+    users: dict[str, Settings] = {}
     for tables in (await _read_tables(admin, cluster, progress)).values():
+        users |= tables.users
         groups |= {
             group_name: group
             for group_name, group in tables.groups.items()
@@ -157,7 +165,7 @@ async def read_cluster(
                 old, new = parse_rule(previous["attributes"]), parse_rule(topic["attributes"])
                 keeps_less = old is not None and may_keep_less(old, new)
                 topics[name] = {**(previous if keeps_less else topic), **queues}
-    return Definitions(topics=topics, groups=groups)
+    return Definitions(topics=topics, groups=groups, users=users)
 
 
 async def plan(
@@ -194,7 +202,18 @@ async def plan(
                 new = _merge_settings(kind, old or fallback_settings, file_settings)
                 if new != old:
                     changes[address].append(Change(kind=kind, name=name, old=old, new=new))
-    return Plan(changes=changes, left_out=tuple(left_out))
+    missing_users = set()
+    for address, tables in tables_by_address.items() if definitions.users else ():
+        users = {**await quota_definitions.read_users(admin, address), **tables.users}
+        for name, file_settings in sorted(definitions.users.items()):
+            quota_definitions.check_rates(file_settings)
+            if (old := users.get(name)) is None:
+                missing_users.add(name)
+            elif (new := {**old, **file_settings}) != old:
+                changes[address].append(Change(kind=USER, name=name, old=old, new=new))
+    return Plan(
+        changes=changes, left_out=tuple(left_out), missing_users=tuple(sorted(missing_users))
+    )
 
 
 async def check(admin: Admin, import_plan: Plan) -> None:
@@ -221,6 +240,12 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
     progress.begin("importing", sum(map(len, import_plan.changes.values())), "definitions")
     try:
         for address, changes in import_plan.changes.items():
+            # `check` cannot validate these, so a missing permission must be found first.
+            for change in changes:
+                if change.kind is USER and change.old:
+                    for request in quota_definitions.quota_requests(change.old, change.new):
+                        await admin.ask(address, request)
+                    progress.advance(1)
             # Rules are shortened last, so that retries never depend on a rule that is yet to come.
             ordered = sorted(changes, key=lambda item: item.may_delete and bool(item.rules()[0]))
             for batch in _batches(ordered, TOPIC):
@@ -296,6 +321,7 @@ async def _read_tables(
             topics=plain(topics.topic_config_table),
             groups=plain(groups.subscription_group_table),
             system_topics=SYSTEM_TOPICS.union(system_topics.topic_list),
+            users=await quota_definitions.read_user_quotas(admin, address),
         )
 
     return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
@@ -351,7 +377,7 @@ def _deep_merge(old: Settings, updates: Settings) -> Settings:
 
 def _flatten(settings: Settings) -> dict[str, Any]:
     flat = dict(settings)
-    flat.update(flat.pop("attributes"))
+    flat.update(flat.pop("attributes", {}))
     return flat
 
 

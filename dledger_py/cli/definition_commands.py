@@ -40,7 +40,7 @@ _cluster = click.option(
     "file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), required=False
 )
 def export_definitions(name_servers: str, cluster: str | None, file: Path | None) -> None:
-    """Export topics and consumer groups to FILE.
+    """Export topics, consumer groups and quotas to FILE.
 
     The export contains settings only, not messages or offsets. If FILE is omitted or is -, the
     export is written to standard output. `dledger import` accepts both the exported file and the
@@ -77,7 +77,7 @@ def export_definitions(name_servers: str, cluster: str | None, file: Path | None
 def import_definitions(
     name_servers: str, cluster: str | None, dry_run: bool, force: bool, file: Path
 ) -> None:
-    """Create or update topics and consumer groups from FILE.
+    """Create or update topics, groups and quotas from FILE.
 
     Topics, consumer groups and settings that are not in FILE are left unchanged. If any part of
     FILE is rejected, nothing is changed. If FILE is -, standard input is read.
@@ -116,7 +116,7 @@ def import_definitions(
 
 
 def _show(plan: "Plan", heading: str) -> None:
-    """Print a row for each topic and consumer group.
+    """Print a row for each topic, consumer group and user.
 
     If the changes differ between broker groups, a separate row is printed for each variant.
     """
@@ -156,6 +156,11 @@ def _show(plan: "Plan", heading: str) -> None:
             f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
             f"messages in these topics: {_format_names([*unread_topics])}. Set both to the same "
             "value; the default is 16"
+        )
+    if plan.missing_users:
+        hint(
+            "the quotas of these users were skipped because the users do not exist: "
+            f"{_format_names(plan.missing_users)}. Create them, and import the file again"
         )
     if plan.left_out:
         hint(

@@ -10,10 +10,19 @@ import trio
 from click.testing import CliRunner
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import Admin, UnknownName, groups
+from dledger_py.admin import Admin, UnknownName, definitions, groups
+from dledger_py.admin.definition_files import DefinitionsError, from_text
 from dledger_py.cli.commands import admin as admin_command
-from dledger_py.client import QuotaExceeded, ResponseError, connect
+from dledger_py.cli.definition_commands import import_definitions
+from dledger_py.client import AccessDenied, QuotaExceeded, ResponseError, connect
+from dledger_py.client.credentials import Credentials
 from dledger_py.embedded import Options, open_cluster
+from dledger_py.proxy.proto import definition_pb2 as pb
+from dledger_py.remoting.commands.quotas import SetQuota
+from tests.broker.running_brokers import dial
+from tests.broker.store.key_requests import query
+from tests.proxy.consumers import forward, handles, receive
+from tests.proxy.harness import message, open_site
 
 BODY = bytes(1000)
 PATIENCE_S = 60
@@ -88,3 +97,69 @@ async def test_the_quota_of_a_user_survives_a_leader_change(tmp_path):
             assert "user 'shop' may send" in str(await exceed_quota(mq, 3))
         (status,) = await admin.quotas()
         assert ("shop", 1, True) == (status.name, status.bytes_per_second, status.is_throttled)
+
+
+async def test_an_import_restores_the_quotas_of_users_and_needs_the_permission(tmp_path):
+    ClusterKeys.create(key_file := tmp_path / "key")
+    settings = {"access.mode": "enforcing", "access.key_file": str(key_file)}
+    async with open_cluster(Options(settings=settings)) as cluster:
+        admin = Admin.with_cluster_key(cluster.address, key_file, timeout_s=PATIENCE_S)
+        await admin.update_topic("Orders", read_queues=1, write_queues=1)
+        assert "userQuotaTable" not in (await definitions.read_cluster(admin)).as_text()
+        for name in ("shop", "gone"):
+            await admin.create_user(name, "open sesame")
+            await admin.set_quota("user", name, "send", messages_per_second=5, bytes_per_second=7)
+        await admin.allow("shop", ["Topic:*", "Group:*"], ["List", "Create"])
+        await admin.allow("shop", ["Cluster:*"], ["Get"])
+        exported = from_text((await definitions.read_cluster(admin)).as_text())
+        await admin.delete_user("gone")
+        await admin.set_quota("user", "shop", "send")
+        await admin.set_quota("user", "shop", "receive", bytes_per_second=9)
+
+        team = Admin(cluster.address, PATIENCE_S, access_key="shop", secret_key="open sesame")
+        with pytest.raises(AccessDenied):
+            await definitions.apply(team, await definitions.plan(team, exported))
+        plan = await definitions.plan(admin, exported)
+        await definitions.apply(admin, plan)
+        assert ("gone",) == plan.missing_users
+        assert [("shop", "send", 5, 7)] == [
+            (row.name, row.direction, row.messages_per_second, row.bytes_per_second)
+            for row in await admin.quotas()
+        ]
+        text = '{"userQuotaTable": {"shop": {"sendBytesPerSecond": -1}}}'
+        with pytest.raises(DefinitionsError, match="sendBytesPerSecond is -1"):
+            await definitions.plan(admin, from_text(text))
+
+
+async def test_a_query_by_key_counts_against_the_receive_quota_of_its_user(tmp_path):
+    async with open_site(tmp_path, secured=True) as site:
+        await site.create_topic()
+        await site.add_user("shop", "Allow Pub,Sub Topic:orders")
+        await site.client(user="shop").send(message(keys=["k"]))
+        await site.ask(SetQuota(kind="user", name="shop", direction="receive", bytes_per_second=1))
+        leader = await site.group.wait_leader()
+        async with dial(leader, credentials=Credentials("shop", "secret of shop")) as connection:
+            assert await query(connection, "orders", "k")
+            with pytest.raises(ResponseError, match="user 'shop' may receive"):
+                await query(connection, "orders", "k")
+
+
+async def test_a_grpc_consumer_can_dead_letter_a_message_but_not_fill_the_log(tmp_path):
+    async with open_site(tmp_path, secured=True) as site:
+        await site.create_topic()
+        await site.add_user("shop", "Allow Pub,Sub Topic:orders", "Allow Sub Group:shop")
+        await site.ask(SetQuota(kind="user", name="shop", direction="send", bytes_per_second=1000))
+        client = site.client(user="shop")
+        await client.send(message(properties={"note": "n" * 15_000}))
+        assert pb.TOO_MANY_REQUESTS == (await client.send(message())).status.code
+        (handle,) = handles(await receive(client))
+        assert [pb.OK, pb.TOO_MANY_REQUESTS] == [(await forward(client, handle)).code for _ in "12"]
+
+
+async def test_an_import_names_the_users_that_a_cluster_lacks():
+    async with open_cluster() as cluster:
+        text = '{"userQuotaTable": {"shop": {"sendBytesPerSecond": 1}}}'
+        invoke = partial(CliRunner().invoke, import_definitions, ["-", "-n", cluster.address], text)
+        result = await trio.to_thread.run_sync(invoke)
+    assert 0 == result.exit_code
+    assert "the users do not exist: shop" in " ".join(result.output.split())
