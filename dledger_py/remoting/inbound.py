@@ -21,6 +21,7 @@ from attrs import define, frozen
 
 from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, REQUEST_BYTES
+from dledger_py.remoting.rests import Rests
 from dledger_py.remoting.wire.frame import JSON, Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host, unpack_host
 from dledger_py.remoting.wire.proxy_header import Endpoints
@@ -161,6 +162,7 @@ class InboundConnection:
         "paused",
         "queued",
         "remote",
+        "rests",
         "serialization",
         "slot",
         "socket",
@@ -194,6 +196,7 @@ class InboundConnection:
         self.backlog: deque[Frame] = deque()
         self.backlog_bytes = 0
         self.paused = False
+        self.rests = Rests()
         # The state that `fair_queue` keeps for this connection.
         self.queued = False
         self.tag_ns = 0
@@ -242,6 +245,9 @@ class InboundConnection:
         self.out_bytes += len(responses)
         if not self.dirty:
             self._server.mark_dirty(self, wake=False)
+
+    def mark_throttled(self, requests: int) -> None:
+        self.rests.mark_throttled(requests)
 
     def request(
         self,
@@ -323,6 +329,7 @@ class InboundConnection:
             self.outstanding_requests * 2 <= quota.outstanding_requests
             and self.outstanding_bytes * 2 <= quota.outstanding_bytes
             and self.out_bytes * 2 <= quota.out_bytes
+            and not self.rests.is_resting
         )
 
     def held_bytes(self) -> int:

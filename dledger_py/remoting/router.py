@@ -147,6 +147,9 @@ class ResponseWriter(Connection, Protocol):
         next flush, which the caller must arrange.
         """
 
+    def mark_throttled(self, requests: int) -> None:
+        """Report requests that are delayed or rejected, and therefore need no prompt reading."""
+
 
 class RequestContext:
     """The connection and the raw frame of one request."""

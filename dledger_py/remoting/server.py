@@ -47,6 +47,7 @@ from dledger_py.remoting.inbound import (
 )
 from dledger_py.remoting.listeners import AddressUnavailable
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, MemoryBudget, Overloaded
+from dledger_py.remoting.rests import rest
 from dledger_py.remoting.router import Refused, Routes, refusal, respond
 from dledger_py.remoting.wire.frame import JSON, Frame, FrameError
 from dledger_py.remoting.wire.schema import Malformed
@@ -404,10 +405,14 @@ class Server(ConnectionTable):
             return
         connection.last_active_tick = self._tick
         self._received_bytes += size
+        requests_before = self._requests
         if connection.uses_bulk:
             self._serve_in_parts(connection, self._buffer[:size], is_over)
         else:
             self._frame_and_dispatch(connection, self._buffer[:size], is_over)
+        if connection.rests.is_due(self._requests - requests_before, size, self._clock):
+            assert self._nursery is not None
+            self._nursery.start_soon(rest, self, connection)
 
     def _serve_in_parts(
         self, connection: InboundConnection, received: memoryview, is_over: Callable[[], bool]

@@ -74,6 +74,7 @@ class Connection:
     credentials: Credentials | None = None
     authenticated: bool = False
     completed: int = 0
+    throttled: int = 0
     completed_bytes: int = 0
     _on_close: list[Callable[[], None]] = field(factory=list)
 
@@ -102,6 +103,9 @@ class Connection:
         if on_reply is not None:
             self.awaited[len(self.told)] = on_reply
         return len(self.told)
+
+    def mark_throttled(self, requests: int) -> None:
+        self.throttled += requests
 
     def watch_peer(self) -> None:
         self.attributes["watched"] = True
