@@ -19,6 +19,7 @@ from typing import Any, Final, NamedTuple
 import structlog
 from attrs import define, field
 
+from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.actors import FailStop
 from dledger_py.broker.quotas.budgets import Budget, Budgets, longest_wait
 from dledger_py.broker.quotas.returns import Returns
@@ -121,6 +122,7 @@ class SendThrottle:
             budgets = self._budgets.for_user(user, "send")  # A retry topic has no quota.
         wait_ms, slowest = longest_wait(budgets)
         if slowest is not None and must_reject(wait_ms, context.connection):
+            _mark_throttled(context)
             return self._reject_one(slowest, context)
         messages = _count_batch(body) if request.batch else 1
         size_bytes = charged_bytes(request.topic, request.properties, body, messages)
@@ -132,6 +134,7 @@ class SendThrottle:
             self._budgets.count_throttled(slowest, "delayed")
         elif (request.topic, user) not in self.held:
             return _store(send)
+        _mark_throttled(context)
         self.held.setdefault((request.topic, user), deque()).append(send)
         _delayed(context.connection).add(1, context.frame.size)
         return context.deferred()  # `store` creates the one that is completed.
@@ -189,6 +192,12 @@ def charged_bytes(topic: str, properties: str, body: bytes, messages: int) -> in
 def must_reject(wait_ms: int, connection: Connection) -> bool:
     """Check whether a send that has to wait this long for its quota is rejected instead."""
     return wait_ms > QUOTA_WAIT_MS or _is_full(connection)
+
+
+def _mark_throttled(context: RequestContext) -> None:
+    """Let the server read the connection less often, unless it belongs to a proxy or a follower."""
+    if BORN_HOST not in context.frame.fields:
+        context.connection.mark_throttled(1)
 
 
 def _store(send: _HeldSend) -> SendResult:

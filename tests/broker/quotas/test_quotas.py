@@ -140,6 +140,7 @@ def test_the_fast_path_leaves_only_the_sends_that_must_wait(broker, kind, name):
     assert 1 + 10 == stored(broker)
     advance(broker, 500)
     assert 30 == sum(is_throttled(answer.code, answer.remark) for answer in shop.answers)
+    assert 40 == shop.throttled
 
 
 @pytest.mark.parametrize("compiled", [True, False], ids=["compiled", "python"])
@@ -186,6 +187,7 @@ def test_a_forwarded_send_is_charged_to_its_user_by_the_leader_alone(broker):
         broker.routes.respond(broker.client, frame)
     broker.end_iteration()
     assert (3, 2) == (len(broker.leadership.relayed), stored(broker))
+    assert 0 == broker.client.throttled, "other clients share the follower's connection"
 
 
 def test_held_sends_are_forwarded_when_leadership_moves(broker):
