@@ -222,7 +222,7 @@ bench-worker: $(READY)  ## Compare the worker with a plain consumer loop, Celery
 	$(INSTALL) '.[bench-worker]' --quiet
 	$(BIN)/python -m bench.worker $(SYSTEMS) $(if $(SCALE),--scale $(SCALE))
 
-bench-quotas: $(READY)  ## Measure how a producer at ten times its quota affects a neighbour's latency (about a minute)
+bench-quotas: $(READY)  ## Measure how producers, consumers and replays with a quota affect a neighbour's latency (under three minutes)
 	$(BIN)/python -m bench.quotas
 
 bench-bad-jobs: $(READY)  ## Measure how long healthy messages wait behind a hot key and behind retries (about ten minutes)
