@@ -79,7 +79,7 @@ def test_policies_determine_which_commands_are_allowed(access, dledger):
     assert tomllib.loads(Path("shop").read_text())["secret_key"] == "hunter2"
     send = ("send", "sales", "x", "--credentials-file", "shop")
     access("allow shop topic:s* --actions sub")
-    assert "replaced: shop may Sub" in access("allow shop Topic:s* --actions Pub,Get").err
+    assert "replaced: shop may Sub" in access("allow shop Topic:s* --actions Pub,Create").err
     access("allow shop * --actions All --source-ips=", 2)
     access("deny shop Topic:sales --actions All")
     assert "access denied" in dledger(*send).err
