@@ -61,7 +61,7 @@ def state() -> ReplicatedState:
     machine.feature_level.number = TIMER_LANES
     machine.deletions.put("re-created", Deletion(1000, {}))
     machine.deletions.put("deleted later", Deletion(1001, {}))
-    machine.moves.recall("orders", "RECALLED", NOW_MS)
+    machine.moves.recall("orders", "RECALLED", NOW_MS, machine.feature_level)
     return machine
 
 
