@@ -7,8 +7,7 @@ admits an owner only while that owner uses less than what is left of the reserve
 Invariants:
 
 * An owner that is alone can use the whole limit, and nothing of the reserve.
-* Whoever has filled the table is refused first. If *n* owners take all they can, each of them and
-  a newcomer can have about 1/(*n* + 1) of the table, or half of the remaining reserve.
+* Whoever has filled the table is refused first. A newcomer can have half of the remaining reserve.
 * A table never exceeds its `capacity`.
 
 The module is pure, so that replicated tables can use it.
@@ -19,7 +18,7 @@ See also: docs/decisions/fair-shares.md, and the list of limits in docs/operatio
 switches" (1998).
 """
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable
 from typing import Final, Generic, Protocol, TypeVar
 
 from attrs import define, field
@@ -54,6 +53,7 @@ class Usage(Generic[OwnerT]):
     total: int = 0
     by_owner: dict[OwnerT, int] = field(factory=dict)
     """The owners that use something."""
+    _teams: "tuple[Callable[[OwnerT], str], Usage[str]] | None" = field(default=None, eq=False)
 
     def add(self, owner: OwnerT, amount: int = 1) -> None:
         """Record that an owner uses more, or less if `amount` is negative."""
@@ -62,6 +62,17 @@ class Usage(Generic[OwnerT]):
             self.by_owner[owner] = used
         else:
             self.by_owner.pop(owner, None)
+        if self._teams is not None:
+            team_of, by_team = self._teams
+            by_team.add(team_of(owner), amount)
+
+    def of_team(self, team: str, team_of: Callable[[OwnerT], str]) -> int:
+        """Return how much a team's owners use. The sums are built on first use, and maintained."""
+        if self._teams is None or self._teams[0] != team_of:
+            self._teams = team_of, Usage()
+            for owner, used in self.by_owner.items():
+                self._teams[1].add(team_of(owner), used)
+        return self._teams[1].of(team)
 
     def of(self, owner: OwnerT) -> int:
         """Return how much an owner uses."""

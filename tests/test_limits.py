@@ -1,6 +1,7 @@
 """The rule that shares a table between owners, and the reports of reached limits."""
 
 import random
+from operator import itemgetter
 
 import pytest
 
@@ -59,3 +60,13 @@ def test_an_event_is_repeated_only_after_an_interval():
         counts.append(len(events.due(now_s)))
     assert counts == [1, 0, 1]
     assert events.due(10 * REPEAT_INTERVAL_S) == []
+
+
+def test_the_sums_per_team_follow_the_owners_and_the_teams():
+    usage, first_letter, last_letter = Usage(), itemgetter(0), itemgetter(-1)
+    usage.add("a1", 5)
+    assert usage.of_team("a", first_letter) == 5
+    usage.add("a2", 4)
+    usage.add("b2", 2)
+    usage.add("a1", -5)
+    assert (usage.of_team("a", first_letter), usage.of_team("2", last_letter)) == (4, 6)

@@ -42,8 +42,7 @@ class RecallHandler:
         handle = decode_handle(request.recall_handle)
         self._validate(handle, request.topic)
         broker.quotas.charge_write(context, len(request.recall_handle))
-        table = broker.state.moves.recall_hashes_by_minute
-        if not self._shares.take(table, handle.topic, handle.deliver_ms, broker.now_ms()):
+        if not self._shares.take(broker.state, handle.topic, handle.deliver_ms, broker.now_ms()):
             broker.limits.record("recalls", f"topic {handle.topic}")
             raise IllegalOperation(
                 f"too many recalls: topic {handle.topic!r} has used up its share of the table"

@@ -9,7 +9,8 @@ from collections import Counter
 from attrs import define, field
 
 from dledger_py.broker.state import recalls
-from dledger_py.limits import Usage, has_room
+from dledger_py.broker.state.tables import Tables
+from dledger_py.limits import Usage
 
 
 @define(eq=False)
@@ -21,18 +22,19 @@ class RecallShares:
     _minutes: Usage[str] = field(factory=Usage, init=False)
     _cutoff: int = field(default=0, init=False)
 
-    def take(self, table: recalls.Recalls, topic: str, deliver_ms: int, now_ms: int) -> bool:
+    def take(self, state: Tables, topic: str, deliver_ms: int, now_ms: int) -> bool:
         """Count a recall, or return False if the topic has used up its share."""
         self._expire((now_ms - recalls.RETENTION_MS) // recalls.MINUTE_MS)
+        table = state.moves.recall_hashes_by_minute
         minute = deliver_ms // recalls.MINUTE_MS
         new_minutes = int(not table.has_minute(minute))
         minutes_fit = not new_minutes or table.minute_count < recalls.MINUTES_MAX
         if minutes_fit and table.count < recalls.RECALLS_MAX:
             return True
-        if not has_room(recalls.RECALLS_MAX, total=table.count, used=self._recalls.of(topic)):
+        if not state.topic_has_room(recalls.RECALLS_MAX, table.count, topic, self._recalls):
             return False
-        if not minutes_fit and not has_room(
-            recalls.MINUTES_MAX, total=table.minute_count, used=self._minutes.of(topic)
+        if not minutes_fit and not state.topic_has_room(
+            recalls.MINUTES_MAX, table.minute_count, topic, self._minutes
         ):
             return False
         counts = self._by_minute.setdefault(minute, Counter())

@@ -90,7 +90,7 @@ class PopSelection:
         broker = self.broker
         queue = broker.state.pops.get(query.group_queue)
         group = query.group_queue[0]
-        if not broker.state.pops.has_room(group, broker.state.feature_level):
+        if not broker.state.pops.has_room(group, broker.state):
             broker.limits.record("pops_in_flight", f"group {group}")
             raise InFlightLimitReached
         if queue is not None and queue.in_flight >= pops.IN_FLIGHT_MAX:

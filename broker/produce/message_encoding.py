@@ -308,7 +308,7 @@ class MessageEncoder:
         """
         is_half = half_records.is_half(properties, is_retry=is_retry)
         if is_half:
-            self.broker.half_messages.admit(topic.name)
+            self.broker.half_messages.admit(self.broker.state, topic.name)
         elif sys_flag & records.TRANSACTION_MASK and not is_retry:
             raise IllegalMessage(
                 "sysFlag marks the message as transactional, but property "

@@ -100,14 +100,6 @@ class FeatureLevel:
         """Check whether the rules of this level apply."""
         return self.number >= level
 
-    def has_room(self, limit: int, *, total: int, used: int, amount: int = 1) -> bool:
-        """Check whether an owner that holds `used` of a table's `total` rows may add `amount`."""
-        if total + amount <= limit:
-            return True
-        return self.has(FAIR_SHARES) and limits.has_room(
-            limit, total=total, used=used, amount=amount
-        )
-
     def capacity(self, limit: int) -> int:
         """Return the size that a table with this limit never exceeds."""
         return limits.capacity(limit) if self.has(FAIR_SHARES) else limit

@@ -16,7 +16,8 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.feature_level import FeatureLevel
+from dledger_py.broker.state.teams import Shares
+from dledger_py.limits import Usage
 
 Queue = tuple[str, int]
 """(topic, queue id)."""
@@ -45,18 +46,18 @@ class Locks:
     _groups: dict[str, dict[Queue, QueueLock]] = field(factory=dict)
     _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
     """The (group, topic, queue id) of each lock."""
+    _usage: Usage[str] = field(factory=Usage)
 
     def consumes_in_order(self, group: str, now_ms: int) -> bool:
         """Check whether any consumer in the group currently owns a queue."""
         return any(_is_valid(lock, now_ms) for lock in self._groups.get(group, {}).values())
 
-    def has_room(self, group: str, level: FeatureLevel) -> bool:
+    def has_room(self, group: str, shares: Shares) -> bool:
         """Check whether the group may lock another queue."""
-        used = len(self._groups.get(group, ()))
-        return level.has_room(LOCKS_MAX, total=len(self._keys), used=used)
+        return shares.has_room(LOCKS_MAX, self._usage, group)
 
     def acquire(
-        self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int, level: FeatureLevel
+        self, group: str, owner: str, queues: Iterable[Queue], stamped_ms: int, shares: Shares
     ) -> tuple[Queue, ...]:
         """Lock the queues that have no other owner, and return the queues that were locked."""
         self._sweep(group, stamped_ms)
@@ -65,10 +66,11 @@ class Locks:
         for queue in dict.fromkeys(queues):
             lock = locks.get(queue)
             if lock is None:
-                if not self.has_room(group, level):
+                if not self.has_room(group, shares):
                     continue
                 locks[queue] = QueueLock(owner, stamped_ms)
                 self._keys[group, *queue] = None
+                self._usage.add(group)
             elif lock.owner == owner:
                 lock.renewed_ms = stamped_ms
             else:
@@ -109,6 +111,7 @@ class Locks:
         """Restore one lock from a snapshot."""
         self._groups.setdefault(group, {})[queue] = lock
         self._keys[group, *queue] = None
+        self._usage.add(group)
 
     def _sweep(self, group: str, stamped_ms: int) -> None:
         """Release the expired locks of this group, or of all groups if the table is full."""
@@ -129,6 +132,7 @@ class Locks:
             return
         for queue in queues:
             del locks[queue], self._keys[group, *queue]
+            self._usage.add(group, -1)
         self._forget_if_empty(group)
 
     def _forget_if_empty(self, group: str) -> None:

@@ -52,9 +52,10 @@ from dledger_py.broker.state.claims import (
     count_offsets,
     runs_to_offsets,
 )
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, FeatureLevel
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.replies import Reason
+from dledger_py.broker.state.teams import Shares
 from dledger_py.limits import Usage
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
@@ -304,12 +305,10 @@ class Pops:
         """The total number of rows."""
         return self.rows.total
 
-    def has_room(self, group: str, level: FeatureLevel) -> bool:
+    def has_room(self, group: str, shares: Shares) -> bool:
         """Check whether the group's share of `CHECKPOINTS_MAX` allows another row."""
         rows = self.rows
-        return rows.total < CHECKPOINTS_MAX or level.has_room(
-            CHECKPOINTS_MAX, total=rows.total, used=rows.of(group)
-        )
+        return rows.total < CHECKPOINTS_MAX or shares.has_room(CHECKPOINTS_MAX, rows, group)
 
     def get(self, group_queue: GroupQueue) -> PopQueue | None:
         """Return the state of a queue, or None if the group has no messages in flight from it."""
@@ -331,7 +330,7 @@ class Pops:
         self,
         group_queue: GroupQueue,
         claim: Claim,
-        level: FeatureLevel,
+        shares: Shares,
         *,
         stamped_ms: int,
         invisible_ms: int,
@@ -339,7 +338,7 @@ class Pops:
         """Put a validated claim's messages in flight, or return the reason for declining it."""
         queue = self._queues.get(group_queue)
         count = count_offsets(claim.runs)
-        if count and not self.has_room(group_queue[0], level):
+        if count and not self.has_room(group_queue[0], shares):
             return Reason.TABLE_FULL
         if queue is not None:
             if queue.in_flight + count > IN_FLIGHT_MAX:
@@ -360,7 +359,7 @@ class Pops:
         self,
         group_queue: GroupQueue,
         claim: Claim,
-        level: FeatureLevel,
+        shares: Shares,
         *,
         stamped_ms: int,
         invisible_ms: int,
@@ -377,14 +376,17 @@ class Pops:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
         if not offsets:
             return ()
-        if not self.has_room(group_queue[0], level):
+        if not self.has_room(group_queue[0], shares):
             return Reason.TABLE_FULL
         if queue is None:
             queue = self._queues[group_queue] = PopQueue(claim.next_offset)
             self.rows.add(group_queue[0], 1)
         messages = queue.order.held
         if queue.order.is_active:
-            is_retry, exact_attempts = queue.order.is_retry(attempt_id), level.has(EXACT_ATTEMPTS)
+            is_retry, exact_attempts = (
+                queue.order.is_retry(attempt_id),
+                shares.feature_level.has(EXACT_ATTEMPTS),
+            )
             if not is_retry and not self._may_take_over(queue, offsets, stamped_ms):
                 return Reason.OUTDATED
             if not messages.keys() >= set(offsets):
@@ -411,7 +413,7 @@ class Pops:
         self,
         group_queue: GroupQueue,
         claim: KeyedClaim,
-        level: FeatureLevel,
+        shares: Shares,
         *,
         stamped_ms: int,
         invisible_ms: int,
@@ -437,7 +439,7 @@ class Pops:
             return Reason.TABLE_FULL
         was_active = order.is_active
         if (added or passed) and not was_active:
-            if not self.has_room(group_queue[0], level):
+            if not self.has_room(group_queue[0], shares):
                 return Reason.TABLE_FULL
             self._queues[group_queue] = queue
         if refills:
@@ -484,7 +486,7 @@ class Pops:
         *,
         stamped_ms: int,
         invisible_ms: int,
-        level: FeatureLevel,
+        shares: Shares,
         reason: Change = Change.UNSPECIFIED,
     ) -> Reason | int:
         """Give an in-flight message a new invisible time, measured from `stamped_ms`.
@@ -505,7 +507,7 @@ class Pops:
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
             return Reason.NOT_PENDING
         needs_split = checkpoint.pending.bit_count() > 1
-        if needs_split and not self.has_room(group_queue[0], level):
+        if needs_split and not self.has_room(group_queue[0], shares):
             return Reason.TABLE_FULL
         queue.remove(handle, offset)
         pop_ms = max(stamped_ms, handle[1] + 1)  # A new leader's clock may be behind.

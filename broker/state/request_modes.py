@@ -12,7 +12,8 @@ from attrs import define, field, frozen
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.feature_level import FeatureLevel
+from dledger_py.broker.state.teams import Shares
+from dledger_py.limits import Usage
 
 PULL: Final = "PULL"
 POP: Final = "POP"
@@ -40,33 +41,31 @@ class RequestModes:
     """The request modes, keyed by topic and consumer group."""
 
     _modes: IndexedDict[tuple[str, str], RequestMode] = field(factory=IndexedDict)
+    _usage: Usage[str] = field(factory=Usage)
 
     def get(self, topic: str, group: str) -> RequestMode | None:
         """Return the mode that was set, or None."""
         return self._modes.get((topic, group))
 
-    def has_room(self, topic: str, group: str, level: FeatureLevel) -> bool:
+    def has_room(self, topic: str, group: str, shares: Shares) -> bool:
         """Check whether this mode can be set within the group's share of `MODES_MAX`."""
-        modes = self._modes
-        return (topic, group) in modes or level.has_room(
-            MODES_MAX, total=len(modes), used=modes.count_with(1, group)
-        )
+        return (topic, group) in self._modes or shares.has_room(MODES_MAX, self._usage, group)
 
     def put(self, topic: str, group: str, mode: RequestMode) -> bool:
         """Set the mode. Return False if it already had this value."""
         changed = self._modes.get((topic, group)) != mode
+        self._usage.add(group, (topic, group) not in self._modes)
         self._modes[topic, group] = mode
         return changed
 
     def drop_topic(self, topic: str) -> None:
         """Remove the modes of a deleted topic."""
-        for key in self._modes.keys_with(0, topic):
-            del self._modes[key]
+        for _topic, group in self._modes.remove_with(0, topic):
+            self._usage.add(group, -1)
 
     def drop_group(self, group: str) -> None:
         """Remove the modes of a deleted group."""
-        for key in self._modes.keys_with(1, group):
-            del self._modes[key]
+        self._usage.add(group, -len(self._modes.remove_with(1, group)))
 
     def state(self) -> Primitives:
         """Return sorted rows of (topic, group, mode, pop_share_queues)."""

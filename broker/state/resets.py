@@ -17,7 +17,8 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.feature_level import FeatureLevel
+from dledger_py.broker.state.teams import Shares
+from dledger_py.limits import Usage
 
 RESETS_MAX: Final = 100_000
 """The limit on pending resets, which the groups share. A limit is needed to bound memory use,
@@ -39,28 +40,28 @@ class Resets:
     _groups: dict[str, dict[Queue, Reset]] = field(factory=dict)
     _keys: IndexedDict[tuple[str, str, int], None] = field(factory=IndexedDict)
     """The (group, topic, queue id) of each reset."""
-    count: int = 0
-    """The number of pending resets. Readers can skip the table while this is 0."""
+    _usage: Usage[str] = field(factory=Usage)
+
+    @property
+    def count(self) -> int:
+        """The number of pending resets. Readers can skip the table while this is 0."""
+        return self._usage.total
 
     def get(self, group: str, topic: str, queue_id: int) -> Reset | None:
         """Return the pending reset for this group and queue, or None."""
         resets = self._groups.get(group)
         return resets.get((topic, queue_id)) if resets else None
 
-    def has_room(
-        self, group: str, topic: str, queue_ids: Iterable[int], level: FeatureLevel
-    ) -> bool:
+    def has_room(self, group: str, topic: str, queue_ids: Iterable[int], shares: Shares) -> bool:
         """Check whether these queues can be reset within the group's share of `RESETS_MAX`."""
         resets = self._groups.get(group, {})
         new_count = sum((topic, queue_id) not in resets for queue_id in set(queue_ids))
-        return not new_count or level.has_room(
-            RESETS_MAX, total=self.count, used=len(resets), amount=new_count
-        )
+        return not new_count or shares.has_room(RESETS_MAX, self._usage, group, new_count)
 
     def put(self, group: str, topic: str, queue_id: int, reset: Reset) -> None:
         """Add a reset, replacing any earlier reset of the same queue."""
         queues = self._groups.setdefault(group, {})
-        self.count += (topic, queue_id) not in queues
+        self._usage.add(group, (topic, queue_id) not in queues)
         queues[topic, queue_id] = reset
         self._keys[group, topic, queue_id] = None
 
@@ -93,6 +94,6 @@ class Resets:
         resets = self._groups.get(group, {})
         for queue in queues:
             del resets[queue], self._keys[group, *queue]
-            self.count -= 1
+            self._usage.add(group, -1)
         if not resets:
             self._groups.pop(group, None)

@@ -36,11 +36,12 @@ from dledger_py.broker.state.quotas import UserQuotas
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.subscribers import Subscribers
-from dledger_py.broker.state.teams import NO_TEAM, Teams
+from dledger_py.broker.state.teams import NO_TEAM, Prefixes, Teams
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.state.writers import Writers
 from dledger_py.ledger.machine import Applied
+from dledger_py.limits import Usage, has_room
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 
@@ -75,8 +76,23 @@ class Tables:
     log_losses: LogLosses = field(factory=LogLosses)
     writers: Writers = field(factory=Writers)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
-    topic_teams: Teams = field(factory=lambda: Teams("Topic"))
-    group_teams: Teams = field(factory=lambda: Teams("Group"))
+    topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
+    group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
+
+    def has_room(self, limit: int, usage: Usage[str], group: str, amount: int = 1) -> bool:
+        """Check whether a consumer group may add rows to the table that `usage` counts."""
+        return usage.total + amount <= limit or (
+            self.feature_level.has(FAIR_SHARES)
+            and usage.has_room(limit, group, amount)
+            and self.group_teams.may_grow(self.users, limit, usage.total, group, usage)
+        )
+
+    def topic_has_room(self, limit: int, total: int, topic: str, *usages: Usage[str]) -> bool:
+        """Check whether a topic may add a row to a table, in which `usages` count its rows."""
+        used = sum(usage.of(topic) for usage in usages)
+        return has_room(limit, total=total, used=used) and self.topic_teams.may_grow(
+            self.users, limit, total, topic, *usages
+        )
 
     def team_without_room(
         self, *, topics: Collection[str] = (), groups: Collection[str] = ()

@@ -33,11 +33,12 @@ from dledger_py.broker.state.commands.transactions import EndTransaction, Verdic
 from dledger_py.broker.state.feature_level import VERDICT_BATCHES, FeatureLevel
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.state.replies import Declined, Ended, MessageReply, Reply
+from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.broker.transaction.recent_entries import RecentEntries
 from dledger_py.ledger.machine import Committed
-from dledger_py.limits import ReachedLimits, Usage, has_room
+from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.router import Refused
 
 ENDED_MAX: Final = 10_000
@@ -84,7 +85,7 @@ class HalfMessages:
 
     # --- storing ---------------------------------------------------------------------------------
 
-    def admit(self, topic: str) -> None:
+    def admit(self, state: Tables, topic: str) -> None:
         """Make room for another half message of this topic.
 
         **Raises** `TooManyHalfMessages` if the topic has used up its share.
@@ -94,8 +95,7 @@ class HalfMessages:
             if in_reserve.total:
                 self._in_reserve = Usage()
             return
-        used = in_reserve.of(topic) + self.overdue.of(topic)
-        if not has_room(self.half_messages_max, total=total, used=used):
+        if not state.topic_has_room(self.half_messages_max, total, topic, in_reserve, self.overdue):
             self.limits.record("half_messages", f"topic {topic}")
             raise TooManyHalfMessages(topic, self.half_messages_max)
         in_reserve.add(topic)

@@ -106,7 +106,7 @@ class ResumeHandler:
                 f"the message at log position {position} is in topic '{record.topic}'; only "
                 f"expired half messages in {EXPIRED_TOPIC.name} can be resumed"
             )
-        self.broker.half_messages.admit(destination_of(record))
+        self.broker.half_messages.admit(self.broker.state, destination_of(record))
         tag = properties.get(props.TAGS)
         properties.pop(props.TRANSACTION_CHECK_TIMES, None)  # Reset the check count.
         half = copy_record(

@@ -181,12 +181,29 @@ def test_teams_share_the_topics_and_groups(harness, monkeypatch, module, constan
     assert not add(harness, "team-a", 999)
 
 
-def test_a_topic_with_open_transactions_leaves_a_share_to_another(harness):
-    def begin(harness, owner, number):
-        return harness.ask(half_send(owner, UNIQ_KEY=f"U{owner}{number}"), b"pay").code == 0
+def begin_transaction(harness, owner, number):
+    return harness.ask(half_send(owner, UNIQ_KEY=f"U{owner}{number}"), b"pay").code == 0
 
+
+@pytest.mark.parametrize("add", [*(case[2] for case in REPLICATED), begin_transaction])
+def test_the_many_names_of_one_team_leave_room_for_another_team(harness, monkeypatch, add):
+    for module, constant, _add, _limit in REPLICATED:
+        monkeypatch.setattr(module, constant, LIMIT)
     harness.halves.half_messages_max = LIMIT
-    assert LIMIT + SHARE_OF_RESERVE == fill(begin, harness, "a")
+    add_teams(harness)
+    owners = [*(f"team-a{number}" for number in range(8)), "team-b"]
+    for name in owners:
+        harness.create_topic(name, "", queues=2 * LIMIT)
+        harness.apply(EnsureGroups(stamped_ms=1, groups=(GroupConfig(name=name),)))
+
+    assert LIMIT + SHARE_OF_RESERVE == sum(fill(add, harness, owner) for owner in owners[:-1])
+    harness.restore_own_snapshot()
+    assert 3 == fill(add, harness, "team-b")
+
+
+def test_a_topic_with_open_transactions_leaves_a_share_to_another(harness):
+    harness.halves.half_messages_max = LIMIT
+    assert LIMIT + SHARE_OF_RESERVE == fill(begin_transaction, harness, "a")
     for number in range(LIMIT):
         request = half_send("b", UNIQ_KEY=f"U{number}")
         assert 0 == harness.ask(verdict(header(type(request), harness.ask(request, b"pay")))).code

@@ -111,6 +111,9 @@ def expected_needs(frame: Frame, apache: Needs, version: str) -> Needs:
             actions = RETRY_TOPIC_UNCHECKED[code]
             retried = {(f"Topic:{topic}", actions) for topic in topics if topic.startswith(RETRY)}
             return apache | _retry_as_group(retried)
+        case Code.GET_TOPIC_CONFIG | Code.GET_SUBSCRIPTIONGROUP_CONFIG | Code.POLLING_INFO:
+            # Workers read these to adapt to their topic and group.
+            return {(resource, "Get Sub") for resource, _actions in apache}
         case Code.CLONE_GROUP_OFFSET:
             # Apache lets a user copy the offsets of any group.
             return apache | {(f"Group:{frame.fields['srcGroup']}", "Get Sub Update")}

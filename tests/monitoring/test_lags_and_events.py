@@ -56,7 +56,7 @@ async def test_lag_consists_of_ready_and_in_flight_messages(member, survey_after
     member.machine.offsets.put("pops", TOPIC, 0, 0)
     claim = Claim(topic=TOPIC, queue_id=0, first_offset=0, next_offset=8, runs=((0, 5),))
     member.machine.pops.pop(
-        ("pops", TOPIC, 0), claim, member.machine.feature_level, stamped_ms=1, invisible_ms=1000
+        ("pops", TOPIC, 0), claim, member.machine, stamped_ms=1, invisible_ms=1000
     )
 
     assert {"pulls": (70, 20, False), "pops": (92, 5, False)} == await survey_after(1)

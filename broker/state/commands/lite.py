@@ -94,9 +94,7 @@ class ChangeLiteSubscription:
         if error := self._quota_error(tables, len(current), len(granted)):
             return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error))
         pairs, amount = tables.lite_subscriptions.pairs, len(granted) - len(current) - replaced
-        if amount > 0 and not tables.feature_level.has_room(
-            SUBSCRIPTIONS_MAX, total=pairs.total, used=pairs.of(self.group), amount=amount
-        ):
+        if amount > 0 and not tables.has_room(SUBSCRIPTIONS_MAX, pairs, self.group, amount):
             error = f"a broker group can have at most {SUBSCRIPTIONS_MAX} lite topic subscriptions"
             reached = LimitReached("lite_subscriptions", f"group {self.group}")
             return Applied(Declined(reason=Reason.QUOTA_EXCEEDED, detail=error), [reached])

@@ -25,9 +25,9 @@ class LockQueues:
             config = tables.topics.get(topic)
             if config is not None and 0 <= queue_id < config.queues:
                 existing.append((topic, queue_id))
-        locks, level = tables.locks, tables.feature_level
-        owned = locks.acquire(self.group, self.owner, existing, self.stamped_ms, level)
-        if len(owned) < len(set(existing)) and not locks.has_room(self.group, level):
+        locks = tables.locks
+        owned = locks.acquire(self.group, self.owner, existing, self.stamped_ms, tables)
+        if len(owned) < len(set(existing)) and not locks.has_room(self.group, tables):
             return Applied(
                 LocksGranted(queues=owned), [LimitReached("queue_locks", f"group {self.group}")]
             )

@@ -121,7 +121,7 @@ class ResetOffsets:
                 )
                 return Applied(Declined(reason=Reason.UNKNOWN_QUEUE, detail=detail))
         queue_ids = (queue_id for queue_id, _offset in self.queues)
-        if not tables.resets.has_room(group, topic, queue_ids, tables.feature_level):
+        if not tables.resets.has_room(group, topic, queue_ids, tables):
             detail = f"too many resets: at most {RESETS_MAX} queues can have a pending offset reset"
             reached = LimitReached("offset_resets", f"group {group}")
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])

@@ -420,7 +420,7 @@ class SetRequestMode:
                 Reason.INVALID_SETTING,
                 f"invalid request mode {self.mode!r}: expected one of {expected}",
             )
-        if not tables.request_modes.has_room(topic, group, tables.feature_level):
+        if not tables.request_modes.has_room(topic, group, tables):
             detail = f"at most {MODES_MAX} request modes can be stored"
             reached = LimitReached("request_modes", f"group {group}")
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
@@ -485,7 +485,7 @@ def _change_invisible_times(
                 change.offset,
                 stamped_ms=stamped_ms,
                 invisible_ms=change.invisible_ms,
-                level=tables.feature_level,
+                shares=tables,
                 reason=reason,
             )
         )
@@ -556,9 +556,7 @@ def _pop(
             return Reason.INVALID_SETTING
         if not continues(claim, next_admitted_offset(tables, group_queue), offset_range):
             return Reason.OUTDATED
-        return tables.pops.pop_keyed(
-            group_queue, claim, tables.feature_level, attempt_id=pop.attempt_id, **times
-        )
+        return tables.pops.pop_keyed(group_queue, claim, tables, attempt_id=pop.attempt_id, **times)
     if not are_ascending(claim.runs, claim.first_offset):
         return Reason.INVALID_SETTING
     if claim.runs and claim.next_offset < sum(claim.runs[-1]):
@@ -568,13 +566,11 @@ def _pop(
     if not pop.ordered:
         if tables.feature_level.has(ARCHIVE) and claims_deleted(tables, claim):
             return Reason.OUTDATED
-        return tables.pops.pop(group_queue, claim, tables.feature_level, **times)
+        return tables.pops.pop(group_queue, claim, tables, **times)
     if is_lite and queue is not None and not claim.runs:  # The pop skips trimmed messages.
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
         tables.pops.trim_queue(group_queue, claim.next_offset, excuses=excuses)
-    return tables.pops.pop_in_order(
-        group_queue, claim, tables.feature_level, attempt_id=pop.attempt_id, **times
-    )
+    return tables.pops.pop_in_order(group_queue, claim, tables, attempt_id=pop.attempt_id, **times)
 
 
 def _acknowledged_offsets(runs: tuple[Run, ...]) -> Sequence[int]:

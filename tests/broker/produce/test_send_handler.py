@@ -321,9 +321,7 @@ def test_a_message_sent_back_too_often_is_a_dead_letter(
 
 def test_a_message_sent_back_by_an_ordered_group_is_a_dead_letter(harness) -> None:
     harness.ask(send("%RETRY%shop", reconsume_times=1), b"before")
-    harness.machine.locks.acquire(
-        "shop", "one", [("orders", 0)], harness.now_ms, harness.machine.feature_level
-    )
+    harness.machine.locks.acquire("shop", "one", [("orders", 0)], harness.now_ms, harness.machine)
     harness.ask(send("%RETRY%shop", reconsume_times=1), b"owned")
     harness.now_ms += LEASE_MS + 1
     harness.ask(send("%RETRY%shop", reconsume_times=1), b"long after")

@@ -354,7 +354,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Queues: {"messages_total", "bytes_total", "by_topic", "lowest_new_offset"},
         QueueRange: {"min_offset", "next_offset", "last_stored_ms", "gaps"},
         Offsets: {"_groups", "_pairs"},  # The last is derived from the first.
-        Locks: {"_groups", "_keys"},  # The last is derived from the first.
+        Locks: {"_groups", "_keys", "_usage"},  # The others are derived from the first.
         QueueLock: {"owner", "renewed_ms"},
         Moves: {
             *(
@@ -369,7 +369,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         },
         Recall: {"number", "deliver_ms"},
         DeclinedPuts: {"_positions"},
-        Resets: {"_groups", "_keys", "count"},
+        Resets: {"_groups", "_keys", "_usage"},
         Transactions: {"_pending"},
         PendingHalfMessage: {"queue_offset", "size", "stamped_ms", "checks", "checked_ms"},
         Pops: {"rows", "keyed_messages", "_queues", "_lite_attempts"},  # The last is derived.
@@ -398,7 +398,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         GroupProgress: {"id", "consumed"},
         PackedTable: {"_decoder", "_buckets", "_cached"},
         LiteSubscriptions: {"pairs", "by_client", "_by_topic"},
-        RequestModes: {"_modes"},
+        RequestModes: {"_modes", "_usage"},
         RequestMode: {"mode", "pop_share_queues"},
         Deletions: {"_topics", "_rows"},
         Deletion: {"position", "ends"},
