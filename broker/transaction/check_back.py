@@ -29,6 +29,7 @@ Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessa
 
 from collections import Counter
 from functools import partial
+from itertools import takewhile
 from typing import Final
 
 import structlog
@@ -67,7 +68,12 @@ from dledger_py.remoting.wire.message import Record, offset_message_id
 log = structlog.get_logger()
 
 SCAN_INTERVAL_S: Final = 1.0
-EXAMINED_PER_SCAN_MAX: Final = 5_000  # half messages per scan, or about 10 ms on the event loop
+EXAMINED_PER_SCAN_MAX: Final = 5_000  # half messages per scan
+SCHEDULED_PER_SCAN_MAX: Final = 4_000
+"""How many half messages a scan adds to the schedule, newest first. A scan can examine more than
+this, so the backlog that a new leader finds does not delay the checks of newer transactions.
+"""
+STEP_MESSAGES: Final = 100  # A scan lets other tasks run after this many half messages.
 HANDLED_PER_SCAN_MAX: Final = 500  # half messages to check or end per scan
 READ_BYTES_MAX: Final = 4 * 1024 * 1024  # per step of a scan, which may exceed it by one record
 
@@ -136,6 +142,8 @@ class CheckBack(SupervisedTask):
     """The log positions of the pending half messages seen so far, by due time."""
     _newest_position: int = field(default=-1, init=False)
     """The log position of the newest half message seen so far."""
+    _unscheduled: list[int] = field(factory=list, init=False)
+    """The positions that have been seen but are not in `_due` yet, newest last."""
     _metadata: dict[int, _HalfMetadata] = field(factory=dict, init=False)
     _turns: Turns[int] = field(factory=Turns, init=False)
     """The positions of the half messages to check or end, by topic."""
@@ -188,13 +196,14 @@ class CheckBack(SupervisedTask):
 
     async def check(self) -> None:
         """Check the half messages that are due, up to the limits for one scan."""
-        self._schedule_new()
+        await self._schedule_new()
         self._failed_reads.clear()
         now_ms = self.broker.now_ms()
         records = await self._find_due(now_ms)
         to_check: list[tuple[int, Record]] = []
         read_bytes = 0
-        for _ in range(HANDLED_PER_SCAN_MAX):
+        for count in range(HANDLED_PER_SCAN_MAX):
+            await _yield_between_steps(count)
             if not self._turns or read_bytes >= READ_BYTES_MAX:
                 break
             position = self._turns.popleft()
@@ -218,7 +227,8 @@ class CheckBack(SupervisedTask):
         """Let the due half messages wait for their topic's turn. Return the records read."""
         records: dict[int, Record] = {}
         read_bytes = 0
-        for _ in range(EXAMINED_PER_SCAN_MAX):
+        for count in range(EXAMINED_PER_SCAN_MAX):
+            await _yield_between_steps(count)
             if read_bytes >= READ_BYTES_MAX or (position := self._due.pop_due(now_ms)) is None:
                 break
             if (half := self.broker.state.transactions.get(position)) is None:
@@ -229,7 +239,9 @@ class CheckBack(SupervisedTask):
                     continue
                 records[position], read_bytes = record, read_bytes + half.size
                 metadata = self._cache_metadata(position, record)
-            if (due_ms := self._due_ms(half, metadata.immunity_ms)) > now_ms:
+            if self.broker.state.deletions.deleted_after(metadata.topic, position):
+                self._roll_back(position)
+            elif (due_ms := self._due_ms(half, metadata.immunity_ms)) > now_ms:
                 self._due.add(position, due_ms)
             elif self.times.is_expired(half, now_ms) or self._has_producers(position):
                 self._turns.append(metadata.topic, position)
@@ -237,14 +249,19 @@ class CheckBack(SupervisedTask):
                 self._due.add(position, now_ms + self.times.interval_ms)
         return records
 
-    def _schedule_new(self) -> None:
-        newest = self._newest_position
-        for position, half in self.broker.state.transactions.newest_first():
-            if position <= self._newest_position:
-                break
-            newest = max(newest, position)
-            self._due.add(position, self._due_ms(half, self.times.timeout_ms))
-        self._newest_position = newest
+    async def _schedule_new(self) -> None:
+        pending, unscheduled = self.broker.state.transactions, self._unscheduled
+        if (seen := self._newest_position) < 0:
+            unscheduled.clear()
+        positions = (position for position, _half in pending.newest_first())
+        if new := list(takewhile(lambda position: position > seen, positions)):
+            self._newest_position = new[0]
+            unscheduled += reversed(new)
+        timeout_ms = self.times.timeout_ms
+        for count in range(min(len(unscheduled), SCHEDULED_PER_SCAN_MAX)):
+            await _yield_between_steps(count)
+            if (half := pending.get(position := unscheduled.pop())) is not None:
+                self._due.add(position, self._due_ms(half, timeout_ms))
 
     async def _read(self, position: int, half: PendingHalfMessage) -> Record | None:
         """Read a half message. If that is not possible now, leave it for a later scan."""
@@ -400,3 +417,8 @@ class CheckBack(SupervisedTask):
 
         message = expired_message(record, half, now_ms, broker.store_host)
         broker.half_messages.end(position, Verdict.EXPIRED, message, done, topic, len(record.body))
+
+
+async def _yield_between_steps(count: int) -> None:
+    if count and not count % STEP_MESSAGES:
+        await trio.lowlevel.checkpoint()

@@ -5,12 +5,14 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
 from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.transaction import check_back
 from dledger_py.ledger.errors import NotLeader
+from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK, CheckTransactionState
 from dledger_py.remoting.wire.message import decode_record
 from dledger_py.remoting.wire.properties import decode as properties_of
@@ -392,3 +394,31 @@ async def test_a_new_leader_finds_out_which_topic_has_filled_the_table(checker):
 
     codes = [harness.ask(half_send(name), b"pay").code for name in ("greedy", "modest")]
     assert [14, 0] == codes
+
+
+async def test_a_new_leaders_backlog_delays_neither_new_checks_nor_other_tasks(
+    checker, monkeypatch
+):
+    for name, value in (
+        ("EXAMINED_PER_SCAN_MAX", 5),
+        ("SCHEDULED_PER_SCAN_MAX", 4),
+        ("STEP_MESSAGES", 2),
+    ):
+        monkeypatch.setattr(check_back, name, value)
+    for number in range(20):
+        prepared(checker.harness, name="greedy", UNIQ_KEY=f"U{number}", PGROUP="absent")
+    checker.harness.now_ms += 7_000
+    prepared(checker.harness, name="modest")
+
+    with trio.testing.assert_checkpoints():
+        await checker.after(0)
+    checker.producer()
+    assert 1 == await checker.after(6)
+
+
+async def test_the_half_messages_of_a_deleted_topic_need_no_producer_to_be_rolled_back(checker):
+    prepared(checker.harness)
+    checker.harness.ask(DeleteTopic(topic="orders"))
+    await checker.after(6)
+
+    assert 0 == len(checker.harness.machine.transactions)
