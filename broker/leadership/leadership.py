@@ -16,6 +16,8 @@ Invariants:
   repeated if the next leader would deduplicate it. This exception helps the Go client and ordered
   producers, which do not retry automatically.
 - During a handover, writes wait for the next leader, as they do during an election.
+- One owner has at most `WINDOW_BYTES` in flight to the leader, so that it cannot congest the
+  connection that all owners share.
 - The writes on one connection keep their order (`forwarding_order`).
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
   `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
@@ -67,6 +69,7 @@ from dledger_py.remoting.wire.frame import Frame, render_fields
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
+WINDOW_BYTES: Final = 16 * 1024 * 1024  # A quarter of what the leader accepts from a connection.
 RESPONSE_TIMEOUT_S: Final = 3.0  # The clients' send timeout, measured from a request's arrival.
 # How long to wait for a deposed leader. It normally responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
@@ -134,6 +137,8 @@ class Leadership:
     _numbers: Iterator[int] = field(factory=count)
     _pending: Usage[str] = field(factory=Usage)
     _pending_bytes: Usage[str] = field(factory=Usage)
+    _sent_bytes: Usage[str] = field(factory=Usage)
+    _window_opened: dict[str, trio.Event] = field(factory=dict)  # By owner.
     _forwarded: int = 0
     _refused: int = 0
 
@@ -322,12 +327,18 @@ class Leadership:
                 max(deadline, write.received_at + ORDERING_TIMEOUT_S)
             ) as turn_scope:
                 await order.wait_turn(write)
+                while write.is_open() and self._sent_bytes.of(write.owner) >= WINDOW_BYTES:
+                    await self._window_opened.setdefault(write.owner, trio.Event()).wait()
+                    await order.wait_turn(write)
             if not write.is_open():
                 break
             if write.overwrites and write.received_at < self.broker.ledger.frozen_until + BACKLOG_S:
                 reason = f"member {self.node} was frozen, so the request may be outdated"
                 return self._give_up(write, refusal(NoLeader(reason)))
             role_change, leader = self._changed, self.broker.view().leader
+            if turn_scope.cancelled_caught and self._sent_bytes.of(write.owner) >= WINDOW_BYTES:
+                self.broker.limits.record("forwarded_requests", write.owner)
+                return self._give_up(write, refusal(TooBusy()))
             if turn_scope.cancelled_caught or (leader is None and self.broker.ledger.alone):
                 return self._give_up(write, rejection)
             if self.leads and not write.may_be_stored:
@@ -383,7 +394,8 @@ class Leadership:
         remaining_s = max(
             write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
         )
-        reply = None
+        reply, size_bytes = None, write.context.frame.size
+        self._sent_bytes.add(write.owner, size_bytes)
         try:
             with self._cancel_if_deposed(leader):
                 reply = await connection.call_frame(
@@ -391,6 +403,10 @@ class Leadership:
                 )
         except (Indefinite, ClientClosed):  # The request may already have been written.
             pass
+        finally:
+            self._sent_bytes.add(write.owner, -size_bytes)
+            if opened := self._window_opened.pop(write.owner, None):
+                opened.set()
         if reply is None:
             connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
             return refusal(OutcomeUnknown()), True

@@ -428,6 +428,29 @@ async def test_one_topic_cannot_use_up_the_waiting_requests(
         assert {"forwarded_requests": {"topic A": 1}} == member.limits.counts
 
 
+async def test_one_topic_cannot_congest_the_connection_to_the_leader(monkeypatch) -> None:
+    monkeypatch.setattr(module, "WINDOW_BYTES", 1_500)
+    monkeypatch.setattr(module, "ORDERING_TIMEOUT_S", 0.05)
+    received = []
+
+    def ignore_a(peer, frame: Frame) -> bytes | None:
+        received.append(frame.fields["topic"])
+        return None if received[-1] == "A" else encode_response(frame, 0)
+
+    async with server() as leader:
+        leader.handlers[FORWARD] = ignore_a
+        async with gate(leader, wait_ms=50) as member:
+            assert 0 == (await member.answer(topic="B")).code
+            for _ in range(3):
+                member.relay(bytes(1_000), topic="A")
+            await wait_until(lambda: len(member.client.answers) == 2)
+            member.relay(topic="B")
+            await wait_until(lambda: len(member.client.answers) == 3)
+
+    assert ([*"BAAB"], [0, 14, 0]) == (received, [answer.code for answer in member.client.answers])
+    assert {"forwarded_requests": {"topic A": 1}} == member.limits.counts
+
+
 async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = responding_with(0)
