@@ -82,7 +82,7 @@ MUTANTS = (
     ),
     _mutant(
         "a copy of the group overwrites the original's objects",
-        1112,
+        1116,
         (claims.Claims, "writer", writer_of_all_copies),
         (MemoryStore, "put", overwrite),
     ),

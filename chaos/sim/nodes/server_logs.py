@@ -15,6 +15,7 @@ import trio
 from attrs import define, field
 
 from chaos.checkers.delivery_events import Reported
+from chaos.doubles.fault_injection import PowerCut
 from chaos.sim.nodes.event_log import Violation
 
 _DISK_FAULTS = frozenset({"full disk", "write error", "sync error"})
@@ -54,8 +55,10 @@ class ServerLogs:
     def observe(self, source: str, level: str, event: Mapping[str, Any]) -> None:
         name = event.get("event", "")
         if level in ("error", "exception", "critical"):
+            error = event.get("exc_info")
+            if isinstance(error, BaseExceptionGroup) and error.split(PowerCut)[1] is None:
+                return  # The disk has lost power, and the process is about to end.
             if EXPLANATIONS.get(name, frozenset()).isdisjoint(self.injected):
-                error = event.get("exc_info")
                 stack = format_exception(error) if isinstance(error, BaseException) else []
                 text = f"W26: {source} logged an unexpected error: {dict(event)}\n{''.join(stack)}"
                 self.fail(Violation(text))
