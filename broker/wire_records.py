@@ -1,12 +1,13 @@
 """Converts topics and groups between the replicated state and RocketMQ's JSON bodies."""
 
 from functools import lru_cache
-from typing import Any
+from typing import Any, Final
 
 from msgspec import Raw
 from msgspec.json import decode as json_decode
 from msgspec.json import encode as json_encode
 
+from dledger_py.broker.state.config_tables import ConfigT, ConfigTable
 from dledger_py.broker.state.config_tables import DataVersion as TableVersion
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.topics import TOPICS_MAX, TopicConfig, Topics
@@ -14,6 +15,11 @@ from dledger_py.limits import capacity
 from dledger_py.remoting.commands import groups as wire_groups
 from dledger_py.remoting.commands import topics as wire_topics
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX
+
+TABLE_BYTES_MAX: Final = FRAME_SIZE_MAX - (1 << 20)
+PAGE_ENTRIES: Final = 5_000  # This many topics or groups fit in a frame, whatever their settings.
+UNPAGED_GROUPS_MAX: Final = 20_000  # This many groups fit unless they have long retry policies.
 
 
 def version_on_wire(version: TableVersion, term: int) -> wire_topics.DataVersion:
@@ -47,9 +53,19 @@ def _topic_text(topic: TopicConfig) -> Raw:
     return Raw(encode_body(topic_on_wire(topic)))
 
 
-def topic_table_bytes(topics: Topics) -> int:
-    """Return the size of the topics' entries in an encoded table."""
-    return sum(len(topic.name) + 4 + len(_topic_text(topic)) for topic in topics)
+def exceeds_frame(topics: Topics) -> bool:
+    """Check whether the encoded table of topics may be too large for one frame."""
+    return len(topics) > PAGE_ENTRIES and TABLE_BYTES_MAX < sum(
+        len(topic.name) + 4 + len(_topic_text(topic)) for topic in topics
+    )
+
+
+def page_of(table: ConfigTable[ConfigT], first: int) -> dict[str, ConfigT]:
+    """Return the entries of one page, which starts at an index in the order of the names."""
+    names = sorted(table.by_name)[max(0, first) :]
+    if len(names) > PAGE_ENTRIES + 1:  # Apache's tools would not request a last page of one entry.
+        del names[PAGE_ENTRIES:]
+    return {name: table.by_name[name] for name in names}
 
 
 def topic_table_on_wire(topics: Topics, term: int) -> wire_topics.TopicTable:

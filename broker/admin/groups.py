@@ -26,7 +26,14 @@ from dledger_py.broker.state.attributes import (
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import LITE_TOPICS, QUOTAS
 from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES, group_options
-from dledger_py.broker.wire_records import group_from_wire, group_on_wire, group_table_on_wire
+from dledger_py.broker.state.groups import Groups
+from dledger_py.broker.wire_records import (
+    UNPAGED_GROUPS_MAX,
+    group_from_wire,
+    group_on_wire,
+    group_table_on_wire,
+    page_of,
+)
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     CreateGroups,
@@ -180,9 +187,14 @@ class GroupHandler:
 
     @handles(GetAllGroups)
     def get_all(self, request: GetAllGroups, context: RequestContext) -> Response[GroupTableReply]:
-        """Return the settings of all consumer groups."""
-        return Response(
-            body=encode_body(
-                group_table_on_wire(self.broker.state.groups, self.broker.ledger.view.term)
+        """Return the settings of all consumer groups, or one page if there are very many."""
+        groups, total = self.broker.state.groups, None
+        if request.group_seq is not None and (
+            request.group_seq or len(groups) > UNPAGED_GROUPS_MAX
+        ):
+            total, groups = (
+                len(groups),
+                Groups(groups.data_version, page_of(groups, request.group_seq)),
             )
-        )
+        table = group_table_on_wire(groups, self.broker.ledger.view.term)
+        return Response(GroupTableReply(total_group_num=total), body=encode_body(table))

@@ -23,7 +23,13 @@ from dledger_py.broker.state.attributes import (
 )
 from dledger_py.broker.state.commands import topics_and_groups as commands
 from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, LITE_TOPICS, QUOTAS
-from dledger_py.broker.wire_records import topic_on_wire, topic_table_on_wire
+from dledger_py.broker.state.topics import Topics
+from dledger_py.broker.wire_records import (
+    exceeds_frame,
+    page_of,
+    topic_on_wire,
+    topic_table_on_wire,
+)
 from dledger_py.remoting.commands.attribute_names import (
     LITE_EXPIRATION,
     MESSAGE_TYPE,
@@ -150,12 +156,15 @@ class TopicHandler:
 
     @handles(GetAllTopics)
     def get_all(self, request: GetAllTopics, context: RequestContext) -> Response[TopicTableReply]:
-        """Return the settings of all topics."""
-        return Response(
-            body=encode_body(
-                topic_table_on_wire(self.broker.state.topics, self.broker.ledger.view.term)
+        """Return the settings of all topics, or one page if they do not fit in a response."""
+        topics, total = self.broker.state.topics, None
+        if request.topic_seq is not None and (request.topic_seq or exceeds_frame(topics)):
+            total, topics = (
+                len(topics),
+                Topics(topics.data_version, page_of(topics, request.topic_seq)),
             )
-        )
+        table = topic_table_on_wire(topics, self.broker.ledger.view.term)
+        return Response(TopicTableReply(total_topic_num=total), body=encode_body(table))
 
     @handles(GetSystemTopics)
     def system_topics(self, request: GetSystemTopics, context: RequestContext) -> Response[None]:

@@ -16,18 +16,13 @@ See also: `docs/decisions/partial-registrations.md`.
 
 import math
 from collections.abc import Iterable
-from typing import Final
 
 from attrs import define, evolve, field
 
 from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.topics import Topics
-from dledger_py.broker.wire_records import topic_table_bytes, topic_table_on_wire
+from dledger_py.broker.wire_records import PAGE_ENTRIES, exceeds_frame, topic_table_on_wire
 from dledger_py.remoting.commands.registrations import RegisterBody
-from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX
-
-TABLE_BYTES_MAX: Final = FRAME_SIZE_MAX - (1 << 20)
-PART_TOPICS: Final = 5_000  # This many topics fit in a frame, whatever their names and settings.
 
 
 @define(eq=False)
@@ -54,12 +49,12 @@ class TopicUpdates:
     def next_body(self, term: int, now_s: float) -> RegisterBody:
         """Return the body of the next registration."""
         changed, self._changed_topics = sorted(self._changed_topics), set()
-        is_due = now_s >= self._full_due_s or len(changed) > PART_TOPICS
+        is_due = now_s >= self._full_due_s or len(changed) > PAGE_ENTRIES
         self._is_partial = not (is_due or self._unsent)
         if is_due and not self._unsent:
             self._full_due_s = now_s + self.period_s
             topics = self.topics
-            if len(topics) > PART_TOPICS and topic_table_bytes(topics) > TABLE_BYTES_MAX:
+            if exceeds_frame(topics):
                 self._unsent = list(topics.by_name)
                 topics = self._select(self._next_part(), term)
             else:
@@ -70,7 +65,7 @@ class TopicUpdates:
         return RegisterBody(topic_config_serialize_wrapper=table, changed_topics=tuple(changed))
 
     def _next_part(self) -> list[str]:
-        part, self._unsent = self._unsent[:PART_TOPICS], self._unsent[PART_TOPICS:]
+        part, self._unsent = self._unsent[:PAGE_ENTRIES], self._unsent[PAGE_ENTRIES:]
         return part
 
     def _select(self, names: Iterable[str], term: int) -> Topics:

@@ -24,10 +24,12 @@ message groups (`work_queues`).
 """
 
 import logging
+from functools import partial
 from typing import TypeVar
 
 from attrs import frozen
 
+from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.lost_chunks import ChunkAdmin
 from dledger_py.admin.members import MemberAdmin
 from dledger_py.admin.quotas import QuotaAdmin
@@ -48,7 +50,6 @@ from dledger_py.client.errors import (
     NoRoute,
     ResponseError,
 )
-from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable
 from dledger_py.remoting.commands.operations import (
     GetConsumerConnections,
     GetConsumeStats,
@@ -358,14 +359,9 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin):
     # -- queries -----------------------------------------------------------------------------------
 
     async def _groups_of_brokers(self) -> set[str]:
-        async def query(address: str) -> GroupTable:
-            return decode_response(
-                GroupTable, (await self.ask(address, GetAllGroups())).body, address
-            )
-
-        groups = groups_of(await self.cluster_routes(), None)
-        tables = await map_concurrently([preferred_address(group) for group in groups], query)
-        return {name for table in tables for name in table.subscription_group_table}
+        addresses = [*map(preferred_address, groups_of(await self.cluster_routes(), None))]
+        tables = await map_concurrently(addresses, partial(read_groups, self))
+        return {name for table in tables for name in table}
 
     async def topic_config(self, address: str, topic: str) -> TopicConfig | None:
         """Return a topic's settings on the broker at *address*, or None for an unknown topic."""

@@ -19,6 +19,7 @@ from attrs import field, frozen
 
 from dledger_py.admin import quota_definitions
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.config_tables import read_groups, read_topics
 from dledger_py.admin.definition_files import (
     GROUP,
     TOPIC,
@@ -33,10 +34,8 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     CreateGroups,
-    GetAllGroups,
     GroupConfig,
     GroupConfigs,
-    GroupTable,
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body, plain
 from dledger_py.remoting.commands.operations import GetSystemTopics
@@ -45,10 +44,8 @@ from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topics import (
     CreateTopic,
     CreateTopics,
-    GetAllTopics,
     TopicConfig,
     TopicConfigs,
-    TopicTable,
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.progress import SILENT, ProgressReporter
@@ -306,20 +303,16 @@ async def _read_tables(
     progress.begin("reading", 2 * len(addresses), "tables")
 
     async def read(address: str) -> _Tables:
-        topics = decode_response(
-            TopicTable, (await admin.ask(address, GetAllTopics())).body, address
-        )
+        topics = await read_topics(admin, address)
         progress.advance(1)
-        groups = decode_response(
-            GroupTable, (await admin.ask(address, GetAllGroups())).body, address
-        )
+        groups = await read_groups(admin, address)
         progress.advance(1)
         system_topics = decode_response(
             TopicList, (await admin.ask(address, GetSystemTopics())).body, address
         )
         return _Tables(
-            topics=plain(topics.topic_config_table),
-            groups=plain(groups.subscription_group_table),
+            topics=plain(topics),
+            groups=plain(groups),
             system_topics=SYSTEM_TOPICS.union(system_topics.topic_list),
             users=await quota_definitions.read_user_quotas(admin, address),
         )

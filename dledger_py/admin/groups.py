@@ -7,11 +7,13 @@ specified settings.
 
 import logging
 from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
     decode_response,
@@ -24,10 +26,8 @@ from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     DeleteGroup,
-    GetAllGroups,
     GetGroup,
     GroupConfig,
-    GroupTable,
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, encode_body, parse
 from dledger_py.remoting.commands.lite_admin import GetLiteGroupInfo, LiteGroupInfo
@@ -422,14 +422,10 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
 async def names(admin: Admin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
     brokers = groups_of(await admin.cluster_routes(), None)
-
-    async def query(broker: BrokerData) -> GroupTable:
-        address = preferred_address(broker)
-        return decode_response(GroupTable, (await admin.ask(address, GetAllGroups())).body, address)
-
     group_names = set(await admin.consumer_groups())
-    for table in await map_concurrently(brokers, query):
-        group_names.update(table.subscription_group_table)
+    addresses = [*map(preferred_address, brokers)]
+    for table in await map_concurrently(addresses, partial(read_groups, admin)):
+        group_names.update(table)
     return tuple(sorted(group_names))
 
 

@@ -7,12 +7,12 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, groups, work_queues
+from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.console.formats import reason
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
-from dledger_py.remoting.commands.groups import GetAllGroups, GroupTable
 from dledger_py.remoting.commands.lite_admin import ParentTopicInfo
 from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.operations import QueryTopicGroups
@@ -113,8 +113,7 @@ async def group_names(admin: Admin) -> dict[str, list[str]]:
     for address in map(
         preferred_address, (await admin.cluster_routes()).broker_addr_table.values()
     ):
-        reply = await admin.ask(address, GetAllGroups())
-        names.update(decode_response(GroupTable, reply.body, address).subscription_group_table)
+        names.update(await read_groups(admin, address))
     kinds: dict[str, list[str]] = {"application": [], "system": []}
     for name in sorted(names, key=str.lower):
         kinds["system" if is_system_group(name) else "application"].append(name)

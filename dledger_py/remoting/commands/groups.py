@@ -86,8 +86,8 @@ class DeleteGroup(Request[None]):
 class GroupTableReply(Reply):
     """The response to `GetAllGroups`.
 
-    If the total is omitted, the caller assumes that the body is complete. This broker always sends
-    the complete table.
+    If the total is omitted, the caller assumes that the body is complete. This broker sends pages
+    only if the table may not fit in one response.
     """
 
     total_group_num: Int32 | None = None

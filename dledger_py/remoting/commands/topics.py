@@ -108,8 +108,8 @@ class DeleteTopic(Request[None]):
 class TopicTableReply(Reply):
     """The response to `GetAllTopics`.
 
-    If the total is omitted, the caller assumes that the body is complete. This broker always sends
-    the complete table.
+    If the total is omitted, the caller assumes that the body is complete. This broker sends pages
+    only if the table may not fit in one response.
     """
 
     total_topic_num: Int32 | None = None

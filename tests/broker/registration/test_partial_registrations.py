@@ -3,16 +3,22 @@
 They are used only if the name server supports them, and must produce the same routes.
 """
 
+import json
+
 import pytest
 
 from dledger_py.admin import Admin
+from dledger_py.admin.config_tables import read_groups, read_topics
+from dledger_py.broker import wire_records
+from dledger_py.broker.admin import groups as group_handler
 from dledger_py.broker.registration import registrar, topic_updates
 from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.embedded import Options, open_cluster
+from dledger_py.remoting.commands.groups import GetAllGroups
 from dledger_py.remoting.commands.registrations import decode_registration, encode_registration
 from dledger_py.remoting.commands.routing import RegisterBroker
-from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.commands.topics import DeleteTopic, GetAllTopics
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, encode_response
 from tests.broker.registration.creating_requests import CREATING
 from tests.broker.running_brokers import brokers, dial
@@ -86,8 +92,9 @@ async def test_a_topic_change_still_restores_a_wiped_write_permission():
 
 
 async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(monkeypatch):
-    monkeypatch.setattr(topic_updates, "TABLE_BYTES_MAX", 0)
-    monkeypatch.setattr(topic_updates, "PART_TOPICS", 3)
+    monkeypatch.setattr(wire_records, "TABLE_BYTES_MAX", 0)
+    for module in (topic_updates, wire_records):
+        monkeypatch.setattr(module, "PAGE_ENTRIES", 3)
     async with open_cluster() as cluster:
         admin = Admin(cluster.address, PATIENCE_S)
         for number in range(9):
@@ -110,3 +117,25 @@ def test_every_registration_of_a_full_table_with_long_names_fits_in_a_frame():
         is_complete = updates.responded(has_all_topics=False)
 
     assert sent == set(topics.names())
+
+
+async def test_tables_that_are_larger_than_a_frame_are_read_in_pages(monkeypatch):
+    async def read_all():
+        return [await read(admin, address) for read in (read_topics, read_groups)]
+
+    async with open_cluster() as cluster:
+        admin = Admin(cluster.address, PATIENCE_S)
+        (address,) = await admin.masters(None, None)
+        whole = await read_all()
+        monkeypatch.setattr(wire_records, "TABLE_BYTES_MAX", 0)
+        monkeypatch.setattr(wire_records, "PAGE_ENTRIES", 3)
+        monkeypatch.setattr(group_handler, "UNPAGED_GROUPS_MAX", 3)
+        first_pages = [
+            json.loads((await admin.ask(address, request)).body)[key]
+            for request, key in (
+                (GetAllTopics(topic_seq=0), "topicConfigTable"),
+                (GetAllGroups(group_seq=0), "subscriptionGroupTable"),
+            )
+        ]
+
+        assert ([3, 3], whole) == ([*map(len, first_pages)], await read_all())
