@@ -405,7 +405,7 @@ class Leadership:
             pass
         finally:
             self._sent_bytes.add(write.owner, -size_bytes)
-            if opened := self._window_opened.pop(write.owner, None):
+            if (opened := self._window_opened.pop(write.owner, None)) is not None:
                 opened.set()
         if reply is None:
             connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))

@@ -451,6 +451,20 @@ async def test_one_topic_cannot_congest_the_connection_to_the_leader(monkeypatch
     assert {"forwarded_requests": {"topic A": 1}} == member.limits.counts
 
 
+async def test_requests_beyond_the_window_follow_in_order(monkeypatch) -> None:
+    monkeypatch.setattr(module, "WINDOW_BYTES", 1)
+    async with server() as leader:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader, wait_ms=int(PATIENCE_S * 1000)) as member:
+            for _ in range(5):
+                member.relay()
+            await member.wait_idle()
+
+    assert [(opaque, 0) for opaque in range(1, 6)] == [
+        (answer.opaque, answer.code) for answer in member.client.answers
+    ]
+
+
 async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = responding_with(0)
