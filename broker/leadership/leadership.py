@@ -22,7 +22,8 @@ Invariants:
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
   `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
   transit are discarded. This matters because the client retries elsewhere, and a late offset commit
-  would overwrite newer ones.
+  would overwrite newer ones. Another kind of write times out alone if the leader is still
+  responding to other requests.
 - For the same reason, an offset commit is not forwarded if it may have waited through a freeze of
   this member.
 """
@@ -139,6 +140,7 @@ class Leadership:
     _pending_bytes: Usage[str] = field(factory=Usage)
     _sent_bytes: Usage[str] = field(factory=Usage)
     _window_opened: dict[str, trio.Event] = field(factory=dict)  # By owner.
+    _responses: int = 0
     _forwarded: int = 0
     _refused: int = 0
 
@@ -394,7 +396,7 @@ class Leadership:
         remaining_s = max(
             write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
         )
-        reply, size_bytes = None, write.context.frame.size
+        reply, size_bytes, responses = None, write.context.frame.size, self._responses
         self._sent_bytes.add(write.owner, size_bytes)
         try:
             with self._cancel_if_deposed(leader):
@@ -408,8 +410,11 @@ class Leadership:
             if (opened := self._window_opened.pop(write.owner, None)) is not None:
                 opened.set()
         if reply is None:
-            connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
+            is_serving = self._responses > responses and self.broker.view().leader == leader
+            if write.overwrites or not is_serving:
+                connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
             return refusal(OutcomeUnknown()), True
+        self._responses += 1
         response: Response[Any] = Response(
             body=reply.body,
             code=reply.code,

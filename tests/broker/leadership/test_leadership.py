@@ -465,6 +465,20 @@ async def test_requests_beyond_the_window_follow_in_order(monkeypatch) -> None:
     ]
 
 
+async def test_a_slow_request_does_not_fail_the_others_of_a_responsive_leader(monkeypatch) -> None:
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 1.0)
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda _peer, frame: (
+            None if frame.fields["topic"] == "A" else encode_response(frame, 0)
+        )
+        async with gate(leader) as member:
+            member.relay(topic="A")
+            await member.answer(topic="B")
+            assert not member.leadership._connections["n1"].closed
+
+    assert [0, 1] == [answer.code for answer in member.client.answers]
+
+
 async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() -> None:
     async with server() as leader:
         leader.handlers[FORWARD] = responding_with(0)
