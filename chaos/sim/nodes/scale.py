@@ -64,7 +64,7 @@ def patches_of(mix: Mix, random: Random) -> tuple[Patch, ...]:
     ]
     if Feature.TRIMMING in mix:
         rows = sum(count for part, count in ARCHIVE_ROWS.items() if part in mix) or 24
-        patches += [*SHORT_INTERVALS, (archive, "ROWS_MAX", rows)]
+        patches += [*SHORT_INTERVALS, (archive, "ROWS_MAX", rows * 4 // 5)]  # The rest is reserve.
     return tuple(patches)
 
 
