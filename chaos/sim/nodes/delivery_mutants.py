@@ -91,7 +91,7 @@ MUTANTS = (
     ),
     _mutant(
         "a damaged chunk blocks later delayed messages",
-        116,
+        843,
         (Deliveries, "_stretches", lambda *args: list(islice(original_stretches(*args), 1))),
     ),
     _mutant(
