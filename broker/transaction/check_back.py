@@ -75,7 +75,8 @@ this, so the backlog that a new leader finds does not delay the checks of newer 
 """
 STEP_MESSAGES: Final = 100  # A scan lets other tasks run after this many half messages.
 HANDLED_PER_SCAN_MAX: Final = 500  # half messages to check or end per scan
-READ_BYTES_MAX: Final = 4 * 1024 * 1024  # per step of a scan, which may exceed it by one record
+READ_BYTES_MAX: Final = 4 * 1024 * 1024
+"""How much a scan reads to find the due half messages, and again to check or end them."""
 
 FAILED_READS_MAX: Final = 16
 """How many reads of one chunk may fail in a scan. Its other half messages then wait for a whole
@@ -213,7 +214,7 @@ class CheckBack(SupervisedTask):
                 self._due.add(position, now_ms + self.times.interval_ms)
             elif record := records.get(position) or await self._read(position, half):
                 read_bytes += half.size
-                if self._topic_was_deleted(position, record):
+                if self._topic_was_deleted(position, record):  # It was waiting for its turn.
                     self._roll_back(position)
                 elif self.times.is_expired(half, now_ms):
                     self._expire(position, record)

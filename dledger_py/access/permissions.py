@@ -71,8 +71,8 @@ def required_permissions(frame: Frame, cluster: str) -> list[Permission]:
 def alternative_permission(frame: Frame, cluster: str) -> Permission | None:
     """Return a permission that is sufficient in place of `required_permissions`, if there is one.
 
-    Tools delete a topic from the brokers and then from the name servers, so whoever may do the
-    first may also do the second. A user's policies say nothing about the topics of other clusters.
+    Tools delete a topic from the brokers and then from the name servers, so one permission covers
+    both steps. A user's policies do not apply to the topics of other clusters.
     """
     if frame.code == Code.DELETE_TOPIC_IN_NAMESRV and frame.fields.get("clusterName") == cluster:
         return on_topic(frame.fields.get("topic", ""), DELETE)

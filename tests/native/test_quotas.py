@@ -60,7 +60,9 @@ def test_c_and_python_store_delay_and_reject_the_same_sends(pair, seed) -> None:
             harness.ticks_ms += 125
             harness.context.quotas.release_due()
             harness.end_iteration()
-            left = [(each.messages, each.bytes) for each in budgets.for_send("orders", "alice")]
+            left = [
+                (budget.messages, budget.bytes) for budget in budgets.for_send("orders", "alice")
+            ]
             history.append((left, connection.completed, connection.completed_bytes))
         return history, connection.sent, harness.ledger.data[logged:], dict(budgets.totals.counts)
 
