@@ -10,6 +10,7 @@ has the subclass that redelivers popped messages. Transaction checks use only `D
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
+from math import inf
 from typing import Final, Generic, TypeVar
 
 import trio
@@ -200,6 +201,8 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
 
     def sleep_s(self) -> float:
         """Return the maximum time to sleep before the next check."""
+        if not self.due:
+            return inf  # `schedule` ends the sleep.
         if not self.may_start():
             return SLEEP_MAX_S
         due_ms, _key = self.due.first()

@@ -28,6 +28,7 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.key_files import KeyFile, key_files, remove, write_key_file
 from dledger_py.broker.store.key_ranges import RANGE_BYTES, KeyRange, LogEntries, read_range
+from dledger_py.runtime.reactor import poll_until
 from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import entry_crc
 
@@ -37,7 +38,7 @@ ROUND_INTERVAL_S: Final = 0.05
 """The length of a round, in which the task measures log growth, indexes entries and sleeps."""
 
 IDLE_INTERVAL_S: Final = 0.25
-"""The length of a round while there is nothing to index."""
+"""The interval between checks while there is nothing to index."""
 
 IDLE_TIME_SHARE: Final = 0.25
 LIGHT_LOAD_TIME_SHARE: Final = 0.05
@@ -165,9 +166,8 @@ class KeyIndex(SupervisedTask):
             self.broker.applied_index_and_position()[1],
             trio.current_time(),
         )
-        pause_s = ROUND_INTERVAL_S
+        await trio.sleep(ROUND_INTERVAL_S)
         while True:
-            await trio.sleep(pause_s)
             applied_position, now_s = (
                 self.broker.applied_index_and_position()[1],
                 trio.current_time(),
@@ -180,7 +180,16 @@ class KeyIndex(SupervisedTask):
             while self._backlog_bytes() >= RANGE_BYTES and used_s < share * ROUND_INTERVAL_S:
                 await self._advance()
                 used_s = trio.current_time() - now_s
-            pause_s = max(ROUND_INTERVAL_S, used_s / share) - used_s if used_s else IDLE_INTERVAL_S
+            if used_s:
+                await trio.sleep(max(ROUND_INTERVAL_S, used_s / share) - used_s)
+            else:
+                await poll_until(self._has_work, IDLE_INTERVAL_S)
+
+    def _has_work(self) -> bool:
+        """Check whether there is a range to index, or the log has been trimmed."""
+        first_index = self.files[0].last_index if self.files else self.next_index
+        is_trimmed = first_index < self.broker.ledger.log.first_index
+        return is_trimmed or self._backlog_bytes() >= RANGE_BYTES
 
     async def _advance(self) -> None:
         """Index the next range, and write a file if enough ranges have accumulated."""

@@ -36,6 +36,7 @@ from dledger_py.ledger.machine import (
 )
 from dledger_py.ledger.snapshot_repairer import log_contains
 from dledger_py.runtime.host import Host
+from dledger_py.runtime.reactor import poll_until
 from dledger_py.storage import (
     Corrupt,
     FileSystem,
@@ -227,19 +228,19 @@ class Snapshotter:
         """Return the size of the applied log, with extra weight for commands that are slow."""
         return self._applier.applied_position + self._machine.extra_replay_bytes()
 
+    def _is_trim_due(self) -> bool:
+        return self._trim is not None and self._applier.applied_index >= self._trim.requested_at
+
+    def _is_snapshot_due(self) -> bool:
+        grown_bytes = self._replay_bytes() - self._last_replay_bytes
+        return grown_bytes >= self._every_bytes or self._is_trim_due()
+
     async def _take_periodically(self) -> None:
         while True:
-            await trio.sleep(CHECK_INTERVAL_S)
-            grown_bytes = self._replay_bytes() - self._last_replay_bytes
-            trim = self._trim
-            trim_is_due = trim is not None and self._applier.applied_index >= trim.requested_at
-            if trim_is_due or grown_bytes >= self._every_bytes:
-                await self._take_snapshot(shield=True)  # Shutdown waits for the snapshot.
-            if (
-                trim_is_due
-                and trim is not None
-                and self._snapshots.newest_index >= trim.requested_at
-            ):
+            await poll_until(self._is_snapshot_due, CHECK_INTERVAL_S)
+            trim = self._trim if self._is_trim_due() else None
+            await self._take_snapshot(shield=True)  # Shutdown waits for the snapshot.
+            if trim is not None and self._snapshots.newest_index >= trim.requested_at:
                 self._driver.trim_before(trim.index + 1)
                 if self._trim is trim:
                     self._trim = None

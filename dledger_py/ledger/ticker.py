@@ -18,6 +18,7 @@ import trio
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.runtime.histogram import Histogram
+from dledger_py.runtime.reactor import repeat
 
 log = structlog.get_logger()
 
@@ -63,19 +64,23 @@ class RaftTicker(SupervisedTask):
             self._stalled()
 
     async def work(self) -> None:
-        self._next_tick_at = trio.current_time()
-        while True:
-            self._next_tick_at += self._tick_s
-            await trio.sleep_until(self._next_tick_at)
-            late_s = trio.current_time() - self._next_tick_at
-            self.delays_s.add(late_s)
-            if late_s >= FREEZE_S:
-                self._frozen_until = trio.current_time()
-            if late_s > self._stall_s:
-                self.stalls += 1
-                log.warning("loop.stalled", late_ms=round(late_s * 1000))
-            if late_s > self._tick_s:
-                self._next_tick_at += late_s
-                self._stalled()
-            self.ticks += 1
-            self._tick()
+        self._next_tick_at = trio.current_time() + self._tick_s
+        await repeat(self._next_tick_at, self._deliver_tick)
+
+    def _deliver_tick(self) -> float:
+        """Deliver the tick that is due, and return the time of the next one."""
+        now = trio.current_time()
+        late_s = now - self._next_tick_at
+        self.delays_s.add(late_s)
+        if late_s >= FREEZE_S:
+            self._frozen_until = now
+        if late_s > self._stall_s:
+            self.stalls += 1
+            log.warning("loop.stalled", late_ms=round(late_s * 1000))
+        if late_s > self._tick_s:
+            self._next_tick_at = now
+            self._stalled()
+        self.ticks += 1
+        self._tick()
+        self._next_tick_at += self._tick_s
+        return self._next_tick_at

@@ -18,8 +18,7 @@ Invariants:
   affected.
 - Synchronous handlers run inside the iteration and must not block. Each call of an `async` handler
   runs in a separate task.
-- The task yields to other tasks after ITERATIONS_MAX iterations or ITERATION_NS, whichever comes
-  first.
+- Other tasks run between any two iterations.
 - A timer or another task may complete responses between iterations. Unless a handler calls `flush`
   directly, a background task calls `flush` shortly afterwards to send them.
 
@@ -54,6 +53,7 @@ from dledger_py.remoting.wire.schema import Malformed
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host, RealHost
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
+from dledger_py.runtime.reactor import while_readable
 from dledger_py.runtime.tls import TlsError
 
 __all__ = ["AddressUnavailable", "InboundConnection", "Server", "ServerLimits", "ServerStatistics"]
@@ -64,7 +64,6 @@ RECEIVE_SIZE: Final = 512 * 1024  # the size of the shared receive buffer
 SEND_SIZE: Final = 1024 * 1024  # the maximum size of a joined send buffer, to limit copying
 SENDS_MAX: Final = 4  # per connection and flush, before waiting for the socket to be writable
 READY_SOCKETS_MAX: Final = 256  # sockets per iteration
-ITERATIONS_MAX: Final = 16
 ITERATION_NS: Final = 16_000_000  # the maximum time before other tasks get to run
 QUEUED_ITERATION_NS: Final = 4_000_000  # the limit for an iteration that serves the fair queue
 SLICE_NS: Final = 250_000  # the time slice of one connection while others are waiting
@@ -122,7 +121,6 @@ class Server(ConnectionTable):
         # The iteration ends when the CPU time reaches `_iteration_until_ns`. CPU time is checked
         # only after the monotonic clock has reached `_iteration_checks_from_ns`.
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
-        self._yield_ns = 0  # the deadline for yielding to other tasks
         self._in_iteration = False
         self._flushing = False
         self._wakeups = trio.lowlevel.ParkingLot()
@@ -236,24 +234,13 @@ class Server(ConnectionTable):
 
     async def _serve(self, epoll: Poller) -> None:
         """Serve the sockets that are ready."""
-        iterations = 0
-        while True:
-            ready_sockets = epoll.poll(0, READY_SOCKETS_MAX)
-            if not ready_sockets:
-                iterations = 0
-                await self._host.wait_readable(epoll.fileno())
-                continue
-            if not iterations:
-                self._yield_ns = self._clock() + ITERATION_NS
-            self._iterate(ready_sockets)
-            iterations += 1
-            if (
-                iterations >= ITERATIONS_MAX
-                or self._clock() >= self._yield_ns
-                or self._queue.waiting
-            ):
-                iterations = 0
-                await trio.lowlevel.checkpoint()
+
+        def iterate() -> bool:
+            if ready_sockets := epoll.poll(0, READY_SOCKETS_MAX):
+                self._iterate(ready_sockets)
+            return True
+
+        await while_readable(self._host, epoll.fileno(), iterate)
 
     async def _serve_deferred(self) -> None:
         """Serve the fair queue, and send the responses that are completed between iterations."""
@@ -348,7 +335,6 @@ class Server(ConnectionTable):
                     self._accept(self._listeners[fd])
                 elif self._handshakes is not None and fd in self._connections:
                     self._handshakes.on_ready(self._connections[fd])
-                    self._yield_ns = 0  # Yield, so that handshakes do not delay requests.
                 continue
             if events & WRITABLE:
                 self._unblock(connection)

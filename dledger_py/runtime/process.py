@@ -25,7 +25,7 @@ import msgspec
 import structlog
 import trio
 
-from dledger_py.runtime import system
+from dledger_py.runtime import reactor, system
 from dledger_py.runtime.resolver import SharedResolver
 from dledger_py.runtime.signals import Signals, open_signals
 
@@ -137,6 +137,7 @@ async def _until_signalled(
     main: Callable[[Unpack[Ts]], Awaitable[object]], args: tuple[*Ts]
 ) -> None:
     trio.socket.set_custom_hostname_resolver(SharedResolver())
+    reactor.install()
     with open_signals() as signals:
         async with trio.open_nursery() as nursery:
             scope = trio.CancelScope()

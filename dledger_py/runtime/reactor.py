@@ -1,0 +1,189 @@
+"""Calls a task's callback whenever a socket is readable or a deadline has passed.
+
+`while_readable` and `repeat` behave like a loop that waits and then makes the call, and by default
+that is how they work. However, waking a Trio task takes four system calls and as much Python code
+as Raft needs for a message. A standalone server therefore calls `install`, after which the
+callbacks run directly from Trio's wait for I/O, and the waiting task is not woken.
+
+Invariants:
+- A callback runs as its task: it has the task's context variables, its exceptions are raised in the
+  task, and it is not called again once the task is cancelled. Supervision is therefore unaffected.
+- Callbacks cannot starve tasks. Each ready callback runs at most once before the reactor checks
+  whether Trio has a runnable task, an event or an expired deadline.
+
+See also: `docs/decisions/reactor.md` has the measurements, and explains the use of Trio's
+internals.
+"""
+
+from __future__ import annotations
+
+import select
+from collections.abc import Callable
+from functools import partial
+from math import inf
+from time import perf_counter
+from typing import Any, Final
+
+import trio
+
+from dledger_py.runtime.host import Host, Socket
+
+EVENTS_MAX: Final = 256  # The number of events that one system call may return.
+
+_REACTOR: Final[trio.lowlevel.RunVar[_Reactor | None]] = trio.lowlevel.RunVar("reactor", None)
+
+
+async def while_readable(host: Host, waitable: Socket | int, read: Callable[[], bool]) -> None:
+    """Call `read` whenever the socket or poller is readable, until it returns False.
+
+    Meanwhile, no other task may wait for the descriptor or close it.
+    """
+    reactor = _REACTOR.get()
+    if reactor is not None and host.wait_readable is trio.lowlevel.wait_readable:
+        await reactor.watch(waitable if isinstance(waitable, int) else waitable.fileno(), read)
+        return
+    while True:
+        await host.wait_readable(waitable)
+        await trio.lowlevel.checkpoint_if_cancelled()  # Another task may have run since the wait.
+        if not read():
+            return
+
+
+async def repeat(deadline: float, call: Callable[[], float | None]) -> None:
+    """Call `call` at `deadline`, and again at each time that it returns, until it returns None."""
+    if (reactor := _REACTOR.get()) is not None:
+        await reactor.repeat(deadline, call)
+        return
+    while True:
+        await trio.sleep_until(deadline)
+        if (next_deadline := call()) is None:
+            return
+        deadline = next_deadline
+
+
+async def poll_until(condition: Callable[[], bool], interval_s: float) -> None:
+    """Check `condition` after every interval, and return once it is true."""
+
+    def check() -> float | None:
+        return None if condition() else trio.current_time() + interval_s
+
+    await repeat(trio.current_time() + interval_s, check)
+
+
+def install() -> bool:
+    """Run callbacks from Trio's wait for I/O for the rest of this run, which must use real time.
+
+    Return False if that is impossible, because the system has no epoll or Trio has changed.
+    """
+    try:
+        run: Any = trio._core._run.GLOBAL_RUN_CONTEXT
+        reactor = run.runner.io_manager._epoll = _Reactor(run)
+    except AttributeError:
+        return False
+    _REACTOR.set(reactor)
+    return True
+
+
+class _Callback:
+    """A function that is called on behalf of the task that created this object."""
+
+    def __init__(self, function: Callable[[], bool], remove: Callable[[], object]) -> None:
+        self.task = trio.lowlevel.current_task()
+        self.run = partial(self.task.context.run, function)
+        self.is_active = True
+        self._remove = remove
+        self._error: BaseException | None = None
+
+    async def wait_finished(self) -> None:
+        """Sleep until `finish` is called or the task is cancelled."""
+        try:
+            await trio.lowlevel.wait_task_rescheduled(self._abort)
+        finally:
+            if self._error is not None:  # The function may have cancelled the task before failing.
+                raise self._error
+
+    def finish(self, error: BaseException | None) -> None:
+        self._error = error
+        if self.is_active:
+            self._abort(None)
+            trio.lowlevel.reschedule(self.task)
+
+    def _abort(self, _raise_cancel: object) -> trio.lowlevel.Abort:
+        self.is_active = False
+        self._remove()
+        return trio.lowlevel.Abort.SUCCEEDED
+
+
+class _Reactor:
+    """Replaces Trio's epoll object, and handles the events of the watched descriptors itself."""
+
+    def __init__(self, run: Any) -> None:
+        self._run = run  # Trio's thread-local state.
+        self._runnable_tasks = run.runner.runq
+        self._next_trio_deadline = run.runner.deadlines.next_deadline
+        epoll: select.epoll = run.runner.io_manager._epoll
+        self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
+        self.close, self._wait = epoll.close, epoll.poll
+        self._clock_offset = trio.current_time() - perf_counter()
+        self._watched: dict[int, _Callback] = {}
+        self._timers: dict[_Callback, float] = {}
+        self._timers_due = inf
+
+    async def watch(self, fd: int, read: Callable[[], bool]) -> None:
+        def remove() -> None:
+            del self._watched[fd]
+            self.unregister(fd)
+
+        try:
+            self.register(fd, select.EPOLLIN)
+        except FileExistsError:  # Trio leaves a descriptor registered after waiting for it.
+            self.modify(fd, select.EPOLLIN)
+        callback = self._watched[fd] = _Callback(read, remove)
+        await callback.wait_finished()
+
+    async def repeat(self, deadline: float, call: Callable[[], float | None]) -> None:
+        def call_and_reschedule() -> bool:
+            if (deadline := call()) is not None and callback.is_active:
+                self._timers[callback] = deadline
+            return deadline is not None
+
+        callback: _Callback = _Callback(call_and_reschedule, lambda: self._timers.pop(callback))
+        self._timers[callback] = deadline
+        self._timers_due = min(self._timers_due, deadline)
+        await callback.wait_finished()
+
+    def poll(self, timeout_s: float, _events_max: int) -> list[tuple[int, int]]:
+        """Run callbacks until Trio has something to do, and return the events that are Trio's."""
+        events: list[tuple[int, int]] = []
+        now = perf_counter() + self._clock_offset
+        until = now + timeout_s
+        wait_s = max(min(until, self._timers_due) - now, 0)
+        while True:
+            for fd, mask in self._wait(wait_s, EVENTS_MAX):
+                if fd in self._watched:
+                    self._call(self._watched[fd])
+                else:
+                    events.append((fd, mask))
+            now = perf_counter() + self._clock_offset
+            if now >= self._timers_due:
+                self._call_timers(now)
+                now = perf_counter() + self._clock_offset
+            # A callback may have woken a task, or set a deadline in Trio.
+            wait_s = min(until, self._timers_due, self._next_trio_deadline()) - now
+            if events or self._runnable_tasks or wait_s <= 0:
+                return events
+
+    def _call_timers(self, now: float) -> None:
+        for callback, deadline in tuple(self._timers.items()):
+            if deadline <= now and callback.is_active:
+                self._call(callback)
+        self._timers_due = min(self._timers.values(), default=inf)
+
+    def _call(self, callback: _Callback) -> None:
+        self._run.task = callback.task
+        try:
+            if not callback.run():
+                callback.finish(None)
+        except BaseException as error:
+            callback.finish(error)
+        del self._run.task
