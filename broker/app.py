@@ -167,6 +167,7 @@ class Broker:
         context.ledger.on_role_change(self._ledger_role_changed)
         context.leadership.on_handover = self._leading_changed
         context.ledger.after_turn(context.flush)
+        context.ledger.apply_in_groups(unless=lambda: context.long_polls.busy)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
         self.archive_garbage = GarbageCollector(context)
         context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context).serve)

@@ -5,6 +5,7 @@ responding to long polls, is returned as a list of effects (`state.effects`).
 """
 
 from collections.abc import Sequence
+from typing import Final
 
 from attrs import define
 from msgspec.structs import replace
@@ -41,6 +42,8 @@ from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.ledger.machine import Applied, Committed
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 
+_PLAIN_PUT: Final = bytes((put_messages.TAG, put_messages.VERSION))
+
 
 @define(eq=False)
 class EffectPerformer:
@@ -53,37 +56,35 @@ class EffectPerformer:
     events: Events
 
     def perform(self, committed: Committed, applied: Applied) -> None:
-        """Execute the effects of one entry in order."""
+        """Execute the effects of one entry in order. There must be at least one."""
         broker = self.broker
         if shift := broker.state.log_losses.shift:
             committed = replace(committed, position=committed.position + shift)
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
-        # When a pop request wakes up, it claims messages from all queues. If any requests are
-        # waiting, index the queues one at a time, so that the first request does not take all the
-        # messages.
-        payload = committed.payload
-        is_plain_put = payload[0] == put_messages.TAG and payload[1] == put_messages.VERSION
+        payload, effects = committed.payload, applied.effects
+        is_plain_put = payload[:2] == _PLAIN_PUT
         if is_plain_put:
             broker.half_messages.put_applied(committed)
-        if is_plain_put and not broker.held_pops.busy and not _leaves_gaps(applied):
-            self._index(applied.effects)  # This command has no other effects.
+        # A plain put only indexes messages, unless it is the first entry after a loss. When a pop
+        # request wakes up, it claims messages from all queues. If any requests are waiting, index
+        # the queues one at a time, so that the first request does not take all the messages.
+        if is_plain_put and not broker.held_pops.busy and type(effects[0]) is not LossCovered:
+            self._index(effects)
         else:
-            for effect in applied.effects:
+            for effect in effects:
                 self._perform(effect)
             self.lite_clients.wake()
 
     def _index(self, effects: Sequence[IndexMessages]) -> None:
         broker = self.broker
         broker.queues.index_all(effects)
-        has_waiting_pulls, has_waiting_pops = broker.long_polls.busy, broker.held_pops.busy
+        has_waiting_pulls = broker.long_polls.busy
         for effect in effects:
             topic = effect.topic
             if has_waiting_pulls and broker.long_polls.waits(topic, effect.queue_id):
                 codes = (code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units))
                 broker.long_polls.wake(topic, effect.queue_id, codes)
-            if has_waiting_pops:
-                broker.held_pops.arrived(topic, effect.queue_id)
             if topic in DELAY_TOPICS:
                 self.deliveries.indexed(topic, effect.queue_id)
 
@@ -92,6 +93,8 @@ class EffectPerformer:
         match effect:
             case IndexMessages():
                 self._index([effect])
+                if broker.held_pops.busy:
+                    broker.held_pops.arrived(effect.topic, effect.queue_id)
             case QueueFreed(group, topic, queue_id):
                 if lite_name := split_lite_queue_name(topic):
                     self.lite_clients.add_candidate(*lite_name, group)
@@ -143,8 +146,3 @@ class EffectPerformer:
                 self.redelivery.schedule((group, topic, queue_id))
             case LimitReached(limit, owner) if broker.leadership.leads:
                 broker.limits.record(limit, owner)
-
-
-def _leaves_gaps(applied: Applied) -> bool:
-    """Check whether the entry is the first after a loss."""
-    return bool(applied.effects) and type(applied.effects[0]) is LossCovered

@@ -106,7 +106,7 @@ class LongPolls:
     @property
     def busy(self) -> bool:
         """Whether any pull is suspended."""
-        return bool(self._by_queue or self._postponed)
+        return self._held.total > 0
 
     def count(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of pops from a consumer group that are waiting on this queue."""

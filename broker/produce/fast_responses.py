@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from itertools import groupby
-from operator import itemgetter
+from operator import attrgetter
 from typing import cast
 
 from dledger_py import native
@@ -59,56 +59,44 @@ class FastResponses:
     def failed(self, sends: Sequence[FastSend], error: Exception) -> None:
         """Respond to all the sends with an error."""
         response = refusal(error)
-        for _index, count, connection, opaque, size, *_rest, stored_topic in sends:
-            self._count_refused(stored_topic, count)
-            connection.respond_all(1, size, render_head(response, opaque, JSON))
+        for send in sends:
+            self._count_refused(send)
+            head = render_head(response, send.opaque, JSON)
+            send.connection.respond_all(1, send.request_bytes, head)
 
-    def _count_refused(self, stored_topic: str, count: int) -> None:
-        self._rates.put_refused.total += count
-        if stored_topic == HALF_TOPIC:
-            self._count_halves(-count)
+    def _count_refused(self, send: FastSend) -> None:
+        self._rates.put_refused.total += send.messages
+        if send.stored_topic == HALF_TOPIC:
+            self._count_halves(-send.messages)
 
     def _render(
         self, sends: Sequence[FastSend], replies: Sequence[MessageReply]
     ) -> RenderedResponses:
-        render = self._render_success
         by_connection = []
         by_topic: list[tuple[str, int, int]] = []
-        for connection, run in groupby(sends, itemgetter(2)):
-            heads = []
-            request_bytes = 0
-            for (
-                index,
-                count,
-                _connection,
-                opaque,
-                size,
-                topic,
-                queue_id,
-                unique_id,
-                body_bytes,
-                stored_topic,
-            ) in run:
-                request_bytes += size
-                reply = replies[index]
+        for connection, run in groupby(sends, attrgetter("connection")):
+            heads, request_bytes = [], 0
+            for send in run:
+                request_bytes += send.request_bytes
+                reply = replies[send.first_message]
                 if isinstance(reply, Reason):
-                    error = rejected_put_error(reply, topic, queue_id)
-                    heads.append(render_head(refusal(error), opaque, JSON))
-                    self._count_refused(stored_topic, count)
+                    error = rejected_put_error(reply, send.topic, send.queue_id)
+                    heads.append(render_head(refusal(error), send.opaque, JSON))
+                    self._count_refused(send)
                     continue
-                offset, position = reply
-                ids = f"{position:016X}"
-                if count > 1:  # A batch is stored in one queue, either completely or not at all.
-                    batch_replies = cast(
-                        "Sequence[tuple[int, int]]", replies[index : index + count]
-                    )
-                    ids = self._id_separator.join(
-                        [f"{record_position:016X}" for _offset, record_position in batch_replies]
-                    )
-                heads.append(render(ids, queue_id, offset, unique_id, opaque))
-                if by_topic and (last := by_topic[-1])[0] is stored_topic:
-                    by_topic[-1] = (stored_topic, last[1] + count, last[2] + body_bytes)
+                # A batch is stored in one queue, either completely or not at all.
+                stored = cast(
+                    "Sequence[tuple[int, int]]",
+                    replies[send.first_message : send.first_message + send.messages],
+                )
+                ids = self._id_separator.join([f"{position:016X}" for _offset, position in stored])
+                heads.append(
+                    self._render_success(ids, send.queue_id, reply[0], send.unique_id, send.opaque)
+                )
+                topic, messages, body_bytes = send.stored_topic, send.messages, send.body_bytes
+                if by_topic and (last := by_topic[-1])[0] is topic:
+                    by_topic[-1] = (topic, last[1] + messages, last[2] + body_bytes)
                 else:
-                    by_topic.append((stored_topic, count, body_bytes))
+                    by_topic.append((topic, messages, body_bytes))
             by_connection.append((connection, len(heads), request_bytes, b"".join(heads)))
         return by_connection, by_topic

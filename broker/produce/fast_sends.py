@@ -37,7 +37,7 @@ from dledger_py.broker.produce.message_types import (
     is_compacted,
     topic_type,
 )
-from dledger_py.broker.produce.put_batch import PutBatch
+from dledger_py.broker.produce.put_batch import FastSend, PutBatch
 from dledger_py.broker.produce.routing import ROUTING_PROPERTIES
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
 from dledger_py.broker.settings.config import BrokerConfig
@@ -109,6 +109,7 @@ class _Rules(NamedTuple):
     is_cached: Callable[[int], bool]
     hmac_states: Callable[[bytes], tuple[object, object]]
     gate_for: Callable[[ResponseWriter, str, str], Gate]
+    send_type: type[FastSend] = FastSend
 
 
 @define(eq=False)

@@ -11,7 +11,7 @@ See also: `proposing.pacing` decides when a round starts.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from attrs import define, field
 
@@ -19,7 +19,9 @@ from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.replies import MessageReply
+from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.statistics.durations import Durations
+from dledger_py.remoting.router import ResponseWriter
 
 MESSAGES_MAX: Final = 512  # Per entry. Even 64 messages give 80% of peak throughput.
 BYTES_MAX: Final = 512 * 1024  # Per entry. Followers write one while the leader builds the next.
@@ -27,10 +29,22 @@ BYTES_MAX: Final = 512 * 1024  # Per entry. Followers write one while the leader
 Completed = Callable[[Sequence[MessageReply]], None]
 Failed = Callable[[Exception], None]
 
-FastSend = tuple[Any, ...]
-"""A fast-path send: the index of its first message, its message count, and the data for its
-response.
-"""
+
+class FastSend(NamedTuple):
+    """A send that the compiled code has accepted. That code depends on the order of the fields."""
+
+    first_message: int
+    """The index of the send's first message in the entry."""
+    messages: int
+    connection: ResponseWriter
+    opaque: int
+    request_bytes: int
+    topic: TopicConfig
+    queue_id: int
+    unique_id: str
+    body_bytes: int
+    stored_topic: str
+    """The send's own topic, a delay topic or the half topic."""
 
 
 class FastResponder(Protocol):
@@ -151,7 +165,13 @@ class PutBatch:
         def completed() -> None:
             if durations is not None:
                 durations.add(started_ms, count)
-            sends.extend(self._remove_pending(identities))
+            if self._duplicates:
+                sends.extend(self._take_duplicates(identities))
+            if len(identities) == len(self.pending):
+                self.pending.clear()
+            else:
+                for identity in identities:
+                    del self.pending[identity]
 
         def applied(replies: Sequence[MessageReply]) -> None:
             completed()
@@ -171,25 +191,15 @@ class PutBatch:
 
         self._proposer.submit(payload, applied, failed)
 
-    def _remove_pending(
+    def _take_duplicates(
         self, identities: dict[int, int]
     ) -> list[tuple[int, int, Completed, Failed]]:
-        """Remove these identities from `pending`, and return the duplicates that were waiting.
-
-        The result has the same format as `_sends`.
-        """
-        pending, duplicates = self.pending, self._duplicates
-        waiters = []
-        if duplicates:
-            for identity, index in identities.items():
-                for completed, failed in duplicates.pop(identity, ()):
-                    waiters.append((index, len(as_messages(pending[identity])), completed, failed))
-        if len(identities) == len(pending):
-            pending.clear()
-        else:
-            for identity in identities:
-                del pending[identity]
-        return waiters
+        """Remove and return the duplicates that wait for these messages, as in `_sends`."""
+        return [
+            (index, len(as_messages(self.pending[identity])), completed, failed)
+            for identity, index in identities.items()
+            for completed, failed in self._duplicates.pop(identity, ())
+        ]
 
 
 def as_messages(pending: list[Message] | Message) -> Sequence[Message]:

@@ -10,6 +10,7 @@ See also: `pacing` decides when a round starts.
 
 from collections.abc import Callable, Sequence
 from math import inf
+from operator import attrgetter
 from typing import Any, Final, Protocol
 
 import trio
@@ -41,6 +42,8 @@ TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
 """The commands that may create topics. The broker responds only after it has registered the topics
 with the name servers, because the client's next step is to request the route.
 """
+
+_WAITING: Final = attrgetter("waiting")
 
 Applied = Callable[[Any], None]
 Failed = Callable[[Exception], None]
@@ -111,10 +114,7 @@ class Proposer:
             flush()
 
     def _waiting(self) -> int:
-        waiting = len(self._queued)
-        for batch in self.batches:
-            waiting += batch.waiting
-        return waiting
+        return sum(map(_WAITING, self.batches), len(self._queued))
 
     def _start_round(self, requests: int) -> None:
         proposals: list[Proposal] = []
@@ -122,9 +122,8 @@ class Proposer:
         try:
             for entry in queued:
                 self.submit(*entry)
-            for batch in self.batches:
-                if batch.waiting:
-                    batch.propose()
+            for batch in filter(_WAITING, self.batches):
+                batch.propose()
         finally:
             self._round = None
         last_payload, complete_last = proposals[-1]

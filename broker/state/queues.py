@@ -176,8 +176,7 @@ class Queues:
 
         Return None, without changing any state, if the compiled code is missing or declines it.
         """
-        compiled = native.compiled
-        result = compiled and compiled.apply_put_messages(
+        result = native.compiled and native.compiled.apply_put_messages(
             payload, position, topics.by_name, self.by_topic, IndexMessages
         )
         if not result:

@@ -26,7 +26,7 @@ from dledger_py.ledger.logged_progress import LoggedProgress
 from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine, is_loss_command
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Log
-from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND
+from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND, EntryLike
 
 SLICE_S = 0.01
 """How long the applier may block the event loop at a time.
@@ -51,7 +51,7 @@ class Applier(SupervisedTask):
         tail: LogTail,
         *,
         perform: Callable[[Committed, Applied], None] | None,
-        on_applied: Callable[[int, int, int, Applied | None], None],
+        on_applied: Callable[[EntryLike, Applied | None], None],
         on_slice: Callable[[], None],
         target: int,
         start: AppliedPoint | None = None,
@@ -59,7 +59,7 @@ class Applier(SupervisedTask):
     ) -> None:
         """Create an applier that has not applied any entry yet.
 
-        `on_applied(index, term, kind, applied)` is called after every entry. `applied` is None if
+        `on_applied(entry, applied)` is called after every entry. `applied` is None if
         the entry is not a command. `on_slice()` is called after each time slice of the background
         task. `target` is the last index that is known to be committed. If the state machine was
         restored from a snapshot, `start` identifies the snapshot's last entry.
@@ -105,7 +105,7 @@ class Applier(SupervisedTask):
         progress.begin("applying the log", self.target - first, "entries")
         while self.applied_index < self.target:
             progress.update(self.applied_index - first, self.target - first)
-            if self._tail.get(self.applied_index + 1) is None:
+            if self._tail.get(self.applied_index + 1, self.applied_index + 1) is None:
                 await self._apply_from_disk()
             else:
                 self._apply_slice()
@@ -115,23 +115,15 @@ class Applier(SupervisedTask):
 
     def _apply_slice(self) -> bool:
         """Apply entries from the tail for one time slice. Return True if `target` was reached."""
-        deadline = 0.0
-        while self.applied_index < self.target:
-            entry = self._tail.get(self.applied_index + 1)
-            if entry is None:
-                return False
-            start = entry.start + ENTRY_HEADER_BYTES
-            payload = memoryview(entry.data)[start : entry.end]
-            self._apply(entry.index, entry.term, entry.kind, entry.position, payload)
-            if self.applied_index == self.target:
-                return True
-            # Read the clock only if there is more than one entry to apply.
-            now = self._monotonic()
-            if deadline == 0.0:
-                deadline = now + SLICE_S
-            elif now > deadline:
-                return False
-        return True
+        if (found := self._tail.get(self.applied_index + 1, self.target)) is None:
+            return False
+        self.applied_position, entries = found
+        deadline = self._monotonic() + SLICE_S
+        for entry in entries:
+            self._apply(entry)
+            if self._monotonic() > deadline:
+                break
+        return self.applied_index == self.target
 
     async def _apply_from_disk(self) -> None:
         # The read may also return uncommitted entries. While the thread is reading, a new leader
@@ -144,26 +136,27 @@ class Applier(SupervisedTask):
         assert entries, f"committed entry {self.applied_index + 1} has not been written to disk"
         committed = [entry for entry in entries if entry.index <= target]
         deadline = self._monotonic() + SLICE_S
+        self.applied_position = entries[0].position
         for entry in committed:
-            self._apply(entry.index, entry.term, entry.kind, entry.position, entry.payload)
+            self._apply(entry)
             if self._monotonic() > deadline:
                 self._on_slice()
                 await trio.lowlevel.checkpoint()
                 deadline = self._monotonic() + SLICE_S
         self._on_slice()
 
-    def _apply(self, index: int, term: int, kind: int, position: int, payload: memoryview) -> None:
-        assert index == self.applied_index + 1
+    def _apply(self, entry: EntryLike) -> None:
+        assert entry.index == self.applied_index + 1
         applied: Applied | None = None
-        payload_position = position + ENTRY_HEADER_BYTES
-        if kind == KIND_COMMAND and (self._accepts_loss_command or not is_loss_command(payload)):
-            committed = Committed(
-                index=index, term=term, position=payload_position, payload=payload
-            )
+        payload, position = memoryview(entry.payload), self.applied_position + ENTRY_HEADER_BYTES
+        if entry.kind == KIND_COMMAND and (
+            self._accepts_loss_command or not is_loss_command(payload)
+        ):
+            committed = Committed(entry.index, entry.term, position, payload)
             applied = self._machine.apply(committed)
-            if self._perform is not None and applied.effects:
+            if applied.effects and self._perform is not None:
                 self._perform(committed, applied)
-        self.applied_index = index
-        self.applied_term = term
-        self.applied_position = payload_position + len(payload)
-        self._on_applied(index, term, kind, applied)
+        self.applied_index = entry.index
+        self.applied_term = entry.term
+        self.applied_position = position + len(payload)
+        self._on_applied(entry, applied)

@@ -101,6 +101,7 @@ def assemble(
     perform: Callable[[Committed, Applied], None] | None,
     pending_proposals: PendingProposals,
     on_role: Callable[[RoleView], None],
+    is_state_awaited: Callable[[], bool],
     peer_acceptor: PeerAcceptor | None,
     channels: Mapping[str, RequestServer],
     guard: MembershipGuard | None,
@@ -129,6 +130,7 @@ def assemble(
         members=members,
         incarnation=host.random.getrandbits(62),
         on_role=on_role,
+        is_state_awaited=is_state_awaited,
     )
     applier = _applier(machine, perform, log, tail, driver, hard_state.commit, start, host)
     writer = _log_writer(config, recovered, driver, applier, host, inline=peer_acceptor is None)
@@ -256,7 +258,7 @@ def _connections(
 def _entry_reader(log: Log, driver: Driver, host: Host) -> Child[Any]:
     return Child(
         "entry reader",
-        lambda: Essential("entry reader", EntryReader(log, driver.post, host)),
+        lambda: Essential("entry reader", EntryReader(log, driver.entries_read, host)),
         mailbox=MEMBERS_MAX,
     )
 

@@ -51,8 +51,8 @@ from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft import types as raft
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
-from dledger_py.storage import Batch, Log
-from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_NOOP
+from dledger_py.storage import Log
+from dledger_py.storage.formats import KIND_NOOP, EntryLike
 
 log = structlog.get_logger()
 
@@ -66,6 +66,12 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 
 STEP_DOWN_TIMEOUT_S = 2.0
 """How long to wait for another member to become the leader. This usually takes milliseconds."""
+
+POSTPONED_ENTRIES_MAX = 8
+POSTPONED_APPEND_BYTES_MAX = 16 << 10
+"""While a follower receives small appends and nobody waits for its state, it applies the entries in
+groups of this many, which halves their cost. It applies the rest at the next heartbeat.
+"""
 
 _TICK = raft.Tick()
 
@@ -98,6 +104,7 @@ class Driver:
         members: Members,
         incarnation: int,
         on_role: Callable[[RoleView], None],
+        is_state_awaited: Callable[[], bool],
     ) -> None:
         """Create a driver. `incarnation` distinguishes this run of the member from earlier runs."""
         self._config = config
@@ -120,11 +127,15 @@ class Driver:
         self._failure: Exception | None = None
         self._stopped = trio.Event()
         self._stepped_down = trio.Event()
-        self._event: raft.Event = _TICK
-        self._body = b""
+        self._body = b""  # The encoded entries of the append that is being processed.
         self._committed = 0
         self._writes: list[Write] = []
-        self._links_to_flush: dict[PeerLink, None] = {}
+        self._is_state_awaited = is_state_awaited
+        self._postpones_applying = False
+        self._tail_first = 0
+        self._encoded_entries: tuple[raft.Entry, ...] = ()  # The latest new or read entries.
+        self._encoded_data = b""  # Their encoding.
+        self._links_to_flush: deque[PeerLink] = deque()
         self._last_message: raft.Message | None = None
         self._last_message_parts: Sequence[bytes | memoryview] = ()
         self.view = RoleView(role="follower", term=hard_state.term, leader=None, ready=False)
@@ -205,14 +216,16 @@ class Driver:
 
     # ---- events
 
-    def post(self, event: raft.Event, body: bytes = b"") -> None:
-        """Process one event. This method never raises an exception.
-
-        If the event contains entries, `body` must be their encoded bytes.
-        """
-        self._events.append((event, body))
+    def post(self, event: raft.Event) -> None:
+        """Process one event. This method never raises an exception."""
+        self._events.append((event, b""))
         if not self._processing:
             self._process_events()
+
+    def entries_read(self, event: raft.EntriesRead, data: bytes) -> None:
+        """Process entries that were read from disk. `data` is their encoding."""
+        self._encoded_entries, self._encoded_data = event.entries, data
+        self.post(event)
 
     def propose_all(self, proposals: Sequence[tuple[bytes, Callable[[Any], None]]]) -> None:
         """Propose each payload, and register the callback for its outcome."""
@@ -328,14 +341,16 @@ class Driver:
         try:
             for header, body in frames:
                 message = decode_message(header, body)
-                if type(message) in _VOTE_REQUESTS and not self._members.has_vote:
+                if type(message) is raft.AppendEntries:
+                    if self._first_append is None and message.term >= self._core.term:
+                        self._first_append = (message.term, message.commit)
+                    self._postpones_applying = (
+                        0 < len(body) <= POSTPONED_APPEND_BYTES_MAX
+                        and message.commit - self._applier.target < POSTPONED_ENTRIES_MAX
+                        and not self._is_state_awaited()
+                    )
+                elif type(message) in _VOTE_REQUESTS and not self._members.has_vote:
                     continue
-                if (
-                    self._first_append is None
-                    and type(message) is raft.AppendEntries
-                    and message.term >= self._core.term
-                ):
-                    self._first_append = (message.term, message.commit)
                 self._events.append((raft.Received(sender=sender, message=message), body))
         finally:
             if not self._processing:
@@ -403,30 +418,34 @@ class Driver:
             self._stopped.set()
 
     def _process_events(self) -> None:
-        events = self._events
+        events, core = self._events, self._core
         if self._failure is not None:
             events.clear()
             return
-        handlers = self._effect_handlers
         self._processing = True
         try:
             while True:
                 while events:
-                    self._event, self._body = events.popleft()
-                    for effect in self._core.step(self._event):
-                        handlers[type(effect)](effect)
-                if self._core.configuration is not self._configuration:
-                    self._use_configuration()
-                if self._links_to_flush or self._writes:
-                    self._flush()
-                # Apply entries last, so that a follower acknowledges new entries before it spends
-                # time applying older ones.
-                if not events and self._committed > self._applier.target:
+                    event, self._body = events.popleft()
+                    for effect in core.step(event):
+                        self._effect_handlers[type(effect)](effect)
+                # Messages are sent first, so that the followers write in parallel with this member.
+                # This order also keeps the writer thread from competing for the GIL during sends.
+                while self._links_to_flush:
+                    self._links_to_flush.popleft().flush()
+                if self._writes:
+                    if core.configuration is not self._configuration:
+                        self._use_configuration()
+                    writes, self._writes = self._writes, []
+                    self._writer.submit(writes)
+                    # Entries are applied last, so that a follower acknowledges new entries before
+                    # it spends time applying older ones.
+                    if events:
+                        continue
+                if self._committed > self._applier.target and not self._postpones_applying:
                     self._applier.advance(self._committed)
-                    first_needed_index = min(
-                        self._core.log.tail_first, self._applier.applied_index + 1
-                    )
-                    self._tail.trim_before(first_needed_index)
+                    if core.log.tail_first > self._tail_first:
+                        self._trim_tail()
                 if self._pending_proposals.changed:
                     self._pending_proposals.end_iteration()
                 if not events:
@@ -436,19 +455,10 @@ class Driver:
         finally:
             self._processing = False
 
-    def _flush(self) -> None:
-        """Send the messages and submit the writes that this iteration has produced.
-
-        This takes one system call per peer and one submission to the log writer. Messages are sent
-        first, so that the followers can write in parallel with this member. This order also keeps
-        the writer thread from competing for the GIL during the sends.
-        """
-        for link in self._links_to_flush:
-            link.flush()
-        self._links_to_flush.clear()
-        if self._writes:
-            self._writer.submit(self._writes)
-            self._writes = []
+    def _trim_tail(self) -> None:
+        """Drop the cached entries that neither the core nor the applier needs."""
+        self._tail_first = min(self._core.log.tail_first, self._applier.applied_index + 1)
+        self._tail.trim_before(self._tail_first)
 
     def _use_configuration(self) -> None:
         """Update the members and their connections after the configuration has changed."""
@@ -471,61 +481,46 @@ class Driver:
     # ---- effects
 
     def _persist(self, effect: raft.Persist) -> None:
-        truncation = None
-        batch = None
-        if effect.first is not None:
-            if effect.first <= self._log.last_index:
-                truncation = self._log.truncate(effect.first)
-                self._tail.truncate(effect.first)
-            batch = self._encode(effect.entries)
-            self._tail.extend(effect.entries, batch)
-        hard_state = None
+        hard_state = truncation = batch = None
+        if entries := effect.entries:
+            if entries[0].index <= self._log.last_index:
+                truncation = self._log.truncate(entries[0].index)
+                self._tail.truncate(entries[0].index)
+                self._tail_first = 0
+            if self._body:  # The leader's entries are written exactly as they were received.
+                batch = self._log.accept_verified(entries, self._body)
+            else:
+                batch = self._log.encode(entries)
+                self._encoded_entries, self._encoded_data = entries, batch.data
+            self._tail.extend(entries, batch)
         if (effect.term, effect.vote) != self._saved_term_and_vote:
             self._saved_term_and_vote = (effect.term, effect.vote)
             hard_state = (effect.term, effect.vote, self._applier.target)
         self._writes.append(Write(effect.write, hard_state, truncation, batch))
 
-    def _encode(self, entries: tuple[raft.Entry, ...]) -> Batch:
-        """Return the entries as a batch for the log writer.
-
-        Local proposals are encoded here. Entries from the leader are written exactly as they were
-        received, except for any leading entries that are already in the log.
-        """
-        event = self._event
-        if type(event) is not raft.Received or type(event.message) is not raft.AppendEntries:
-            return self._log.encode(entries)
-        body = self._body
-        if entries is not event.message.entries:
-            assert entries[-1] is event.message.entries[-1]
-            body = body[-sum(ENTRY_HEADER_BYTES + len(entry.payload) for entry in entries) :]
-        return self._log.accept_verified(entries, body)
-
     def _send(self, effect: raft.Send) -> None:
         message = effect.message
         if message is not self._last_message:  # Encode an append only once for all followers.
-            body = self._body_of(message) if type(message) is raft.AppendEntries else ()
             self._last_message = message
-            self._last_message_parts = (encode_head(message, sum(map(len, body))), *body)
-        link = self._links.get(effect.to)
-        if link is not None:  # The link may have been removed in the meantime.
-            link.send(self._last_message_parts)
-            self._links_to_flush[link] = None
+            if type(message) is raft.AppendEntries:
+                body = self._body_of(message.entries)
+                self._last_message_parts = (encode_head(message, sum(map(len, body))), *body)
+            else:
+                self._last_message_parts = (encode_head(message),)
+        # The link may have been removed in the meantime.
+        if (link := self._links.get(effect.to)) and link.send(self._last_message_parts):
+            self._links_to_flush.append(link)
 
-    def _body_of(self, message: raft.AppendEntries) -> Sequence[bytes | memoryview]:
+    def _body_of(self, entries: tuple[raft.Entry, ...]) -> Sequence[bytes | memoryview]:
         """Return the encoded entries of an append.
 
-        If the entries were just read from disk, the bytes come from the current event. Otherwise
-        they come from the log tail.
+        They have usually just been encoded or read from disk. Otherwise they come from the tail.
         """
-        entries = message.entries
         if not entries:
             return ()
-        if type(self._event) is raft.EntriesRead and entries is self._event.entries:
-            return (self._body,)
-        parts = self._tail.raw(entries[0].index, len(entries))
-        if parts is None:
-            return read_range(self._log, self._tail, entries[0].index, entries[-1].index)
-        return parts
+        if entries is self._encoded_entries:
+            return (self._encoded_data,)
+        return read_range(self._log, self._tail, entries[0].index, entries[-1].index)
 
     def _commit(self, effect: raft.Commit) -> None:
         self._committed = effect.up_to
@@ -563,6 +558,7 @@ class Driver:
                 self._pending_proposals.lost(effect.ticket, errors.Indefinite(message))
 
     def _role_changed(self, effect: raft.RoleChanged) -> None:
+        self._postpones_applying = False
         role = _ROLE_NAMES[effect.role]
         still_leader = role == "leader" == self.view.role and effect.term == self.view.term
         ready = still_leader and self.view.ready
@@ -604,22 +600,23 @@ class Driver:
 
     # ---- callbacks from the applier
 
-    def applied(self, index: int, term: int, kind: int, applied: Applied | None) -> None:
+    def applied(self, entry: EntryLike, applied: Applied | None) -> None:
         """Complete the proposal for an entry that has been applied.
 
         A new leader becomes ready when the no-op entry of its term is applied.
         """
         if self._joining:
             self._check_joined()
+        pending, term = self._pending_proposals, entry.term
         if applied is not None:
             if applied.effects:
-                self._pending_proposals.changed = True
-            self._pending_proposals.applied(index, term, applied.reply)
+                pending.changed = True
+            pending.applied(entry.index, term, applied.reply)
             return
-        self._pending_proposals.changed = True  # The applied index has changed.
-        self._pending_proposals.applied(index, term, None)
+        pending.changed = True  # The applied index has changed.
+        pending.applied(entry.index, term, None)
         view = self.view
-        if kind == KIND_NOOP and view.role == "leader" and view.term == term:
+        if entry.kind == KIND_NOOP and view.role == "leader" and view.term == term:
             self._update_view(RoleView(role="leader", term=term, leader=self._node, ready=True))
 
     def _update_view(self, view: RoleView) -> None:

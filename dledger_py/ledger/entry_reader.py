@@ -66,8 +66,8 @@ def read_range(log: Log, tail: LogTail, first: int, last: int) -> Sequence[bytes
     parts: list[bytes | memoryview] = []
     index = first
     while index <= last:
-        if tail.get(index) is not None:
-            parts += tail.raw(index, last - index + 1) or ()
+        if cached_parts := tail.raw(index, last):
+            parts += cached_parts
             break
         stored_entries = log.read(index, INLINE_READ_BYTES)
         assert stored_entries, f"entry {index} is neither in memory nor on disk"

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 from contextlib import asynccontextmanager
+from operator import itemgetter
 from typing import Any, Never
 
 import structlog
@@ -67,6 +68,8 @@ from dledger_py.storage import (
 )
 
 log = structlog.get_logger()
+
+_PAYLOAD = itemgetter(0)
 
 CHANGE_WAIT_S = 5.0
 """How long a membership change waits for the previous one. This is enough for a few elections."""
@@ -173,6 +176,7 @@ class Ledger:
         self._role_callbacks: list[Callable[[RoleView], None]] = []
         self._channels: dict[str, RequestServer] = {}
         self._guard: MembershipGuard | None = None
+        self._is_state_awaited: Callable[[], bool] = lambda: True
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
         self._losses = LossTracker(config, self._files, self._host)
         self._parts: Parts | None = None
@@ -227,7 +231,10 @@ class Ledger:
         separate entries, so some may be committed while others fail.
         """
         size_max = self.config.payload_max_bytes
-        if self._parts is not None and all(len(payload) <= size_max for payload, _ in proposals):
+        if (
+            self._parts is not None
+            and max(map(len, map(_PAYLOAD, proposals)), default=0) <= size_max
+        ):
             self._parts.driver.propose_all(proposals)
         else:
             for payload, on_complete in proposals:
@@ -368,6 +375,14 @@ class Ledger:
         if self._guard is not None and (objection := await self._guard.removal_objection(name)):
             raise ChangeRefused(objection)
         await self._change(raft.Remove(node=raft.NodeId(name)))
+
+    def apply_in_groups(self, *, unless: Callable[[], bool]) -> None:
+        """Let a follower stay a few entries behind while appends arrive, which saves CPU time.
+
+        `unless` returns whether anybody is waiting for a change of this member's state. It is
+        called for every append, so it must be fast. Call this method before running the ledger.
+        """
+        self._is_state_awaited = unless
 
     def guard_membership(self, guard: MembershipGuard) -> None:
         """Consult `guard` before each promotion and removal. Call this before the ledger runs."""
@@ -678,6 +693,7 @@ class Ledger:
                 perform=self._perform,
                 pending_proposals=self._pending_proposals,
                 on_role=self._notify_role_change,
+                is_state_awaited=self._is_state_awaited,
                 peer_acceptor=self._peer_acceptor,
                 channels=self._channels,
                 guard=self._guard,

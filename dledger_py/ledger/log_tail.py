@@ -1,8 +1,8 @@
-"""An in-memory cache of the most recent log entries, in their on-disk encoding.
+"""An in-memory cache of the most recent log entries, with their on-disk encoding.
 
 The cache avoids reading back data that has just been written. The peer links send the encoded
-entries, and the applier reads their payloads. Entries are never re-encoded and rarely copied,
-because each entry refers to a range of the batch in which it was encoded.
+entries, and the applier reads their payloads. Entries are never re-encoded or copied, because each
+entry refers to the batch in which it was encoded.
 
 Invariants:
 - The indices of the cached entries are consecutive.
@@ -14,26 +14,13 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from itertools import groupby
 from typing import Protocol
 
-from msgspec import Struct
-
 from dledger_py.storage import Batch
-from dledger_py.storage.formats import ENTRY_HEADER_BYTES, EntryLike
-
-
-class TailEntry(Struct, eq=False, gc=False):
-    """A cached entry, with its position in the log and the range of its bytes in memory."""
-
-    index: int
-    term: int
-    kind: int
-    position: int
-    data: bytes | memoryview
-    start: int
-    end: int
+from dledger_py.storage.formats import EntryLike
 
 
 class DurableLog(Protocol):
@@ -50,82 +37,80 @@ class LogTail:
         """Create an empty tail. `log` reports which entries can be read from disk."""
         self._max_bytes = max_bytes
         self._log = log
-        self._entries: deque[TailEntry] = deque()
-        self._size_bytes = 0
+        self._entries: list[EntryLike] = []
+        self._batches: list[Batch] = []  # The batch of each entry.
+        self._start_position = self._end_position = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
     @property
     def size_bytes(self) -> int:
-        return self._size_bytes
+        return self._end_position - self._start_position
 
     @property
     def first_index(self) -> int | None:
         return self._entries[0].index if self._entries else None
 
-    def extend(self, entries: Iterable[EntryLike], batch: Batch) -> None:
+    def extend(self, entries: Sequence[EntryLike], batch: Batch) -> None:
         """Append `entries`, whose encoded bytes are in `batch`."""
-        data, position, end = batch.data, batch.previous_end.position, 0
-        for entry in entries:
-            start, end = end, end + ENTRY_HEADER_BYTES + len(entry.payload)
-            offset = position + start
-            self.append(TailEntry(entry.index, entry.term, entry.kind, offset, data, start, end))
-        assert end == len(data)
+        if not self._entries:
+            self._start_position = batch.start_position
+        self._entries += entries
+        self._batches += [batch] * len(entries)
+        self._end_position = batch.end.position
+        if self._end_position - self._start_position > self._max_bytes:
+            self._evict()
 
-    def append(self, entry: TailEntry) -> None:
-        """Append an entry, and drop the oldest entries if the size limit is exceeded."""
-        entries = self._entries
-        assert not entries or entry.index == entries[-1].index + 1
-        entries.append(entry)
-        self._size_bytes += entry.end - entry.start
-        while self._size_bytes > self._max_bytes:
-            oldest = entries[0]
-            length = oldest.end - oldest.start
-            if oldest.position + length > self._log.durable_position:
-                break  # This entry cannot be read from disk yet.
-            entries.popleft()
-            self._size_bytes -= length
+    def _evict(self) -> None:
+        """Drop the oldest entries that are on disk, until a sixteenth of the cache is free."""
+        counts = range(len(self._entries) + 1)
+        wanted_position = self._end_position - self._max_bytes + self._max_bytes // 16
+        excess_count = bisect_left(counts, wanted_position, key=self._position_at)
+        durable_count = bisect_right(counts, self._log.durable_position, key=self._position_at) - 1
+        self._drop_oldest(min(excess_count, durable_count))
 
     def trim_before(self, first_index: int) -> None:
         """Drop the entries before `first_index`, which must all be readable from disk."""
-        entries = self._entries
-        while entries and entries[0].index < first_index:
-            oldest = entries.popleft()
-            self._size_bytes -= oldest.end - oldest.start
+        if self._entries:
+            self._drop_oldest(first_index - self._entries[0].index)
+
+    def _drop_oldest(self, count: int) -> None:
+        if count > 0:
+            self._start_position = self._position_at(count)
+            del self._entries[:count], self._batches[:count]
 
     def truncate(self, first_index: int) -> None:
         """Drop the entry at `first_index` and all later entries."""
-        entries = self._entries
-        while entries and entries[-1].index >= first_index:
-            newest = entries.pop()
-            self._size_bytes -= newest.end - newest.start
+        if self._entries:
+            kept_count = max(first_index - self._entries[0].index, 0)
+            self._end_position = self._position_at(kept_count)
+            del self._entries[kept_count:], self._batches[kept_count:]
 
-    def get(self, index: int) -> TailEntry | None:
-        """Return the entry at `index`, or None if it is not in the tail."""
-        entries = self._entries
-        if not entries or not entries[0].index <= index <= entries[-1].index:
-            return None
-        # Use a negative index, because most lookups are near the end, where a deque is fast.
-        return entries[index - entries[-1].index - 1]
+    def _position_at(self, offset: int) -> int:
+        """Return the log position after the first `offset` entries."""
+        if offset >= len(self._entries):
+            return self._end_position
+        return self._batches[offset].position_of(self._entries[offset].index)
 
-    def raw(self, first_index: int, count: int) -> list[memoryview] | None:
-        """Return `count` encoded entries starting at `first_index`, in as few buffers as possible.
+    def get(self, first_index: int, last_index: int) -> tuple[int, list[EntryLike]] | None:
+        """Return the log position of entry `first_index`, and the entries up to `last_index`.
 
-        Return None unless all of these entries are in the tail.
+        Return None if the first of these entries is not in the tail.
         """
         entries = self._entries
-        if not entries or not entries[0].index <= first_index <= entries[-1].index - count + 1:
+        if not entries or not 0 <= (start := first_index - entries[0].index) < len(entries):
             return None
-        first_offset, parts = first_index - entries[-1].index - 1, []
-        first = entries[first_offset]
-        data, start, end = first.data, first.start, first.end
-        for offset in range(first_offset + 1, first_offset + count):
-            entry = entries[offset]
-            if entry.data is data and entry.start == end:
-                end = entry.end
-                continue
-            parts.append(memoryview(data)[start:end])
-            data, start, end = entry.data, entry.start, entry.end
-        parts.append(memoryview(data)[start:end])
+        position = self._batches[start].position_of(first_index)
+        return position, entries[start : start + last_index - first_index + 1]
+
+    def raw(self, first_index: int, last_index: int) -> list[memoryview]:
+        """Return the encoded entries in one buffer per batch, or none if the first is missing."""
+        if not self._entries or (start := first_index - self._entries[0].index) < 0:
+            return []
+        parts = []
+        for batch, run in groupby(self._batches[start : start + last_index - first_index + 1]):
+            count = len(list(run))
+            parts.append(batch.raw(first_index, first_index + count - 1))
+            first_index += count
         return parts

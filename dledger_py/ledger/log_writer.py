@@ -214,6 +214,9 @@ class LogWriter:
         # those writes and advance the watermark.
         self._lock = threading.Lock()
         self._inline = inline
+        self._weight = 1.0  # The weight of a new group in the mean.
+        self._fast_s = 0.0  # The fast path requires a mean below this.
+        self._fast_bytes_max = AWAITED_BYTES_MAX if sync else INLINE_BYTES_MAX
         self._inline_groups = 0
         self._inline_paused_until_s = 0.0
         self._thread_informed = False
@@ -224,17 +227,20 @@ class LogWriter:
 
     def submit(self, writes: list[Write]) -> None:
         """Submit writes. The queue needs no limit, because the core limits the pending data."""
-        fast_path = self._can_use_fast_path(writes)
-        if fast_path and not self._sync and self._lock.acquire(blocking=False):
+        number, batches = writes[-1].number, self._batches_for_fast_path(writes)
+        if batches and not self._sync and self._lock.acquire(False):
             try:
-                self._write_inline(writes)
+                self._write_inline(batches)
+            except Exception as error:
+                self._failure = error
+                self._thread.put(_END)
+                return
             finally:
                 self._lock.release()
-            if self._failure is None:
-                self._on_durable(writes[-1].number)
+            self._on_durable(number)
             return
-        self._waiting.append((writes[-1].number, self._monotonic()))
-        if fast_path and self._sync:
+        self._waiting.append((number, self._monotonic()))
+        if batches and self._sync:
             self._thread.put_and_wait(writes, WAIT_MAX_S)
         else:
             self._thread.put(writes)
@@ -243,36 +249,27 @@ class LogWriter:
         """Queue the deletion of old log files, without blocking."""
         self._thread.put([trim])
 
-    def _can_use_fast_path(self, writes: list[Write]) -> bool:
-        """Check whether `writes` qualify for the fast path.
+    def _batches_for_fast_path(self, writes: list[Write]) -> list[Batch] | None:
+        """Return the batches of `writes` if they qualify for the fast path.
 
         They must be small appends to the current file, and the disk must be fast.
         """
-        has_enough_samples = self._groups >= MEASURED_GROUPS
-        if (
-            self._waiting
-            or not has_enough_samples
-            or self._mean_s >= FAST_DISK_S
-            or not self._inline
-        ):
-            return False
-        first: Batch | None = None
-        last: Batch | None = None
+        if self._waiting or self._mean_s >= self._fast_s or self._failure is not None:
+            return None
+        batches = []
         for write in writes:
-            if write.hard_state is not None or write.truncation is not None:
-                return False
-            first, last = first or write.batch, write.batch or last
-        if first is None or last is None:
-            return False
-        size = last.end.position - first.previous_end.position
-        return (
-            self._failure is None
+            if write.batch is None or write.hard_state or write.truncation:
+                return None
+            batches.append(write.batch)
+        end_position = batches[-1].end.position
+        qualifies = (
+            end_position - batches[0].previous_end.position <= self._fast_bytes_max
+            and end_position - self._log.durable_position <= INLINE_BACKLOG_BYTES_MAX
             and (not self._inline_paused_until_s or self._is_inline_pause_over())
-            and size <= (AWAITED_BYTES_MAX if self._sync else INLINE_BYTES_MAX)
-            and last.end.position - self._log.durable_position <= INLINE_BACKLOG_BYTES_MAX
-            and self._log.fits(last)
+            and self._log.fits(batches[-1])
             and self._disk_is_fast()
         )
+        return batches if qualifies else None
 
     def _is_inline_pause_over(self) -> bool:
         """Check whether inline writes may resume after a stall."""
@@ -281,20 +278,16 @@ class LogWriter:
         self._inline_paused_until_s = 0.0
         return True
 
-    def _write_inline(self, writes: list[Write]) -> None:
-        try:
-            elapsed_s = self._perform(writes)
-            if elapsed_s > STALL_S:
-                self._inline_paused_until_s = self._monotonic() + elapsed_s * PAUSE_FACTOR
-        except Exception as error:
-            self._failure = error
-            self._thread.put(_END)
-            return
+    def _write_inline(self, batches: list[Batch]) -> None:
+        started_at = self._monotonic()
+        self._log.write(batches, sync=False)
+        if (elapsed_s := self._count_group(len(batches), started_at)) > STALL_S:
+            self._inline_paused_until_s = self._monotonic() + elapsed_s * PAUSE_FACTOR
         self._inline_groups += 1
         if not self._thread_informed:
             self._thread_informed = True
             self._thread.put(_INLINE_STARTED)
-        unsynced_bytes = self._log.end_position - self._log.durable_position
+        unsynced_bytes = batches[-1].end.position - self._log.durable_position
         if unsynced_bytes >= SYNC_THRESHOLD_BYTES and not self._sync_requested:
             self._sync_requested = True
             self._thread.put(_SYNC_DUE)
@@ -453,8 +446,7 @@ class LogWriter:
             return False
         return True
 
-    def _perform(self, writes: list[Write]) -> float:
-        """Perform the writes, and return their duration in seconds."""
+    def _perform(self, writes: list[Write]) -> None:
         started_at = self._monotonic()
         hard_state = None
         for write in writes:
@@ -478,12 +470,19 @@ class LogWriter:
                 dirty = True
         if dirty:
             self._log.write(batches, truncation, sync=self._sync)
-        self._writes += len(writes)
-        self._groups += 1
-        elapsed_s = self._monotonic() - started_at
-        self._mean_s += (elapsed_s - self._mean_s) / min(self._groups, MEASURED_GROUPS)
+        elapsed_s = self._count_group(len(writes), started_at)
         if self._sync:
             self._syncs_s.add(elapsed_s)
+
+    def _count_group(self, writes: int, started_at: float) -> float:
+        """Record a written group and return its duration. The caller holds the lock."""
+        elapsed_s = self._monotonic() - started_at
+        self._writes += writes
+        self._groups += 1
+        if self._groups <= MEASURED_GROUPS:
+            self._weight = 1 / self._groups
+            self._fast_s = FAST_DISK_S if self._inline and self._groups == MEASURED_GROUPS else 0.0
+        self._mean_s += (elapsed_s - self._mean_s) * self._weight
         return elapsed_s
 
     def _wait_for_work_s(self) -> float | None:

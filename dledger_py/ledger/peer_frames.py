@@ -30,6 +30,7 @@ from typing import Any
 
 import cbor2
 from attrs import astuple, fields, frozen
+from crc32c import crc32c
 from msgspec import structs
 
 from dledger_py import native
@@ -114,7 +115,7 @@ _APPEND_TAG = _TAGS[AppendEntries]
 _BODYLESS_MESSAGES: dict[int, tuple[Callable[..., Message], tuple[str, ...]]] = {
     tag: (kind, kind.__struct_fields__) for kind, tag in _TAGS.items() if kind is not AppendEntries
 }
-_ACCEPTED_TAG = _TAGS[AppendAccepted]
+_NATIVE = (AppendEntries, AppendAccepted, Entry, crc32c)  # What the compiled decoder needs.
 
 
 class PeerFrameError(Exception):
@@ -192,15 +193,8 @@ def decode_hello(header: bytes, body: bytes) -> Hello:
 def encode_head(message: Message, body_length: int = 0) -> bytes:
     """Encode a message's frame without its body. The body of an append is its encoded entries."""
     if isinstance(message, AppendEntries):
-        values = [
-            _APPEND_TAG,
-            message.term,
-            message.prev_index,
-            message.prev_term,
-            message.commit,
-            message.round,
-            len(message.entries),
-        ]
+        term, prev_index, prev_term, entries, commit, round_ = structs.astuple(message)
+        values = [_APPEND_TAG, term, prev_index, prev_term, commit, round_, len(entries)]
     else:
         values = [_TAGS[type(message)], *structs.astuple(message)]
     return encode_array(values, body_length)
@@ -221,12 +215,15 @@ def decode_message(header: bytes, body: bytes) -> Message:
 
     **Raises** PeerFrameError if the frame is not a valid message.
     """
-    values = _decode_integers(header)
+    message: Message | None
+    if native.compiled and (message := native.compiled.decode_raft_message(header, body, _NATIVE)):
+        return message
+    values = decode_array(header)
+    if not values or not are_integers(values):
+        raise PeerFrameError(f"invalid message header {values!r:.80} (expected a tag and integers)")
     tag = values[0]
     if tag == _APPEND_TAG:
         return _decode_append(values, body)
-    if tag == _ACCEPTED_TAG and len(values) == 4 and not body:  # This is a fast path.
-        return AppendAccepted(term=values[1], match=values[2], round=values[3])
     if tag not in _BODYLESS_MESSAGES:
         raise PeerFrameError(f"unknown Raft message tag {tag}")
     kind, names = _BODYLESS_MESSAGES[tag]
@@ -236,15 +233,6 @@ def decode_message(header: bytes, body: bytes) -> Message:
             f"{len(values) - 1} fields and a {len(body)}-byte body"
         )
     return kind(**dict(zip(names, values[1:], strict=True)))
-
-
-def _decode_integers(header: bytes) -> list[int]:
-    if native.compiled and (integers := native.compiled.decode_integers(header)):
-        return integers
-    values = decode_array(header)
-    if not values or not are_integers(values):
-        raise PeerFrameError(f"invalid message header {values!r:.80} (expected a tag and integers)")
-    return values
 
 
 def _decode_append(values: list[int], body: bytes) -> AppendEntries:
@@ -316,7 +304,15 @@ class FrameReader:
 
         **Raises** PeerFrameError if a length is invalid. The rest of the stream is then unusable.
         """
-        frames: list[tuple[bytes, bytes]] = []
+        frames: list[tuple[bytes, bytes]] | None
+        if (
+            native.compiled
+            and not self._partial_frame
+            and (frames := native.compiled.split_peer_frames(data, self._limit_bytes))
+        ):
+            self._limit_bytes = self._later_limit_bytes
+            return frames
+        frames = []
         if self._partial_frame:
             data = self._complete(data, frames)
         offset = 0

@@ -128,31 +128,28 @@ class PeerLink(SupervisedTask):
         self._unreachable_since: float | None = None
         self._unreachable_logged = False
 
-    def send(self, parts: Sequence[bytes | memoryview]) -> None:
-        """Queue the frame that consists of `parts` for the next `flush`.
+    def send(self, parts: Sequence[bytes | memoryview]) -> bool:
+        """Queue the frame that consists of `parts`. Return True if it is the first to need `flush`.
 
         The frame is dropped if the link is disconnected or its buffer is full.
         """
         if self._socket is None or self._backlog_bytes > self._buffer_max_bytes:
             self._frames_dropped += 1
-            return
+            return False
         self._frames_sent += 1
+        is_first = not self._unsent
         self._unsent += parts
+        return is_first
 
     def flush(self) -> None:
         """Send the queued frames, and buffer any data that the socket does not accept."""
-        parts = self._unsent
-        sock = self._socket
-        if not parts or sock is None:
+        parts, self._unsent = self._unsent, []
+        if not parts or self._socket is None:
             return
-        self._unsent = []
         if len(parts) > PARTS_LIMIT:
             parts = [b"".join(parts)]
-        if self._backlog:
-            self._buffer_unsent(parts, 0)
-            return
         try:
-            sent_bytes = sock.sendmsg(parts)
+            sent_bytes = 0 if self._backlog else self._socket.sendmsg(parts)
         except BlockingIOError:
             sent_bytes = 0
         except OSError:

@@ -38,6 +38,7 @@ from dledger_py.runtime.addresses import resolve_local_address
 from dledger_py.runtime.descriptors import FIRST_REQUEST_TIMEOUT_S
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.runtime.port_checks import bind_and_listen
+from dledger_py.runtime.reactor import while_readable
 from dledger_py.runtime.tls import NotTls, TlsError, format_names
 
 log = structlog.get_logger()
@@ -253,25 +254,25 @@ class PeerListener:
     async def _wait_hello(self, sock: Socket) -> _IdentifiedConnection | None:
         """Wait for the hello. Return None if the peer closes the connection first."""
         reader = FrameReader()
-        frames: list[tuple[bytes, bytes]] = []
         names: tuple[str, ...] | None = None
         with trio.move_on_after(HELLO_TIMEOUT_S):
             if self._credentials is not None:
                 sock = tls = await self._credentials.receive(sock, self._host)
                 names = tls.names
-            # Read before waiting, because the hello may have arrived with the TLS handshake.
-            while self._receive(sock, reader, frames):
-                if frames:
-                    hello = decode_hello(*frames.pop(0))
-                    return _IdentifiedConnection(sock, reader, hello, frames, names)
+            while True:
+                # Read before waiting, because the hello may have arrived with the TLS handshake.
+                with suppress(BlockingIOError):
+                    if not (count := sock.recv_into(self._buffer)):
+                        return None
+                    if frames := reader.feed(self._buffer[:count]):
+                        hello = decode_hello(*frames.pop(0))
+                        return _IdentifiedConnection(sock, reader, hello, frames, names)
                 await self._host.wait_readable(sock)
-            return None
         raise PeerFrameError(f"the peer did not send a hello within {HELLO_TIMEOUT_S:g} s")
 
     async def _read(self, identified: _IdentifiedConnection, remote: str) -> None:
         """Check the hello, and then read from the connection until it closes or is replaced."""
         sock, hello, names = identified.sock, identified.hello, identified.names
-        reader, frames = identified.reader, identified.frames
         if names is not None and hello.sender not in names:
             raise PeerFrameError(
                 f"{hello.sender!r} presented a certificate for {format_names(names)}"
@@ -283,7 +284,8 @@ class PeerListener:
             with trio.CancelScope() as scope:
                 self._request_scopes[scope] = hello.group
                 try:
-                    await receiver.serve(hello, FrameStream(sock, self._host, reader, frames))
+                    stream = FrameStream(sock, self._host, identified.reader, identified.frames)
+                    await receiver.serve(hello, stream)
                 finally:
                     del self._request_scopes[scope]
             return
@@ -300,7 +302,7 @@ class PeerListener:
         self._connections.replace(key, connection)
         with connection.scope:
             try:
-                await self._read_frames(sock, reader, receiver, peer, frames, connection.scope)
+                await self._read_frames(identified, receiver)
             except (OSError, PeerFrameError) as caught_error:
                 error = caught_error
         if self._connections.ended(key, connection):
@@ -309,38 +311,23 @@ class PeerListener:
         if error is not None:
             raise error
 
-    async def _read_frames(
-        self,
-        sock: Socket,
-        reader: FrameReader,
-        receiver: Receiver,
-        peer: str,
-        frames: list[tuple[bytes, bytes]],
-        scope: trio.CancelScope,
-    ) -> None:
-        while True:
-            if frames:
-                if scope.cancel_called:  # The connection was closed after this task woke up.
-                    return
-                receiver.receive(peer, frames)
-                frames.clear()
-            # Yield to the scheduler even if more data is available, so that other tasks can run.
-            await self._host.wait_readable(sock)
-            if not self._receive(sock, reader, frames):
-                return
+    async def _read_frames(self, identified: _IdentifiedConnection, receiver: Receiver) -> None:
+        """Pass the frames to `receiver` until the peer closes the connection."""
+        sock, peer, feed = identified.sock, identified.hello.sender, identified.reader.feed
+        buffer = self._buffer
 
-    def _receive(
-        self, sock: Socket, reader: FrameReader, frames: list[tuple[bytes, bytes]]
-    ) -> bool:
-        """Read the available data into `frames`. Return False at the end of the stream."""
-        try:
-            count = sock.recv_into(self._buffer)
-        except BlockingIOError:
-            return True
-        if count == 0:
-            return False
-        frames += reader.feed(self._buffer[:count])
-        return True
+        def read() -> bool:
+            try:
+                count = sock.recv_into(buffer)
+            except BlockingIOError:
+                return True
+            if frames := feed(buffer[:count]):
+                receiver.receive(peer, frames)
+            return count > 0
+
+        if identified.frames:
+            receiver.receive(peer, identified.frames)
+        await while_readable(self._host, sock, read)
 
 
 def _machine(remote: str) -> str:

@@ -1,8 +1,9 @@
 """The interface of the extension module. Each docstring names the equivalent Python code."""
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
+T = TypeVar("T")
 Message = tuple[str, int, int, bytes]
 Run = tuple[int, int, Sequence[int]]
 
@@ -211,8 +212,30 @@ class HotPath(Protocol):
     def encode_integers(self, values: Sequence[object], body_length: int, /) -> bytes | None:
         """Encode an array of integers, like `peer_frames.encode_array`. (peer_headers.c)"""
 
-    def decode_integers(self, header: bytes, /) -> list[int] | None:
-        """Decode an array of integers, like `peer_frames._decode_integers`. (peer_headers.c)"""
+    def decode_raft_message(self, header: bytes, body: bytes, types: object, /) -> Any:
+        """Decode an append or its acknowledgement, like `peer_frames.decode_message`.
+
+        Decline other messages, and those that have any error. (peer_headers.c)
+        """
+
+    def split_peer_frames(
+        self, data: memoryview, limit_bytes: int, /
+    ) -> list[tuple[bytes, bytes]] | None:
+        """Split `data` like `peer_frames.FrameReader.feed`.
+
+        Decline data that has an incomplete or invalid frame. (peer_headers.c)
+        """
+
+    def encode_entries(
+        self, before: object, entries: Sequence[object], crc32c: object, /
+    ) -> bytes | None:
+        """Return the data of the batch that `batch.encode` returns. (entries.c)"""
+
+    def describe_entries(self, before: object, data: bytes, batch_type: type[T], /) -> T | None:
+        """Build a batch like `batch.batch_from_verified`.
+
+        Decline entries that have several terms or contain a configuration. (entries.c)
+        """
 
     def walk_entries(
         self,

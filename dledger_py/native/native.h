@@ -154,11 +154,12 @@ enum { PUT_TAG = 1, PUT_VERSION = 1, PUT_HEAD_BYTES = 16, PUT_QUEUE_BYTES = 5, P
 
 /* queues.c */
 
-/* The attribute names of `TopicConfig`, `QueueRange`, `ConsumeQueue` and `IndexMessages`. They are
- * interned because Python caches attribute lookups only for interned names. */
+/* The attribute names of `TopicConfig`, `QueueRange`, `ConsumeQueue`, `IndexMessages`, `End` and
+ * `Entry`. They are interned because Python caches attribute lookups only for interned names. */
 typedef struct {
     PyObject *read_queues, *write_queues, *next_offset, *last_stored_ms, *tail;
     PyObject *topic, *queue_id, *first_offset, *units;
+    PyObject *index, *term, *position, *crc, *kind, *payload;
 } Attributes;
 
 extern Attributes attributes;
@@ -166,6 +167,10 @@ bool intern_queue_attributes(void);
 long long get_int_attr(PyObject *object, PyObject *name);
 bool set_int_attr(PyObject *object, PyObject *name, long long value);
 PyObject *find_queue(PyObject *queues, PyObject *topic, PyObject *queue_id);
+
+/* entries.c */
+PyObject *split_entries(PyObject *body, uint64_t index, uint64_t term, PyObject *entry_type,
+                        PyObject *crc32c);
 
 /* batches.c */
 bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags_code);
@@ -180,5 +185,6 @@ typedef PyObject *Function(PyObject *module, PyObject *arguments);
 Function read_sends, render_answers, encode_batch, encode_put_messages, apply_put_messages,
     copy_due_records, parse_half, committed_record, append_units, plan_reads, extract_records,
     encode_received_message, split_call_frames, decode_headers, read_grpc_send, encode_integers,
-    decode_integers, walk_entries, add_identities, survey_apache_records, copy_apache_records,
-    copy_records, index_records, sort_numbers, count_leading;
+    decode_raft_message, walk_entries, add_identities, survey_apache_records, copy_apache_records,
+    copy_records, index_records, sort_numbers, count_leading, split_peer_frames, encode_entries,
+    describe_entries;

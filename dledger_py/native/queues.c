@@ -1,4 +1,4 @@
-/* Helpers with which offsets.c and tails.c find, read and update Python queue objects. */
+/* Helpers that find Python queue objects, and read and update the attributes of objects. */
 
 #include "native.h"
 
@@ -9,7 +9,8 @@ Attributes attributes;
 bool intern_queue_attributes(void) {
     return INTERN(read_queues) && INTERN(write_queues) && INTERN(next_offset) &&
            INTERN(last_stored_ms) && INTERN(tail) && INTERN(topic) && INTERN(queue_id) &&
-           INTERN(first_offset) && INTERN(units);
+           INTERN(first_offset) && INTERN(units) && INTERN(index) && INTERN(term) &&
+           INTERN(position) && INTERN(crc) && INTERN(kind) && INTERN(payload);
 }
 
 /* Return an integer attribute, or a negative value if it is not an integer from 0 to

@@ -18,6 +18,7 @@ typedef struct {
     /* These fields come from `PutBatch.native_view`. */
     PyObject *messages, *sends, *identities, *other_identities, *pending;
     Py_ssize_t messages_max, bytes_left;
+    PyTypeObject *send_type; /* `FastSend` */
     /* These fields come from `DeduplicationCache.filter`. */
     PyObject *slots;
     int generation;
@@ -238,11 +239,14 @@ static Outcome store_send(Reader *reader, const SendHeader *header, const Placem
     if (outcome == DONE) /* This is the last check, because it has a side effect. */
         outcome = pass_gate(reader, encoded.count);
     if (outcome == DONE) {
-        PyObject *send = Py_BuildValue(
-            "nnOinOLOnO", PyList_Size(reader->messages), encoded.count, reader->connection,
+        PyObject *fields = Py_BuildValue(
+            "((nnOinOLOnO))", PyList_Size(reader->messages), encoded.count, reader->connection,
             (int)header->opaque, PREFIX_BYTES + header->size + body.size, reader->topic_config,
             placement->response_queue_id, placement->response_id, body.size, placement->topic_name);
-        outcome = gather(reader, &encoded, send);
+        /* This is `tuple.__new__(FastSend, fields)`, which runs no Python code. */
+        newfunc new_tuple = PyType_GetSlot(&PyTuple_Type, Py_tp_new);
+        outcome = gather(reader, &encoded, fields ? new_tuple(reader->send_type, fields, NULL) : NULL);
+        Py_XDECREF(fields);
     }
     if (outcome == DONE && placement->on_gathered != Py_None) {
         PyObject *none = PyObject_CallNoArgs(placement->on_gathered);
@@ -367,7 +371,7 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Reader r = {0};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
-    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOOO)(O!O!O!O!O!nn)(Yi)Op", &received,
+    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOOOO!)(O!O!O!O!O!nn)(Yi)Op", &received,
                           &r.connection, &r.record.born_host.at, &r.record.born_host.size,
                           &r.record.stored_ms, &requests_max,
                           /* rules */
@@ -375,7 +379,7 @@ PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
                           &r.added_properties.at, &r.added_properties.size, &r.body_bytes_max,
                           &PyTuple_Type, &r.special_words, &PyDict_Type, &r.topics, &PyDict_Type,
                           &r.configs, &r.add_topic, &r.place, &r.is_cached, &r.verifier.hmac_states,
-                          &r.gate_for,
+                          &r.gate_for, &PyType_Type, &r.send_type,
                           /* gathered */
                           &PyList_Type, &r.messages, &PyList_Type, &r.sends, &PyDict_Type,
                           &r.identities, &PyList_Type, &r.other_identities, &PyDict_Type,

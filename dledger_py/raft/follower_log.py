@@ -63,10 +63,14 @@ def acknowledge(
     The leader has every entry that this member knows to be committed (§5.4.3), so those entries do
     not have to be sent again. If entries can be lost, only the trimmed ones are assumed to match.
     """
-    assumed_index = raft.commit if raft.loss_risk is LossRisk.NONE else raft.log.first_index - 1
-    if raft.loss_risk is LossRisk.UNTRACKED:
-        assumed_index = max(assumed_index, min(raft.commit, leader_commit))
-    match = verified_index if verified_index > assumed_index else assumed_index
+    match = verified_index
+    if match < raft.commit:
+        if raft.loss_risk is LossRisk.NONE:
+            match = raft.commit
+        elif raft.loss_risk is LossRisk.UNTRACKED:
+            match = max(match, raft.log.first_index - 1, min(raft.commit, leader_commit))
+        else:
+            match = max(match, raft.log.first_index - 1)
     raft.send_once_durable(leader, AppendAccepted(term=raft.term, match=match, round=round))
 
 

@@ -18,9 +18,10 @@ Invariants:
 See also: writes.py, which tracks durability, and raft.py, which tracks the commit index.
 """
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from operator import attrgetter
 
 from dledger_py.raft.membership import Configuration, decode
 from dledger_py.raft.types import Entry, Index, Kind, NodeId, Term
@@ -30,6 +31,8 @@ ENTRY_OVERHEAD_BYTES = 64
 
 This overhead is added to the size of every entry, so that the limits also apply to empty entries.
 """
+
+_PAYLOAD = attrgetter("payload")
 
 
 class LogView:
@@ -162,6 +165,8 @@ class LogView:
         `term` is the term of the leader's entry at `index`. Trimmed entries always match, because
         they were committed.
         """
+        if index == self.last_index:
+            return term == self.last_term
         return index < self.first_index - 1 or self.matches(index, term)
 
     def last_index_up_to_term(self, index: Index, term: Term) -> Index:
@@ -266,24 +271,27 @@ class LogView:
         return tuple(batch)
 
     def shrink_tail(self, durable_index: Index, bytes_max: int) -> None:
-        """Drop the oldest durable entries once the tail exceeds `bytes_max` by more than an eighth.
-
-        The margin keeps the cost low, because entries are dropped in large, infrequent batches.
-        """
-        if self.tail_bytes <= bytes_max + (bytes_max >> 3):
+        """Drop the oldest durable entries once the tail exceeds `bytes_max` plus a margin."""
+        if self.tail_bytes <= with_margin(bytes_max):
             return
         droppable_count = min(durable_index - self.tail_first + 1, len(self._tail))
-        excess_bytes = self.tail_bytes - bytes_max
-        dropped_count = 0
-        while dropped_count < droppable_count and excess_bytes > 0:
-            excess_bytes -= size_of(self._tail[dropped_count])
-            dropped_count += 1
-        if dropped_count > 0:
-            del self._tail[:dropped_count]
-            self.tail_first += dropped_count
-            self.tail_bytes = bytes_max + excess_bytes
+        if droppable_count > 0:
+            payload_sizes = map(len, map(_PAYLOAD, self._tail[:droppable_count]))
+            totals = list(accumulate(map(ENTRY_OVERHEAD_BYTES.__add__, payload_sizes)))
+            count = min(bisect_left(totals, self.tail_bytes - bytes_max) + 1, droppable_count)
+            del self._tail[:count]
+            self.tail_first += count
+            self.tail_bytes -= totals[count - 1]
 
 
 def size_of(entry: Entry) -> int:
     """Return the size of an entry including its overhead, as used for the memory limits."""
     return len(entry.payload) + ENTRY_OVERHEAD_BYTES
+
+
+def with_margin(bytes_max: int) -> int:
+    """Return the size at which a tail is shrunk to `bytes_max`.
+
+    The margin keeps the cost low, because entries are dropped in large, infrequent batches.
+    """
+    return bytes_max + bytes_max // 8

@@ -29,7 +29,7 @@ from typing import Any
 
 from dledger_py.raft import changes, lease, reads, replication, transfer
 from dledger_py.raft.config import RaftConfig
-from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView
+from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView, with_margin
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import FollowerProgress
 from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
@@ -97,6 +97,7 @@ class Raft:
         "_held_messages",
         "_last_role_change",
         "_role_changed",
+        "_tail_bytes_unchecked",
         "_writes",
         "change",
         "commit",
@@ -163,6 +164,9 @@ class Raft:
         self._electable = electable
         self._writes = Writes(log.last_index)
         self._held_messages = HeldMessages()
+        self._tail_bytes_unchecked = with_margin(
+            min(config.tail_bytes_max, config.replicated_bytes_max)
+        )
         self._announced: Index = log.first_index - 1
         self._role_changed = False
         self._last_role_change = RoleChanged(
@@ -279,11 +283,14 @@ class Raft:
         self._announce()
         for to, message in self._held_messages.pop_ready(self._writes.durable_write):
             self._effects.append(Send(to=to, message=message))
-        if self.log.tail_bytes > self.config.tail_bytes_max:
-            self.log.shrink_tail(self._writes.durable_index, self.config.tail_bytes_max)
-        if self.log.tail_bytes > self.config.replicated_bytes_max:
-            matches = role.match.values() if type(role) is Leader else ()
-            self.log.shrink_tail(min((self._announced, *matches)), self.config.replicated_bytes_max)
+        if self.log.tail_bytes > self._tail_bytes_unchecked:
+            self._shrink_tail()
+
+    def _shrink_tail(self) -> None:
+        """Drop old entries from memory, especially those that no follower still needs."""
+        self.log.shrink_tail(self._writes.durable_index, self.config.tail_bytes_max)
+        matches = self.role.match.values() if type(self.role) is Leader else ()
+        self.log.shrink_tail(min((self._announced, *matches)), self.config.replicated_bytes_max)
 
     def _on_read_barrier(self, event: ReadBarrier) -> None:
         role = self.role
@@ -409,10 +416,9 @@ class Raft:
             changes.continue_change(self, role)
 
     def _announce(self) -> None:
-        up_to = min(self.commit, self._writes.durable_index)
-        if up_to > self._announced:
-            self._announced = up_to
-            self._effects.append(Commit(up_to=up_to))
+        if self._announced < self.commit and self._announced < self._writes.durable_index:
+            self._announced = min(self.commit, self._writes.durable_index)
+            self._effects.append(Commit(up_to=self._announced))
 
     # ------------------------------------------------------------------------------------ elections
 

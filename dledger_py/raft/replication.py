@@ -30,27 +30,29 @@ from dledger_py.raft.types import (
 if TYPE_CHECKING:
     from dledger_py.raft.raft import Raft
 
+BUSY_APPENDS = 2
+"""After this many appends within one tick, another one is expected in the next tick."""
+
 
 def send_new(raft: "Raft", leader: Leader, entries: tuple[Entry, ...]) -> None:
     """Send new entries to each follower that is otherwise up to date and has room in its window."""
+    leader.appends_in_tick += 1
     first, size = entries[0].index, 0
     for entry in entries:
         size += len(entry.payload)
-    config = raft.config
     fit_one_append = len(entries) == 1 or (
-        len(entries) <= config.append_entries_max and size <= config.append_bytes_max
+        len(entries) <= raft.config.append_entries_max and size <= raft.config.append_bytes_max
     )
     append: AppendEntries | None = None
     for progress in leader.followers.values():
         if progress.next != first or not has_room(raft, progress):
             continue
-        if not fit_one_append:
+        if fit_one_append:
+            append = append or new_append(raft, leader, first - 1, entries)
+            progress.sent(raft.log.last_index, size)
+            send(raft, progress, append)
+        else:
             send_more(raft, leader, progress)
-            continue
-        if append is None:
-            append = new_append(raft, leader, first - 1, entries)
-        progress.sent(entries[-1].index, size)
-        send(raft, progress, append)
 
 
 def send_more(raft: "Raft", leader: Leader, progress: FollowerProgress) -> None:
@@ -93,14 +95,22 @@ def send_entries_read(raft: "Raft", leader: Leader, event: EntriesRead) -> None:
 
 
 def send_heartbeats(raft: "Raft", leader: Leader) -> None:
-    """Send a heartbeat to each follower that is due for one or has an outdated commit index."""
+    """Send a heartbeat to each follower that is due for one or has an outdated commit index.
+
+    While appends are frequent, the commit index waits one more tick for the next append.
+    """
+    is_busy, leader.appends_in_tick = leader.appends_in_tick >= BUSY_APPENDS, 0
     for progress in leader.followers.values():
         heartbeat_due = raft.now - progress.sent_at >= raft.config.heartbeat_ticks
         if heartbeat_due:
             send_heartbeat(raft, leader, progress)
             if progress.state is ProgressState.CATCHING_UP:
                 send_more(raft, leader, progress)
-        elif progress.commit_sent < raft.commit and progress.state in REPLICATING_STATES:
+        elif (
+            not is_busy
+            and progress.commit_sent < raft.commit
+            and progress.state in REPLICATING_STATES
+        ):
             send_heartbeat(raft, leader, progress)
 
 

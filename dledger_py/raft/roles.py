@@ -85,6 +85,9 @@ class Leader:
 
     acknowledged_round: dict[NodeId, Round]
     round: Round = 0
+    appends_in_tick: int = 0
+    """How often new entries were appended since the last tick."""
+
     proposals: deque[tuple[Index, Ticket, int]] = field(factory=deque)
     """The index, ticket and size of each uncommitted proposal that this leader has accepted."""
 

@@ -10,7 +10,8 @@ Invariants:
   membership.py).
 
 The records are msgspec structs for speed. Replicating one entry creates about twenty records, and a
-frozen attrs class would set each field separately in Python code.
+frozen attrs class would set each field separately in Python code. The compiled code creates those
+that are not keyword-only, so it depends on the order of their fields.
 
 Section numbers refer to "In Search of an Understandable Consensus Algorithm" (Ongaro and
 Ousterhout). Numbers marked *thesis* refer to Ongaro's dissertation.
@@ -98,7 +99,7 @@ class LossRisk(Enum):
     """This member may have lost entries, and has not caught up with a leader since."""
 
 
-class Entry(Struct, frozen=True, kw_only=True):
+class Entry(Struct, frozen=True):
     """One log entry (§5.3).
 
     `kind` is a `Kind` or the equivalent int. The payload of a NOOP entry is empty, and the payload
@@ -177,7 +178,7 @@ class VoteRefused(Struct, frozen=True, kw_only=True):
     term: Term
 
 
-class AppendEntries(Struct, frozen=True, kw_only=True):
+class AppendEntries(Struct, frozen=True):
     """The leader's request to append entries (§5.3).
 
     `entries` are consecutive and start at `prev_index + 1`. A message without entries is a
@@ -192,7 +193,7 @@ class AppendEntries(Struct, frozen=True, kw_only=True):
     round: Round
 
 
-class AppendAccepted(Struct, frozen=True, kw_only=True):
+class AppendAccepted(Struct, frozen=True):
     """The follower's log is durable and matches the leader's up to `match`.
 
     One response may acknowledge several appends. `round` identifies the latest one.

@@ -41,7 +41,8 @@ may drop the pages and report success the next time.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from attrs import define, field
 
@@ -70,6 +71,8 @@ from dledger_py.storage.start_configuration import (
     write_start_configuration,
 )
 from dledger_py.storage.summaries import remove_summaries
+
+_DATA = attrgetter("data")
 
 
 @define(eq=False)
@@ -115,19 +118,21 @@ class Appender:
         if kind is not None:
             self.broken = True
 
-    def append(self, batches: Sequence[Batch]) -> list[tuple[End, End]]:
+    def append(self, batches: Sequence[Batch]) -> Sequence[tuple[End, End]]:
         """Write the batches with one write per segment, and update the watermark.
 
         The watermark advances to the last synced position. Return a (start, end) pair for each
         segment that became full.
         """
+        assert batches[0].previous_end.crc == self.end.crc  # `_put` checks the positions.
+        last = batches[-1]
+        if last.previous_end.position + last.starts[-1] < self.full_position:
+            self._put(map(_DATA, batches), last.end)
+            self._advance_watermark()
+            return ()
         full_segments: list[tuple[End, End]] = []
         parts: list[bytes | memoryview] = []
-        end = self.end
         for batch in batches:
-            assert batch.previous_end.position == end.position
-            assert batch.previous_end.crc == end.crc
-            end = batch.end
             first_unwritten = 0
             while batch.starts[-1] >= (
                 remaining_bytes := self.full_position - batch.previous_end.position
@@ -141,12 +146,8 @@ class Appender:
                 full_segments.append((self._segments.last, before))
                 self._roll()
                 parts, first_unwritten = [], split
-            parts.append(
-                memoryview(batch.data)[batch.starts[first_unwritten] :]
-                if first_unwritten
-                else batch.data
-            )
-        self._put(parts, end)
+            parts.append(memoryview(batch.data)[batch.starts[first_unwritten] :])
+        self._put(parts, last.end)
         self._advance_watermark()
         return full_segments
 
@@ -203,14 +204,11 @@ class Appender:
         self.full_position = start + self._segment_size_bytes
         self._file_shift = HEADER_BLOCK_BYTES - start
 
-    def _put(self, parts: list[bytes | memoryview], end: End) -> None:
-        size = end.position - self.end.position
-        if not size:
-            return
-        content = parts[0] if len(parts) == 1 else b"".join(parts)
-        assert len(content) == size
-        self._file.pwrite(content, self.end.position + self._file_shift)
-        self.end = end
+    def _put(self, parts: Iterable[bytes | memoryview], end: End) -> None:
+        if content := b"".join(parts):  # A single bytes object is not copied.
+            assert len(content) == end.position - self.end.position
+            self._file.pwrite(content, self.end.position + self._file_shift)
+            self.end = end
 
     def _roll(self) -> None:
         self.sync()

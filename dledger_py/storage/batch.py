@@ -9,8 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from attrs import frozen
+from crc32c import crc32c
 from msgspec import Struct
 
+from dledger_py import native
 from dledger_py.storage.formats import (
     ENTRY_HEADER,
     ENTRY_HEADER_BYTES,
@@ -67,8 +69,11 @@ class Run:
     """The entries, each at data[start:stop]. The buffer may also contain other bytes."""
 
 
-class Batch(Struct, frozen=True, kw_only=True, eq=False):
-    """Consecutive encoded entries, from `previous_end.position` to `end.position`."""
+class Batch(Struct, frozen=True, eq=False):
+    """Consecutive encoded entries, from `previous_end.position` to `end.position`.
+
+    The compiled code depends on the order of the fields.
+    """
 
     previous_end: End
     end: End
@@ -112,6 +117,8 @@ class Batch(Struct, frozen=True, kw_only=True, eq=False):
 
 def encode(before: End, entries: Sequence[EntryLike]) -> Batch:
     """Encode entries to follow `before`. Each payload is checksummed once and copied once."""
+    if native.compiled and (data := native.compiled.encode_entries(before, entries, crc32c)):
+        return batch_from_verified(before, entries, data)
     end = before
     parts: list[bytes | memoryview] = []
     for entry in entries:
@@ -142,8 +149,13 @@ def accept_encoded(end: End, raw: bytes | bytearray | memoryview) -> Batch:
 def batch_from_verified(before: End, entries: Sequence[EntryLike], data: bytes) -> Batch:
     """Build a batch from entries that are already known to be intact and correctly chained.
 
+    `data` ends with the encoding of `entries`. Any entries before them are left out.
+
     **Raises** BadBatch if they do not continue `before`.
     """
+    if native.compiled and (batch := native.compiled.describe_entries(before, data, Batch)):
+        return batch
+    data = data[-sum([ENTRY_HEADER_BYTES + len(entry.payload) for entry in entries]) :]
     index, term, position, stored_prev_crc, crc = ENTRY_HEADER.unpack_from(data)[4:]
     if (index - 1, position, stored_prev_crc) != (
         before.index,

@@ -253,24 +253,27 @@ class Log:
         return self._extend(batch_codec.accept_encoded(self._end, raw))
 
     def accept_verified(self, entries: Sequence[EntryLike], raw: bytes) -> Batch:
-        """Accept entries that `formats.walk` has verified in `raw`, without checking CRCs again."""
+        """Accept the verified entries at the end of `raw`, without checking their CRCs again."""
         return self._extend(batch_codec.batch_from_verified(self._end, entries, raw))
 
     def _extend(self, batch: Batch) -> Batch:
-        with self._lock:
-            if batch.end.position > self._sparse_index.due_position:
+        if batch.end.position > self._sparse_index.due_position:
+            with self._lock:
                 self._sparse_index.add_entries(
                     batch.first_index, batch.start_position, batch.starts
                 )
-        for run in batch.terms:
-            if not self._terms or self._terms[-1][1] != run[1]:
-                self._terms.append(run)
+        if not self._terms or self._terms[-1][1] != batch.end.term:
+            for run in batch.terms:
+                if not self._terms or self._terms[-1][1] != run[1]:
+                    self._terms.append(run)
         self._configurations += batch.configurations
-        self._end = batch.end
-        if self._truncations_requested == self._truncations_done:
+        if self._appender.end is self._end:  # This is the usual case: everything has been written.
+            self._unwritten.clear()
+        elif self._truncations_requested == self._truncations_done:
             written_position = self._appender.end.position
             while self._unwritten and self._unwritten[0].end.position <= written_position:
                 self._unwritten.popleft()
+        self._end = batch.end
         self._unwritten.append(batch)
         return batch
 

@@ -177,6 +177,9 @@ class FakeLedger:
     def track_losses(self) -> None:
         """Do nothing, because the log is in memory."""
 
+    def apply_in_groups(self, *, unless: Any) -> None:
+        pass
+
     def guard_membership(self, guard: Any) -> None:
         """Do nothing, because the members never change."""
 
@@ -215,7 +218,8 @@ class FakeLedger:
         self.data += payload
         entry = Entry(position, payload)
         applied = self.machine.apply(entry)
-        self.perform(entry, applied)
+        if applied.effects:
+            self.perform(entry, applied)
         return applied.reply
 
     def refuse(self, error: LedgerError) -> None:

@@ -9,11 +9,12 @@ from contextlib import suppress
 
 import pytest
 from crc32c import crc32c
+from msgspec.structs import astuple
 
 from dledger_py.ledger import fetch_frames, peer_frames
 from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError, encode_array
 from dledger_py.storage import batch
-from dledger_py.storage.formats import ENTRY_HEADER_BYTES, End
+from dledger_py.storage.formats import ENTRY_HEADER_BYTES, End, walk
 from tests.fuzz import inputs
 from tests.native.conftest import ExtensionComparer
 from tests.storage.log_harness import Entry
@@ -26,23 +27,25 @@ GUIDED_BY = (
 )
 WORDS = [inputs.SEPARATOR, b"\x1b\x7f" + 7 * b"\xff", b"\x40" + bytes(7), 8 * b"\xff"]
 
+BEFORE = End(7, 2, 1 << 40, 5)
 RAW, SEALED = 1, 2  # These are the options. Without RAW, the pieces are headers and bodies.
 
 
 def check(data: bytes) -> None:
     options, pieces = inputs.split(data)
-    if options & RAW:
-        frames = read_frames([data[1:]])
-        assert frames == read_frames(inputs.chunks(data[1:], options))
-        fetch_frames.decode_refusal(data[1:])
-    else:
-        frames = inputs.pairs(pieces)
     with pytest.MonkeyPatch.context() as monkeypatch:
         both = ExtensionComparer(monkeypatch)
+        if options & RAW:
+            frames = both.agree(read_frames, [data[1:]])
+            assert frames == read_frames(inputs.chunks(data[1:], options))
+            fetch_frames.decode_refusal(data[1:])
+        else:
+            frames = inputs.pairs(pieces)
         for header, body in (frames or ())[:4]:
             header = header[: peer_frames.HELLO_LIMIT_BYTES]  # `FrameReader` guarantees this limit.
             body = sealed(body) if options & SEALED else body
             both.agree(check_message, header, body, raising=(PeerFrameError,))
+            both.agree(check_batch, body, raising=(batch.BadBatch,))
             check_other_frames(header, body)
 
 
@@ -76,6 +79,17 @@ def check_message(header: bytes, body: bytes) -> object:
     return message
 
 
+def check_batch(body: bytes) -> object:
+    """Accept the entries after `BEFORE`, and check that encoding them gives the same bytes."""
+    accepted = batch.accept_encoded(BEFORE, body)
+    entries = tuple(
+        Entry(index, term, kind, body[start + ENTRY_HEADER_BYTES : stop])
+        for index, term, kind, start, stop in walk(body, BEFORE).entries
+    )
+    assert astuple(accepted) == astuple(batch.encode(BEFORE, entries))
+    return astuple(accepted)
+
+
 def check_other_frames(header: bytes, body: bytes) -> None:
     with suppress(PeerFrameError):
         assert header == peer_frames.encode_hello(peer_frames.decode_hello(header, body))[8:]
@@ -97,10 +111,11 @@ def seeds() -> list[bytes]:
     hello = peer_frames.encode_hello(
         peer_frames.Hello(cluster="c", group="g", sender="n0", receiver="n1", incarnation=9)
     )
-    entries = batch.encode(End(7, 2, 1 << 40, 5), [Entry(8, 2, 1, b"abc"), Entry(9, 3, 0, b"")])
+    entries = batch.encode(BEFORE, [Entry(8, 2, 1, b"abc"), Entry(9, 3, 0, b"")])
     append = encode_array([7, 3, 7, 2, 6, 1, 2], len(entries.data))
     return [
         inputs.join(SEALED, append[8:], bytes(entries.data)),
+        inputs.join(SEALED, append[8:], entries.data[: entries.starts[1]]),
         inputs.join(RAW, hello + append + entries.data),
         inputs.join(RAW, fetch_frames.encode_refusal("not a member")),
         inputs.join(0, hello[8:]),

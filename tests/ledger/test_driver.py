@@ -89,7 +89,7 @@ async def test_entries_that_conflict_with_a_newer_leader_are_truncated(open_grou
         assert leader.data() == log
         assert 4 == follower.ledger.log.last_index
         assert [b"1 of 1", b"2 of 1", b"3 of 1", b"4 of 2"] == follower.machine.commands
-        assert None is follower.ledger.parts.tail.get(5)
+        assert None is follower.ledger.parts.tail.get(5, 5)
 
 
 async def test_entries_that_do_not_continue_this_log_stop_the_member(open_group):

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 from crc32c import crc32c
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from dledger_py.storage import BadBatch, batch
 from dledger_py.storage.formats import End, walk
@@ -52,3 +52,29 @@ def test_verified_entries_must_still_continue_the_log(field) -> None:
         batch.batch_from_verified(
             replace(BEFORE, **{field: 9}), entries, batch.encode(BEFORE, entries).data
         )
+
+
+@seeds
+@pytest.mark.sampled(2)
+def test_c_and_python_agree_on_the_encoding_and_the_description_of_a_batch(both, seed) -> None:
+    def encode(before: End, entries: tuple[Entry, ...]) -> object:
+        return astuple(batch.encode(before, entries))
+
+    def accept(before: End, entries: tuple[Entry, ...], data: bytes) -> object:
+        return astuple(batch.batch_from_verified(before, entries, data))
+
+    random = Random(seed)
+    for _ in range(300):
+        term = random.choice([2, 3])
+        entries = tuple(
+            Entry(8 + n, term + n // 3, random.choice([0, 1, 1, 1, 2]), random.randbytes(n * 9))
+            for n in range(random.randint(1, 4))
+        )
+        field = random.choice(["index", "term", "position", "crc"])
+        other_end = replace(BEFORE, **{field: random.choice([0, 9])})
+
+        data = both.agree(encode, BEFORE, entries)[2]
+        both.agree(encode, other_end, entries, raising=(AssertionError,))
+        both.agree(accept, other_end, entries, data, raising=(BadBatch,))
+
+    assert 100 < min(both.taken["encode_entries"], both.taken["describe_entries"])

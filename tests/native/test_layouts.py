@@ -11,7 +11,6 @@ from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.store.message_reader import _count_leading, _extract_records, _plan_reads
 from dledger_py.ledger.errors import Reopen
-from dledger_py.ledger.peer_frames import PeerFrameError, _decode_integers, encode_array
 from dledger_py.remoting.wire.message import (
     BatchItem,
     decode_record,
@@ -172,16 +171,3 @@ def test_c_and_python_agree_on_records_copied_for_the_archive(both, seed) -> Non
             both.agree(copy, *variant, raising=(Reopen, struct.error, OverflowError, IndexError))
 
     assert ROUNDS < both.taken["copy_records"] < 3 * ROUNDS
-
-
-def test_c_and_python_agree_on_raft_message_headers(both, seed) -> None:
-    random = Random(seed)
-    edges = [edge + step for edge in (1, 24, 2**8, 2**16, 2**32) for step in (-1, 0)] + [2**63 - 1]
-    for _ in range(ROUNDS):
-        count = random.choice([0, 1, 4, 7, 23, 24])
-        values = random.choices(9 * edges + [2**63, -1, True, "text"], k=count)
-        header = both.agree(encode_array, values, random.randrange(2**24))[8:]
-        for variant in (header, *(mutated(header, random) for _ in range(5))):
-            both.agree(_decode_integers, variant, raising=(PeerFrameError,))
-
-    assert ROUNDS / 3 < min(both.taken["encode_integers"], both.taken["decode_integers"])

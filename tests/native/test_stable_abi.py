@@ -6,7 +6,9 @@ import pytest
 
 CALLS = {
     "add_identities": ({}, bytearray(8), 1, [1], 0),
-    "decode_integers": (b"not CBOR",),
+    "decode_raft_message": (b"not CBOR", b"", (None,) * 4),
+    "describe_entries": (None, b"", None),
+    "encode_entries": (None, [], None),
     "encode_integers": (["not an integer"], 0),
 }
 

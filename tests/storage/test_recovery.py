@@ -291,20 +291,16 @@ def test_older_file_version_of_the_same_length_is_rejected() -> None:
         open_log(model.files)
 
 
-def test_entries_from_a_newer_version_are_rejected_and_never_removed() -> None:
+def test_entries_from_a_newer_version_are_rejected_and_never_removed(monkeypatch) -> None:
     model = small_model(persisted=False)
     path = segments_of(model)[-1]
-    from dledger_py.storage import formats
-
-    saved = formats.ENTRY_VERSION
-    try:
-        formats.ENTRY_VERSION = 1
+    with monkeypatch.context() as newer_version:
+        newer_version.setattr("dledger_py.storage.formats.ENTRY_VERSION", 1)
+        newer_version.setattr("dledger_py.native.compiled", None)
         newer = LogModel(FaultyFiles())
         newer.open()
         newer.append(1, 10)
         newer.files.kill()
-    finally:
-        formats.ENTRY_VERSION = saved
     with pytest.raises(Corrupt, match=r"unknown version 1.*Start the version that wrote"):
         open_log(newer.files)
 

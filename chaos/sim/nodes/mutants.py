@@ -83,10 +83,10 @@ def init_with_commit_hint_at_log_end(self: LogWriter, *args: Any, **kwargs: Any)
     original_init(self, *args, **kwargs)
 
 
-def perform_with_hint(self: LogWriter, writes: list[Write]) -> float:
+def perform_with_hint(self: LogWriter, writes: list[Write]) -> None:
     """Store the end of the log as the commit index whenever the hard state is saved."""
     last = self._log.last_index
-    return original_perform(
+    original_perform(
         self,
         [
             replace(pending, hard_state=pending.hard_state and (*pending.hard_state[:2], last))
