@@ -24,8 +24,8 @@ from typing import Final
 import trio
 from attrs import frozen
 
-from bench.peers.measure import anonymous_mb, rss_mb
-from bench.peers.peer import PeerMissing
+from bench.errors import PeerMissing
+from bench.measure import anonymous_mb, rss_mb
 from bench.peers.workloads import build_generator
 from bench.replay import MESSAGES, REPLAYS, CountingRelay, Replay
 from bench.scale import START_TIMEOUT_S, Bench, Row, for_all_nodes, log_size_bytes

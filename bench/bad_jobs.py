@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from bench.peers.measure import anonymous_mb
+from bench.measure import anonymous_mb
 from dledger_py.client import Client, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.runtime import logs

@@ -27,7 +27,7 @@ from typing import Final
 
 import trio
 
-from bench.peers.measure import rss_mb, sample_usage, usage_between
+from bench.measure import rss_mb, sample_usage, usage_between
 from bench.peers.workloads import build_generator
 from bench.scale import Bench
 from dledger_py.admin import groups

@@ -11,7 +11,7 @@ from typing import Final
 
 import trio
 
-from bench.peers.measure import cpu_seconds
+from bench.measure import cpu_seconds
 from bench.peers.workloads import build_generator
 from dledger_py.cluster.local import LocalCluster
 

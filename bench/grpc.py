@@ -26,8 +26,8 @@ import trio
 from attrs import frozen
 
 from bench.grpc_load import HOST, Channel, unverified_tls_context
+from bench.measure import FIXED_COMPILER_THREADS, CompilerThreads, cpu_seconds, rss_mb
 from bench.peers.maven import fetch_jars
-from bench.peers.measure import FIXED_COMPILER_THREADS, CompilerThreads, cpu_seconds, rss_mb
 from bench.peers.rocketmq import HEAP
 from dledger_py.admin.groups import update as update_group
 from dledger_py.cluster.local import LocalCluster

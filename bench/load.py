@@ -21,6 +21,7 @@ from typing import Any, Self
 
 import msgspec
 
+from bench.errors import LoadFailed
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import schema
@@ -31,10 +32,6 @@ FIRST_OPAQUE = 1_000_000_000  # The id always has ten digits, so it can be overw
 RECEIVE_BYTES = 1 << 20
 REJECTED_SENDS_MAX = 10  # The run is aborted after this many rejected sends.
 RESPONSE_TIMEOUT_S = 60.0
-
-
-class LoadFailed(Exception):
-    """Raised when a load cannot continue, so that its results would be meaningless."""
 
 
 class ResponseHeader(msgspec.Struct):

@@ -7,7 +7,8 @@ import time
 import uuid
 from typing import Final
 
-from bench.load import BrokerConnection, LoadFailed, ResponseHeader, summarize
+from bench.errors import LoadFailed
+from bench.load import BrokerConnection, ResponseHeader, summarize
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,

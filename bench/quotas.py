@@ -21,8 +21,9 @@ from typing import Final, NamedTuple
 
 import trio
 
-from bench.load import FIRST_OPAQUE, BrokerConnection, LoadFailed, Template, send_all, summarize
-from bench.peers.measure import cpu_seconds
+from bench.errors import LoadFailed
+from bench.load import FIRST_OPAQUE, BrokerConnection, Template, send_all, summarize
+from bench.measure import cpu_seconds
 from dledger_py.admin import groups, retention
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig

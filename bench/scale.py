@@ -34,8 +34,8 @@ from typing import Any, Final
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.measure import rss_mb, sample_usage, start_sample, usage_between
-from bench.peers.peer import PeerMissing
+from bench.errors import PeerMissing
+from bench.measure import rss_mb, sample_usage, start_sample, usage_between
 from bench.peers.workloads import build_generator
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.cluster.local import LocalCluster

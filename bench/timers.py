@@ -15,8 +15,9 @@ from typing import Final
 import trio
 from attrs import frozen
 
-from bench.load import FIRST_OPAQUE, LoadFailed, Template, send_all
-from bench.peers.measure import cpu_seconds
+from bench.errors import LoadFailed
+from bench.load import FIRST_OPAQUE, Template, send_all
+from bench.measure import cpu_seconds
 from dledger_py.client import Client, Message, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.send import SendMessage

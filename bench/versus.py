@@ -38,8 +38,8 @@ from typing import Any, Final
 import trio
 from attrs import evolve, field, frozen
 
-from bench.peers.measure import cpu_seconds, rss_mb
-from bench.peers.peer import PeerMissing
+from bench.errors import PeerMissing
+from bench.measure import cpu_seconds, rss_mb
 from bench.peers.workloads import build_generator
 from bench.pop_load import pop_and_ack
 from bench.signing import add_publisher, enforcing_settings

@@ -6,6 +6,6 @@ time. The `java` package runs whole workloads with Apache's Java clients. docs/p
 describes each system's durability guarantee and how the results are computed.
 
 `peer` defines the common interface, which is implemented by `ours`, `rocketmq_master`, `rocketmq`,
-`rabbitmq`, `nats` and `kafka`. `workloads` defines the generator's workloads, `measure` reads CPU
-time and memory, `rounds` runs the workloads, and `report` and `picture` present the results.
+`rabbitmq`, `nats` and `kafka`. `workloads` defines the generator's workloads, `rounds` runs them,
+and `report` and `picture` present the results.
 """

@@ -21,13 +21,14 @@ from typing import Final
 
 import trio
 
+from bench.errors import PeerMissing
 from bench.peers import report
 from bench.peers.java.loads import JAVA_LOADS
 from bench.peers.java.rounds import JavaPlan, JavaRounds, Pair
 from bench.peers.kafka import Kafka
 from bench.peers.nats import Nats
 from bench.peers.ours import DledgerPeer
-from bench.peers.peer import Peer, PeerMissing
+from bench.peers.peer import Peer
 from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.relay import Relay
 from bench.peers.rocketmq import RocketMQ

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import trio
 
-from bench.peers.peer import PeerMissing, require_tool
+from bench.errors import PeerMissing
+from bench.peers.peer import require_tool
 from toolchain import maven
 from toolchain.builds import BuildFailed
 

@@ -16,7 +16,8 @@ from typing import Any, Literal
 import trio
 from attrs import frozen
 
-from bench.peers.peer import NODES, PeerMissing, RunningCluster, require_tool
+from bench.errors import PeerMissing
+from bench.peers.peer import NODES, RunningCluster, require_tool
 from dledger_py.cluster.ports import PortReservations
 from toolchain.children import ChildFailed, Children, open_children, run_tool, wait_until
 

@@ -11,16 +11,10 @@ from typing import Protocol
 
 from attrs import field, frozen
 
+from bench.errors import PeerMissing
+
 NODES = 3
 """The number of servers in each system. Three is the minimum that tolerates a failed server."""
-
-
-class PeerMissing(Exception):
-    """Raised before startup if a system is not installed. The message says what to install."""
-
-
-class LoadFailed(Exception):
-    """The load generator or a Java client failed. The message contains the program's output."""
 
 
 @frozen(kw_only=True)

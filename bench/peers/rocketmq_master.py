@@ -12,8 +12,8 @@ from typing import Final, Literal
 
 from attrs import frozen
 
+from bench.measure import FIXED_COMPILER_THREADS
 from bench.peers.maven import fetch_jars
-from bench.peers.measure import FIXED_COMPILER_THREADS
 from bench.peers.peer import NODES, Endpoints, RunningCluster, require_tool
 from bench.peers.rocketmq import BROKER_CLASS, CLUSTER, GROUP, HOST, VERSION, Launcher
 from dledger_py.cluster.leaders import addresses_by_group

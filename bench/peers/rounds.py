@@ -20,8 +20,9 @@ from pathlib import Path
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
-from bench.peers.peer import LoadFailed, Peer, PeerMissing, RunningCluster
+from bench.errors import LoadFailed, PeerMissing
+from bench.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
+from bench.peers.peer import Peer, RunningCluster
 from bench.peers.rows import Row, describe_system, print_progress, problem_row
 from bench.peers.workloads import Workload, e2e_args, send_args
 from toolchain.children import ChildFailed

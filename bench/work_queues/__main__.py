@@ -21,7 +21,7 @@ from typing import Final
 
 import trio
 
-from bench.load import LoadFailed
+from bench.errors import LoadFailed
 from bench.work_queues import keys, lite, priority
 from bench.work_queues.harness import TIMEOUT_S, Bench
 from dledger_py.cluster.local import LocalCluster

@@ -6,7 +6,8 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-from bench.load import FIRST_OPAQUE, LoadFailed, Template, send_all
+from bench.errors import LoadFailed
+from bench.load import FIRST_OPAQUE, Template, send_all
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.send import SendMessage

@@ -11,7 +11,8 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from bench.load import FIRST_OPAQUE, LoadFailed
+from bench.errors import LoadFailed
+from bench.load import FIRST_OPAQUE
 from bench.work_queues.harness import Bench, numbered_send
 from dledger_py.client import PopConsumer, connect
 from dledger_py.client.consume.pop_options import OrderBy

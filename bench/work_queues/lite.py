@@ -14,8 +14,9 @@ from typing import Final
 
 import trio
 
-from bench.load import FIRST_OPAQUE, LoadFailed, Template
-from bench.peers.measure import PROC
+from bench.errors import LoadFailed
+from bench.load import FIRST_OPAQUE, Template
+from bench.measure import PROC
 from bench.work_queues.harness import NUMBER, Bench, numbered_send, send_request
 from bench.work_queues.stalls import Delays
 from dledger_py.admin import groups

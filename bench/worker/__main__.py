@@ -25,7 +25,7 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.peer import PeerMissing
+from bench.errors import PeerMissing
 from bench.peers.rabbitmq import RabbitMQ
 from bench.work_queues.harness import TIMEOUT_S, Bench, Report, numbered_send
 from bench.worker import meter

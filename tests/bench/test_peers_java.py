@@ -10,13 +10,13 @@ from unittest.mock import AsyncMock
 import pytest
 from rich.console import Console
 
+from bench.errors import LoadFailed
 from bench.peers import report
 from bench.peers.__main__ import parse_options, plans
 from bench.peers.java.bursts import Target
 from bench.peers.java.driver import SOURCES, open_driver
 from bench.peers.java.loads import JAVA_LOADS
 from bench.peers.java.rounds import JavaRounds, is_warm, run_round, schedule
-from bench.peers.peer import LoadFailed
 from tests.bench.report_rows import ROWS as GENERATOR_ROWS
 
 # -- selection -------------------------------------------------------------------------------------
@@ -132,8 +132,8 @@ async def test_a_burst_is_charged_without_jit_time_while_the_other_system_is_pau
     def compiler_threads(pids):
         return SimpleNamespace(cpu_seconds=lambda: cpu_s["jit"] if "broker" in pids else 0.0)
 
-    monkeypatch.setattr("bench.peers.measure.cpu_seconds", cpu_s.get)
-    monkeypatch.setattr("bench.peers.measure.CompilerThreads.of", compiler_threads)
+    monkeypatch.setattr("bench.measure.cpu_seconds", cpu_s.get)
+    monkeypatch.setattr("bench.measure.CompilerThreads.of", compiler_threads)
     for name in ("rss_mb", "anonymous_mb"):
         monkeypatch.setattr(f"bench.peers.java.bursts.{name}", lambda pid: 1.0)
     target = Target(

@@ -11,9 +11,10 @@ import pytest
 import trio
 from attrs import frozen
 
+from bench.errors import PeerMissing
 from bench.peers.kafka import Kafka
 from bench.peers.nats import Nats
-from bench.peers.peer import Peer, PeerMissing, RunningCluster
+from bench.peers.peer import Peer, RunningCluster
 from bench.peers.rabbitmq import RabbitMQ
 from bench.peers.rocketmq import RocketMQ
 from bench.peers.rocketmq_master import RocketMQMaster

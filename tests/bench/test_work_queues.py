@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.load import LoadFailed
+from bench.errors import LoadFailed
 from bench.pop_load import pop_and_ack
 from bench.work_queues import priority
 from bench.work_queues.harness import Bench, Report, numbered_send

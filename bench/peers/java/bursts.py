@@ -12,8 +12,7 @@ from typing import Any, Final
 import trio
 from attrs import define, field, frozen
 
-from bench.peers.java.driver import Driver
-from bench.peers.measure import (
+from bench.measure import (
     CompilerThreads,
     Usage,
     anonymous_mb,
@@ -22,6 +21,7 @@ from bench.peers.measure import (
     sample_usage,
     usage_between,
 )
+from bench.peers.java.driver import Driver
 from bench.peers.peer import RunningCluster
 from toolchain.children import ChildFailed
 

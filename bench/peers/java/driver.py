@@ -11,10 +11,11 @@ from typing import Any, Final
 import trio
 from attrs import define, field
 
+from bench.errors import LoadFailed
+from bench.measure import FIXED_COMPILER_THREADS
 from bench.peers.java.loads import JavaLoad, Library
 from bench.peers.maven import fetch_jars
-from bench.peers.measure import FIXED_COMPILER_THREADS
-from bench.peers.peer import LoadFailed, require_tool
+from bench.peers.peer import require_tool
 from dledger_py.cluster.servers import log_tail
 from toolchain.children import run_tool
 

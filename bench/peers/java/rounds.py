@@ -17,10 +17,11 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
+from bench.errors import LoadFailed, PeerMissing
 from bench.peers.java.bursts import Target
 from bench.peers.java.driver import build, java_command, open_driver
 from bench.peers.java.loads import GRPC, JavaLoad, Library
-from bench.peers.peer import LoadFailed, PeerMissing, RunningCluster, System
+from bench.peers.peer import RunningCluster, System
 from bench.peers.rows import Row, describe_system, print_progress, problem_row
 from dledger_py.admin import Admin
 from dledger_py.admin.groups import update as update_group

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from bench.peers import measure
+from bench import measure
 
 BURN = """
 import sys, threading, time
