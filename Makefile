@@ -20,6 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
+.PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers
 .PHONY: release-check freeze base-image test-quotas test-django test-celery
 
 help:            ## List the targets
@@ -201,6 +202,12 @@ chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENA
 
 bench: $(READY)  ## Measure the throughput and latency of a local cluster with both flush policies
 	$(BIN)/python -m bench
+
+bench-calls: $(READY)  ## Count the Python calls and bytecodes of a lone request. Options: LOAD=send, pop, grpc-send, grpc-receive, grpc-fifo or idle; TOP, FLUSH, WITH=../other
+	$(BIN)/python -m bench.calls $(LOAD) $(if $(TOP),--top $(TOP)) $(if $(SCALE),--scale $(SCALE)) $(if $(filter command line,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(WITH),--with $(WITH)) $(if $(filter command line,$(origin FLUSH)),--flush $(FLUSH))
+
+bench-cpu: $(READY)  ## Measure the members' CPU time and memory at 500 lone sends per second. Options: FLUSH, WITH=../other
+	$(BIN)/python -m bench.cpu $(if $(WITH),--with $(WITH)) $(if $(filter command line,$(origin FLUSH)),--flush $(FLUSH))
 
 RUN ?= queues
 bench-scale: $(READY)  ## Measure how performance changes with scale (needs cc). Options: RUN=queues, connections, log, snapshot or soak

@@ -24,6 +24,7 @@ IN_FLIGHT: Final = 64
 BODY_BYTES: Final = 1024
 HEADER_BLOCKS: Final = 2000  # The blocks are encoded in advance and then reused.
 PREFIX_BYTES: Final = 5
+MATCH_ALL: Final = {"type": definition.TAG, "expression": "*"}
 
 
 class Channel:
@@ -52,17 +53,13 @@ class Channel:
         **Raises** ChildFailed if a send fails.
         """
         blocks = cycle([self._headers("SendMessage") for _ in range(HEADER_BLOCKS)])
-        request = service.SendMessageRequest()
-        message = request.messages.add(topic={"name": topic}, body=secrets.token_bytes(BODY_BYTES))
-        properties = message.system_properties
-        properties.message_type, properties.body_encoding = definition.NORMAL, definition.IDENTITY
-        properties.tag, properties.born_host = "TagA", "bench"
-        properties.born_timestamp.GetCurrentTime()
+        request = _send_request(topic)
+        properties = request.messages[0].system_properties
         responses: dict[int, bytes] = {}
         stored_count, until_s = 0, time.monotonic() + seconds
         while (is_sending := time.monotonic() < until_s) or responses:
             while is_sending and len(responses) < IN_FLIGHT and self._window > 2 * BODY_BYTES:
-                properties.message_id = f"01{secrets.token_hex(16).upper()}"
+                properties.message_id = _message_id()
                 responses[self._call(next(blocks), request, frames.END_STREAM)] = b""
             for kind, flags, stream_id, payload in self._exchange():
                 if kind == frames.DATA:
@@ -73,22 +70,43 @@ class Channel:
                     stored_count += 1
         return stored_count
 
-    def start_consumer(self, topic: str, group: str, broker_name: str) -> None:
-        """Open a Telemetry stream and start a ReceiveMessage call."""
-        duration, match_all = Duration(seconds=30), {"type": definition.TAG, "expression": "*"}
+    def send_one(self, topic: str, message_group: str = "") -> None:
+        """Send one message, and wait for the response. Raise ChildFailed if it fails."""
+        request = _send_request(topic)
+        if message_group:
+            properties = request.messages[0].system_properties
+            properties.message_type, properties.message_group = definition.FIFO, message_group
+        (response,) = self._call_and_wait("SendMessage", request)
+        _check(service.SendMessageResponse.FromString(response).status)
+
+    def receive_and_ack_one(self, topic: str, group: str) -> None:
+        """Receive one message, and acknowledge it. Raise ChildFailed if either call fails."""
+        receive = _receive_request(topic, group, "broker-a", batch_size=1)
+        ack = service.AckMessageRequest(group={"name": group}, topic={"name": topic})
+        for content in self._call_and_wait("ReceiveMessage", receive):
+            response = service.ReceiveMessageResponse.FromString(content)
+            if response.HasField("status"):
+                _check(response.status)
+            elif response.HasField("message"):
+                fields = response.message.system_properties
+                ack.entries.add(message_id=fields.message_id, receipt_handle=fields.receipt_handle)
+        if not ack.entries:
+            raise ChildFailed(f"a receive found no messages in topic {topic!r}")
+        (content,) = self._call_and_wait("AckMessage", ack)
+        _check(service.AckMessageResponse.FromString(content).status)
+
+    def subscribe(self, topic: str, group: str) -> None:
+        """Open a Telemetry stream with the settings of a simple consumer."""
         command = service.TelemetryCommand(settings={"client_type": definition.SIMPLE_CONSUMER})
         subscription = command.settings.subscription
         subscription.group.name = group
-        subscription.subscriptions.add(topic={"name": topic}, expression=match_all)
+        subscription.subscriptions.add(topic={"name": topic}, expression=MATCH_ALL)
         self._call(self._headers("Telemetry"), command, 0)
-        receive = service.ReceiveMessageRequest(
-            group={"name": group},
-            message_queue={"topic": {"name": topic}, "id": -1, "broker": {"name": broker_name}},
-            filter_expression=match_all,
-            batch_size=16,
-            invisible_duration=duration,
-            long_polling_timeout=duration,
-        )
+
+    def start_consumer(self, topic: str, group: str, broker_name: str) -> None:
+        """Open a Telemetry stream and start a ReceiveMessage call."""
+        self.subscribe(topic, group)
+        receive = _receive_request(topic, group, broker_name, batch_size=16)
         self._call(self._headers("ReceiveMessage"), receive, frames.END_STREAM)
         self._flush()
 
@@ -146,6 +164,22 @@ class Channel:
         self._out.append(encode_frame(frames.DATA, flags, stream_id, payload))
         return stream_id
 
+    def _call_and_wait(self, method: str, request: Message) -> Iterator[bytes]:
+        """Make a lone call, and yield the messages of its response."""
+        call_id = self._call(self._headers(method), request, frames.END_STREAM)
+        data, has_ended = b"", False
+        while not has_ended:
+            for kind, flags, stream_id, payload in self._exchange():
+                if stream_id == call_id:
+                    data += payload if kind == frames.DATA else b""
+                    has_ended = bool(flags & frames.END_STREAM)
+        if not data:
+            raise ChildFailed(f"the call of {method} ended without a response")
+        while data:
+            end = PREFIX_BYTES + int.from_bytes(data[1:PREFIX_BYTES])
+            yield data[PREFIX_BYTES:end]
+            data = data[end:]
+
     def _flush(self) -> None:
         if self._out:
             self.socket.sendall(b"".join(self._out))
@@ -175,6 +209,31 @@ def unverified_tls_context() -> ssl.SSLContext:
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
     return context
+
+
+def _message_id() -> str:
+    return f"01{secrets.token_hex(16).upper()}"
+
+
+def _send_request(topic: str) -> service.SendMessageRequest:
+    request = service.SendMessageRequest()
+    message = request.messages.add(topic={"name": topic}, body=secrets.token_bytes(BODY_BYTES))
+    properties = message.system_properties
+    properties.message_type, properties.body_encoding = definition.NORMAL, definition.IDENTITY
+    properties.tag, properties.born_host, properties.message_id = "TagA", "bench", _message_id()
+    properties.born_timestamp.GetCurrentTime()
+    return request
+
+
+def _receive_request(topic: str, group: str, broker_name: str, *, batch_size: int) -> Message:
+    return service.ReceiveMessageRequest(
+        group={"name": group},
+        message_queue={"topic": {"name": topic}, "id": -1, "broker": {"name": broker_name}},
+        filter_expression=MATCH_ALL,
+        batch_size=batch_size,
+        invisible_duration=Duration(seconds=30),
+        long_polling_timeout=Duration(seconds=30),
+    )
 
 
 def _check(status: definition.Status) -> None:

@@ -12,23 +12,27 @@ The output is one JSON line with the rate, the latencies, and the generator's CP
 
 import argparse
 import json
+import select
 import socket
 import struct
 import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
 
 import msgspec
 
 from bench.errors import LoadFailed
+from bench.measure import percentile
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
+from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import encode_request
 
 FIRST_OPAQUE = 1_000_000_000  # The id always has ten digits, so it can be overwritten in place.
+NUMBER = str(FIRST_OPAQUE)  # A template replaces this placeholder with the id of each request.
 RECEIVE_BYTES = 1 << 20
 REJECTED_SENDS_MAX = 10  # The run is aborted after this many rejected sends.
 RESPONSE_TIMEOUT_S = 60.0
@@ -63,6 +67,24 @@ class Template:
         return (b"%d" % opaque).join(self._parts)
 
 
+def send_request(topic: str, properties: Mapping[str, str], queue_id: int = 0) -> SendMessage:
+    return SendMessage(
+        producer_group="bench", topic=topic, queue_id=queue_id, properties=props.encode(properties)
+    )
+
+
+def numbered_send(
+    topic: str,
+    properties: Mapping[str, str] | None = None,
+    *,
+    body: bytes = NUMBER.encode(),
+    queue_id: int = 0,
+) -> Template:
+    """Return a template for messages whose unique key, and by default body, is their `NUMBER`."""
+    properties = {props.UNIQ_KEY: NUMBER.zfill(32), **(properties or {})}
+    return Template(send_request(topic, properties, queue_id), body)
+
+
 class BrokerConnection:
     """A blocking connection to a broker."""
 
@@ -85,6 +107,15 @@ class BrokerConnection:
 
     def send(self, data: bytes) -> None:
         self._socket.sendall(data)
+
+    def call(self, frame: bytes) -> ResponseHeader:
+        """Send a lone request, and wait for its response. Raise LoadFailed if it is rejected."""
+        self.send(frame)
+        while not (responses := list(self.responses())):
+            pass
+        ((response, _size),) = responses
+        response.check()
+        return response
 
     def responses(self) -> Iterator[tuple[ResponseHeader, int]]:
         """Read from the socket once, and yield each complete response's header and body size."""
@@ -123,7 +154,7 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
         )
         for queue_id in range(4)
     ]
-    _create_topic(connection, templates[0])
+    connection.call(templates[0].with_id(FIRST_OPAQUE))  # This creates the topic.
     start_times: dict[int, float] = {}
     latencies: list[float] = []
     rejected_count = 0
@@ -181,11 +212,31 @@ def send_all(address: str, templates: Sequence[Template], count: int, in_flight:
                 confirmed += 1
 
 
-def _create_topic(connection: BrokerConnection, template: Template) -> None:
-    """Send one message in advance to create the topic."""
-    connection.send(template.with_id(FIRST_OPAQUE))
-    while not list(connection.responses()):
-        pass
+def send_paced(
+    connection: BrokerConnection, templates: Sequence[Template], ids: range, rate_per_s: float
+) -> list[float]:
+    """Send each request on schedule, and return the latencies in seconds.
+
+    **Raises** LoadFailed if a request is rejected.
+    """
+    sent_at: dict[int, float] = {}
+    latencies_s: list[float] = []
+
+    def receive() -> None:
+        for response, _size in connection.responses():
+            response.check()
+            latencies_s.append(time.monotonic() - sent_at.pop(response.opaque))
+
+    start_s = time.monotonic()
+    for number, opaque in enumerate(ids):
+        due_s = start_s + number / rate_per_s
+        while select.select([connection], [], [], max(0, due_s - time.monotonic()))[0]:
+            receive()
+        sent_at[opaque] = time.monotonic()
+        connection.send(templates[number % len(templates)].with_id(opaque))
+    while sent_at:
+        receive()
+    return latencies_s
 
 
 def drain(address: str, topic: str, queues: int) -> dict[str, float]:
@@ -232,21 +283,13 @@ def drain(address: str, topic: str, queues: int) -> dict[str, float]:
 
 def summarize(latencies: list[float], seconds: float, cpu_s: float) -> dict[str, float]:
     """Return the rate and the latency percentiles of a run."""
-    sorted_latencies = sorted(latencies)
-
-    def percentile(share: float) -> float:
-        return (
-            sorted_latencies[min(len(sorted_latencies) - 1, int(len(sorted_latencies) * share))]
-            * 1000
-        )
-
     return {
-        "count": len(sorted_latencies),
+        "count": len(latencies),
         "seconds": seconds,
-        "per_s": len(sorted_latencies) / seconds,
-        "p50_ms": percentile(0.5),
-        "p99_ms": percentile(0.99),
-        "p999_ms": percentile(0.999),
+        "per_s": len(latencies) / seconds,
+        "p50_ms": percentile(latencies, 0.5) * 1000,
+        "p99_ms": percentile(latencies, 0.99) * 1000,
+        "p999_ms": percentile(latencies, 0.999) * 1000,
         "client_cpu_s": cpu_s,
     }
 

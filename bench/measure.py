@@ -6,7 +6,7 @@ spans 600 ticks.
 
 import os
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -132,6 +132,12 @@ def anonymous_mb(pid: int) -> float:
     """Return the resident memory of a process, excluding mapped files."""
     resident, shared = map(int, (PROC / str(pid) / "statm").read_text().split()[1:3])
     return (resident - shared) * PAGE_BYTES / 1e6
+
+
+def percentile(values: Iterable[float], fraction: float) -> float:
+    """Return the value that this fraction of the values lies below."""
+    ordered = sorted(values)
+    return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))]
 
 
 def idle_seconds() -> float:

@@ -12,10 +12,13 @@ from bench.load import BrokerConnection, ResponseHeader, summarize
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
+    AckMessage,
     AckMessages,
     BatchAck,
     BatchAcks,
+    Handle,
     PopMessage,
+    PoppedQueue,
     PopReply,
     ack_bits,
     parse_popped,
@@ -38,15 +41,7 @@ def pop_and_ack(
 
     **Raises** LoadFailed if a request is rejected or a pop finds nothing.
     """
-    request = PopMessage(
-        consumer_group=f"bench-{uuid.uuid4().hex}",
-        topic=topic,
-        queue_id=ANY_QUEUE,
-        max_msg_nums=batch,
-        invisible_time=60_000,
-        poll_time=1_000,
-        order=ordered,
-    )
+    request = _pop_request(topic, f"bench-{uuid.uuid4().hex}", batch=batch, ordered=ordered)
     fields = schema.encode(request)
     pops = {n: encode_request(request.code, n, fields) for n in range(1, CONSUMERS + 1)}
     clock, latencies, popped_count = time.perf_counter, [], 0
@@ -73,11 +68,56 @@ def pop_and_ack(
     return results | {"count": popped_count, "per_s": popped_count / seconds}
 
 
+def pop_and_ack_one(connection: BrokerConnection, *, topic: str, group: str) -> None:
+    """Pop one message, and acknowledge it with the request that Apache's Java client uses.
+
+    **Raises** LoadFailed if a request is rejected or the pop finds nothing.
+    """
+    pop = _pop_request(topic, group, batch=1, ordered=False)
+    response = connection.call(encode_request(pop.code, 1, schema.encode(pop)))
+    reply, (queue,) = _popped(pop, response)
+    handle = Handle(
+        first_offset=queue.first_offset,
+        pop_ms=reply.pop_time,
+        invisible_ms=reply.invisible_time,
+        revive_qid=reply.revive_qid,
+        origin=queue.origin,
+        broker_name="broker-a",
+        queue_id=queue.queue_id,
+        offset=queue.offsets[0],
+    )
+    ack = AckMessage(
+        consumer_group=group,
+        topic=topic,
+        queue_id=handle.queue_id,
+        extra_info=handle.encode(),
+        offset=handle.offset,
+    )
+    connection.call(encode_request(ack.code, 2, schema.encode(ack)))
+
+
+def _pop_request(topic: str, group: str, *, batch: int, ordered: bool) -> PopMessage:
+    return PopMessage(
+        consumer_group=group,
+        topic=topic,
+        queue_id=ANY_QUEUE,
+        max_msg_nums=batch,
+        invisible_time=60_000,
+        poll_time=1_000,
+        order=ordered,
+    )
+
+
+def _popped(request: PopMessage, response: ResponseHeader) -> tuple[PopReply, list[PoppedQueue]]:
+    reply = schema.decode(PopReply, response.ext)
+    if not (queues := list(parse_popped(reply).values())):
+        raise LoadFailed(f"a pop found no messages in topic {request.topic!r}")
+    return reply, queues
+
+
 def _acknowledgement(request: PopMessage, response: ResponseHeader) -> tuple[bytes, int]:
     """Return the body that acknowledges a pop's messages, and the number of messages."""
-    reply = schema.decode(PopReply, response.ext)
-    if not (queues := parse_popped(reply).values()):
-        raise LoadFailed(f"a pop found no messages in topic {request.topic!r}")
+    reply, queues = _popped(request, response)
     acks = tuple(
         BatchAck(
             group=request.consumer_group,

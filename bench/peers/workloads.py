@@ -6,6 +6,7 @@ called the probe, and then uses that count for all rounds.
 """
 
 import subprocess
+from functools import cache
 from pathlib import Path
 from typing import Final, Literal
 
@@ -123,6 +124,7 @@ def e2e_args(workload: Workload, *, topic: str, seconds: float) -> list[str]:
     return [*args, "--warm", str(workload.rate)]
 
 
+@cache
 def build_generator() -> Path:
     """Build the load generator if necessary, and return its path.
 
