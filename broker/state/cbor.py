@@ -9,13 +9,26 @@ bytes, so it rejects overlong integers, indefinite lengths, trailing bytes, tags
 fields of a stored class never change. Adding a field requires a new version of the command.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
-from types import UnionType
-from typing import Any, Final, Generic, TypeVar, Union, get_args, get_origin, get_type_hints
+from operator import attrgetter
+from types import GenericAlias, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Generic,
+    NamedTuple,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+)
 
 import attrs
 import cbor2
+import msgspec
 from attrs import frozen
 
 from dledger_py.broker.state.errors import MalformedCommand
@@ -25,6 +38,8 @@ Primitives = Any
 
 # The deepest value has five levels: command, configs, config, attributes, pair.
 DEPTH_MAX: Final = 8
+
+_INT64: Final = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 
 T = TypeVar("T")
 
@@ -72,124 +87,107 @@ def converter(kind: type[T]) -> Converter[T]:
     The supported types are `int`, `str`, `bytes`, `bool` and `X | None`, as well as tuples,
     NamedTuples and attrs classes whose fields have supported types.
     """
-    return _converter(kind)
+    shape, flatten, build = _layout(kind)
+    # msgspec checks all fields in one call. It analyses a type only once if a Struct contains it.
+    box: Any = msgspec.defstruct("Box", [("value", shape)], array_like=True)
+
+    def to_primitives(value: T) -> Primitives:
+        try:
+            return msgspec.convert((flatten(value) if flatten else value,), box).value
+        except msgspec.ValidationError as error:
+            # If such a value reached the log, every member would crash whenever it replayed the
+            # entry. An assertion failure here affects only the proposer.
+            raise AssertionError(
+                f"a field has the wrong type or exceeds 64 bits: {error}"
+            ) from None
+
+    def from_primitives(values: Primitives) -> T:
+        try:
+            # msgspec would also convert a set to a tuple, or a string to bytes.
+            is_exact = msgspec.convert((values,), box).value == values
+        except msgspec.ValidationError as error:
+            raise MalformedCommand(f"invalid field: {error}") from error
+        if not is_exact:
+            raise MalformedCommand("invalid field: expected an array or a byte string")
+        value: T = build(values) if build else values
+        return value
+
+    return Converter(to_primitives, from_primitives)
 
 
-def _converter(kind: Any) -> Converter[Any]:
-    if kind in _SCALARS:
-        return _SCALARS[kind]
+_Step = Callable[[Any], Any] | None
+"""A conversion, or None if the value stays as it is."""
+
+
+class _Layout(NamedTuple):
+    """How the values of a type correspond to primitives."""
+
+    shape: Any
+    """The type of the primitives, which contains only scalars and plain tuples."""
+    flatten: _Step = None
+    """Replaces the instances of attrs classes with tuples."""
+    build: _Step = None
+    """Creates the NamedTuples and the instances of attrs classes from valid primitives."""
+
+
+def _layout(kind: Any) -> _Layout:
+    if kind is int:
+        return _Layout(_INT64)
+    if kind in (str, bytes, bool):
+        return _Layout(kind)
     if attrs.has(kind):
-        hints = get_type_hints(kind)
-        return _record(
-            kind, {field.name: _converter(hints[field.name]) for field in attrs.fields(kind)}
-        )
+        return _record(kind)
+    if isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        shape, flatten, build = _row(get_type_hints(kind).values())
+        # This is faster than a NamedTuple's constructor.
+        return _Layout(shape, flatten, _chain(build, partial(tuple.__new__, kind)))
     origin, arguments = get_origin(kind), get_args(kind)
-    if _is_named_tuple(kind):
-        return _row([_converter(hint) for hint in get_type_hints(kind).values()], kind)
     if origin is tuple and arguments[1:] == (...,):
-        return _sequence(_converter(arguments[0]))
+        shape, flatten, build = _layout(arguments[0])
+        return _Layout(GenericAlias(tuple, (shape, ...)), _each(flatten), _each(build))
     if origin is tuple:
-        return _row([_converter(argument) for argument in arguments])
+        return _row(arguments)
     if origin in (UnionType, Union) and len(arguments) == 2 and arguments[1] is type(None):
-        return _optional(_converter(arguments[0]))
+        shape, flatten, build = _layout(arguments[0])
+        return _Layout(shape | None, _unless_none(flatten), _unless_none(build))
     raise TypeError(f"cannot encode type {kind} as CBOR")
 
 
-def _is_named_tuple(kind: Any) -> bool:
-    return isinstance(kind, type) and issubclass(kind, tuple) and hasattr(kind, "_fields")
-
-
-def _exact_type(kind: type[T]) -> Converter[T]:
-    """Return a converter that accepts exactly this type, and none of its subclasses."""
-
-    def check(value: Primitives) -> T:
-        if type(value) is not kind:
-            raise MalformedCommand(
-                f"invalid field type: expected {kind.__name__}, found {type(value).__name__}"
-            )
-        return value
-
-    return Converter(lambda value: value, check)
-
-
-def _i64(value: int) -> int:
-    # If a larger number reached the log, every member would crash whenever it replayed the entry.
-    # An assertion failure here affects only the proposer.
-    assert -(2**63) <= value < 2**63, f"{value} does not fit in 64 bits"
-    return value
-
-
-def _check_i64(value: Primitives) -> int:
-    if type(value) is not int or not -(2**63) <= value < 2**63:
-        raise MalformedCommand("invalid field value: expected a 64-bit integer")
-    return value
-
-
-_SCALARS: Final[dict[Any, Converter[Any]]] = {
-    str: _exact_type(str),
-    bytes: _exact_type(bytes),
-    bool: _exact_type(bool),
-    int: Converter(_i64, _check_i64),
-}
-_SCALAR_TYPES: Final = {scalar: kind for kind, scalar in _SCALARS.items()}
-
-
-def _optional(item: Converter[T]) -> Converter[T | None]:
-    return Converter(
-        lambda value: None if value is None else item.to_primitives(value),
-        lambda value: None if value is None else item.from_primitives(value),
+def _record(kind: Any) -> _Layout:
+    hints, names = get_type_hints(kind), [field.name for field in attrs.fields(kind)]
+    shape, flatten, build = _row(hints[name] for name in names)
+    read = attrgetter(*names) if len(names) > 1 else partial(attrs.astuple, recurse=False)
+    return _Layout(
+        shape,
+        _chain(read, flatten),
+        _chain(build, lambda values: kind(**dict(zip(names, values, strict=True)))),
     )
 
 
-def _sequence(item: Converter[T]) -> Converter[tuple[T, ...]]:
-    return Converter(
-        lambda values: list(map(item.to_primitives, values)),
-        lambda values: tuple(map(item.from_primitives, _array(values))),
-    )
+def _row(kinds: Iterable[Any]) -> _Layout:
+    shapes, flatteners, builders = zip(*map(_layout, kinds), strict=True)
+    return _Layout(GenericAlias(tuple, shapes), _by_field(flatteners), _by_field(builders))
 
 
-def _row(
-    items: list[Converter[Any]], kind: type[tuple[Any, ...]] = tuple
-) -> Converter[tuple[Any, ...]]:
-    """Return a converter for tuples of a fixed length, which are decoded as instances of `kind`."""
-    length = len(items)
-    encoders = [(_SCALAR_TYPES.get(item), item.to_primitives) for item in items]
-    decoders = [(_SCALAR_TYPES.get(item), item.from_primitives) for item in items]
+def _by_field(steps: Iterable[_Step]) -> _Step:
+    numbered_steps = [(index, step) for index, step in enumerate(steps) if step]
 
-    def from_primitives(values: Primitives) -> tuple[Any, ...]:
-        # This is faster than a NamedTuple's constructor.
-        return tuple.__new__(kind, _convert_fields(decoders, _array(values, length)))
+    def convert(values: Iterable[Any]) -> tuple[Any, ...]:
+        fields = [*values]
+        for index, step in numbered_steps:
+            fields[index] = step(fields[index])
+        return tuple(fields)
 
-    return Converter(partial(_convert_fields, encoders), from_primitives)
+    return convert if numbered_steps else None
 
 
-def _record(factory: Callable[..., T], fields: dict[str, Converter[Any]]) -> Converter[T]:
-    row = _row(list(fields.values()))
-    return Converter(
-        lambda value: row.to_primitives(tuple([getattr(value, name) for name in fields])),
-        lambda values: factory(**dict(zip(fields, row.from_primitives(values), strict=True))),
-    )
+def _each(step: _Step) -> _Step:
+    return step and (lambda values: tuple(map(step, values)))
 
 
-def _convert_fields(
-    conversions: list[tuple[Any, Callable[[Any], Any]]], values: tuple[Any, ...]
-) -> list[Any]:
-    """Convert each value with its function. A valid scalar stays as it is, which saves the call."""
-    return [
-        value
-        if type(value) is kind and (kind is not int or -(2**63) <= value < 2**63)
-        else convert(value)
-        for (kind, convert), value in zip(conversions, values, strict=True)
-    ]
+def _unless_none(step: _Step) -> _Step:
+    return step and (lambda value: None if value is None else step(value))
 
 
-def _array(values: Primitives, length: int | None = None) -> tuple[Primitives, ...]:
-    if type(values) is not tuple:
-        raise MalformedCommand(
-            f"invalid field type: expected an array, found {type(values).__name__}"
-        )
-    if length is not None and len(values) != length:
-        raise MalformedCommand(
-            f"invalid array length: expected {length} fields, found {len(values)}"
-        )
-    return values
+def _chain(first: _Step, second: _Step) -> _Step:
+    return (lambda value: second(first(value))) if first and second else first or second

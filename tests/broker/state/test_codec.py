@@ -328,12 +328,31 @@ def test_a_named_tuple_is_decoded_with_its_field_names() -> None:
 @pytest.mark.parametrize(
     "values, reason",
     [
-        ((1,), "expected 2 fields, found 1"),
-        ((1, "a", 2), "expected 2 fields, found 3"),
-        (("a", "a"), "expected a 64-bit integer"),
-        (1, "expected an array"),
+        ((1,), "Expected `array` of length 2"),
+        ((1, "a", 2), "Expected `array` of length 2"),
+        (("a", "a"), "Expected `int`"),
+        ((True, "a"), "Expected `int`"),
+        ((1.0, "a"), "Expected `int`"),
+        ((2**63, "a"), "Expected `int` <="),
+        ((-(2**63) - 1, "a"), "Expected `int` >="),
+        ((1, b"a"), "Expected `str | null`"),
+        (1, "Expected `array`"),
     ],
 )
 def test_a_named_tuple_with_invalid_fields_is_rejected(values: object, reason: str) -> None:
     with pytest.raises(MalformedCommand, match=reason):
         converter(Inner).from_primitives(values)
+
+
+@pytest.mark.parametrize(
+    "kind, values",
+    [(tuple[int, ...], frozenset({1})), (bytes, "YQ=="), (bytes, ""), (bool, 1), (str, None)],
+)
+def test_a_value_of_another_type_is_not_coerced(kind: type, values: object) -> None:
+    with pytest.raises(MalformedCommand):
+        converter(kind).from_primitives(values)
+
+
+def test_a_field_that_no_member_could_decode_is_not_encoded() -> None:
+    with pytest.raises(AssertionError, match="wrong type"):
+        encode_command(CommitOffsets(stamped_ms=1, commits=((None, "t", 0, 0),)))

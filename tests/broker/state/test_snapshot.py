@@ -586,7 +586,7 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.TOPICS, [TOPIC[:-1]])),
-            "TOPICS section at byte .*: expected 8 fields, found 7",
+            "TOPICS section at byte .* of length 8, got 7",
         ),
         (
             snapshot_of(COUNTERS, (SectionKind.QUEUES, [["a", 0, 0, 1, 1]])),
