@@ -12,8 +12,6 @@ Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcesso
 ChangeInvisibleTimeProcessor.java.
 """
 
-from collections.abc import Iterable
-from functools import partial
 from typing import Any, Final, TypeVar
 
 from attrs import define, evolve
@@ -30,10 +28,13 @@ from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
-from dledger_py.broker.state.claims import count_offsets, offsets_to_runs
-from dledger_py.broker.state.commands.pops import Ack, FailMessages, HandleChange, SuspendMessages
+from dledger_py.broker.state.commands.pops import (
+    AckedHandle,
+    FailMessages,
+    HandleChange,
+    SuspendMessages,
+)
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, WORK_QUEUES
-from dledger_py.broker.state.pops import MESSAGES_MAX
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lite import lite_queue_name
@@ -50,6 +51,7 @@ from dledger_py.remoting.commands.pop import (
     InvisibleTimeReply,
     Origin,
     decode_handle,
+    identify_pop,
     real_topic,
 )
 from dledger_py.remoting.router import (
@@ -77,8 +79,6 @@ The Python client tries for 5 s to send it back, and for 5 s to acknowledge it. 
 neither, the message becomes a dead letter without a reason.
 """
 
-_ACKNOWLEDGED: Final[Response[None]] = Response()
-
 RequestT = TypeVar("RequestT", AckMessage, ChangeInvisibleTime)
 
 
@@ -95,27 +95,49 @@ class AckHandler:
         broker = self.broker
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
-        request, handle = self._resolve(request)
+        handle, revive_qid = self._handle_in_flight(request) or self._checked_handle(request)
         deferred = context.deferred()
-        if handle.revive_qid == RENEWABLE:
-            self._ack_renewable(request, self._renewed_handle(request, handle) or handle, deferred)
+        if revive_qid == RENEWABLE:
+            self._ack_renewable(handle, request.offset, deferred)
         else:
-            on_applied = partial(deferred.respond, _ACKNOWLEDGED)
-            broker.pop_batch.ack([_ack(request, handle)], on_applied, deferred.refuse)
+            broker.pop_batch.ack(handle, request.offset, deferred.succeed, deferred.refuse)
         return deferred
 
+    def _handle_in_flight(self, request: AckMessage) -> tuple[AckedHandle, int] | None:
+        """Like `_checked_handle` for the usual request, whose message is in flight.
+
+        Such a request needs no further checks. Return None for any other request.
+        """
+        pop = identify_pop(request.extra_info)
+        group_queue = (request.consumer_group, request.topic, request.queue_id)
+        queue = self.broker.state.pops.get(group_queue)
+        if pop is None or queue is None or request.lite_topic or pop[2] == RETRY_V2_QID:
+            return None
+        handle = pop[0], pop[1]
+        if (checkpoint := queue.checkpoints.get(handle)) and checkpoint.bit(request.offset):
+            return group_queue + handle, pop[2]
+        if (message := queue.order.held.get(request.offset)) and message.pop_ms == handle[1]:
+            return group_queue + handle, IN_ORDER  # A renewal does not replace this handle.
+        return None
+
+    def _checked_handle(self, request: AckMessage) -> tuple[AckedHandle, int]:
+        """Return the latest form of the request's handle, and its `revive_qid`."""
+        request, handle = self._resolve(request)
+        latest = self._renewed_handle(request, handle) or handle
+        return _with_queue(request, latest), handle.revive_qid
+
     def _ack_renewable(
-        self, request: AckMessage, handle: Handle, deferred: DeferredResponse[Any]
+        self, handle: AckedHandle, offset: int, deferred: DeferredResponse[Any]
     ) -> None:
         """Acknowledge a message, and repeat that if its handle is renewed in the meantime."""
 
         def on_applied() -> None:
-            if renewed_handle := self._renewed_handle(request, handle):
-                self._ack_renewable(request, renewed_handle, deferred)
+            if pop_ms := self._renewed_pop_ms(handle, offset):
+                self._ack_renewable((*handle[:3], offset, pop_ms), offset, deferred)
             else:
-                deferred.respond(_ACKNOWLEDGED)
+                deferred.succeed()
 
-        self.broker.pop_batch.ack([_ack(request, handle)], on_applied, deferred.refuse)
+        self.broker.pop_batch.ack(handle, offset, on_applied, deferred.refuse)
 
     @handles(AckMessages)
     def ack_all(self, request: AckMessages, context: RequestContext) -> DeferredResponse[Any]:
@@ -127,19 +149,19 @@ class AckHandler:
         rows = decode_body(BatchAcks, body).acks if body else ()
         if not rows:
             raise NothingFound("the acknowledgement batch contains no messages")
-        acks: list[Ack] = []
+        acks = []
         messages = 0
         for row in rows:
-            for ack in self._acks_in_row(row):
+            if ack := self._parse_row(row):
                 acks.append(ack)
-                messages += count_offsets(ack[-1])
+                messages += len(ack[1])
             if messages > BATCH_MAX:
                 raise InvalidParameter(
                     f"the acknowledgement batch has more than {BATCH_MAX} messages; split it "
                     "into smaller batches"
                 )
         deferred = context.deferred()
-        broker.pop_batch.ack(acks, partial(deferred.respond, _ACKNOWLEDGED), deferred.refuse)
+        broker.pop_batch.ack_all(acks, deferred.succeed, deferred.refuse)
         return deferred
 
     @handles(ChangeInvisibleTime)
@@ -230,24 +252,27 @@ class AckHandler:
     def _renewed_handle(
         self, request: AckMessage | ChangeInvisibleTime, handle: Handle
     ) -> Handle | None:
-        """Return the handle that has replaced a renewable handle, if any.
+        """Return the handle that has replaced a renewable handle, if any."""
+        if handle.revive_qid != RENEWABLE:
+            return None
+        pop_ms = self._renewed_pop_ms(_with_queue(request, handle), request.offset)
+        return evolve(handle, first_offset=request.offset, pop_ms=pop_ms) if pop_ms else None
+
+    def _renewed_pop_ms(self, handle: AckedHandle, offset: int) -> int | None:
+        """Return the timestamp of the handle that has replaced this one, if any.
 
         A redelivered message has a new offset, so a later handle for the same offset must belong to
         the same delivery.
         """
-        if handle.revive_qid != RENEWABLE:
-            return None
-        queue = self.broker.state.pops.get(
-            (request.consumer_group, request.topic, request.queue_id)
-        )
+        queue = self.broker.state.pops.get(handle[:3])
         if queue is None:
             return None
-        checkpoint = queue.checkpoints.get((handle.first_offset, handle.pop_ms))
-        if checkpoint is not None and checkpoint.bit(request.offset):
+        checkpoint = queue.checkpoints.get(handle[3:])
+        if checkpoint is not None and checkpoint.bit(offset):
             return None
         for first_offset, pop_ms in queue.checkpoints:  # at most `IN_FLIGHT_MAX`
-            if first_offset == request.offset and pop_ms > handle.pop_ms:
-                return evolve(handle, first_offset=first_offset, pop_ms=pop_ms)
+            if first_offset == offset and pop_ms > handle[4]:
+                return pop_ms
         return None
 
     def _resolve(self, request: RequestT) -> tuple[RequestT, Handle]:
@@ -318,36 +343,22 @@ class AckHandler:
                 f" store:{first}~{end}"
             )
 
-    def _acks_in_row(self, row: BatchAck) -> Iterable[Ack]:
-        """Yield the acknowledgements in one row of a batch, or nothing if the row is invalid."""
+    def _parse_row(self, row: BatchAck) -> tuple[AckedHandle, list[int]] | None:
+        """Return the handle and the offsets in a row of a batch, or None if the row is invalid."""
         try:
             topic = real_topic(row.group, row.topic, Origin(row.origin))
             offsets = row.offsets()
         except (ValueError, Malformed):
-            return
-        if topic not in self.broker.state.topics or row.group not in self.broker.state.groups:
-            return
-        for first in range(0, len(offsets), MESSAGES_MAX):
-            chunk = offsets[first : first + MESSAGES_MAX]
-            yield Ack(
-                row.group,
-                topic,
-                row.queue_id,
-                row.first_offset,
-                row.pop_ms,
-                offsets_to_runs(chunk),
-            )
+            return None
+        state = self.broker.state
+        if not offsets or topic not in state.topics or row.group not in state.groups:
+            return None
+        return (row.group, topic, row.queue_id, row.first_offset, row.pop_ms), offsets
 
 
-def _ack(request: AckMessage, handle: Handle) -> Ack:
-    return Ack(
-        request.consumer_group,
-        request.topic,
-        request.queue_id,
-        handle.first_offset,
-        handle.pop_ms,
-        ((request.offset, 1),),
-    )
+def _with_queue(request: AckMessage | ChangeInvisibleTime, handle: Handle) -> AckedHandle:
+    group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
+    return group, topic, queue_id, handle.first_offset, handle.pop_ms
 
 
 def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:

@@ -5,15 +5,20 @@ One log entry per request would cost more than storing the messages themselves.
 See also: `proposing.pacing` decides when a round starts.
 """
 
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from math import ceil
+from operator import itemgetter
 from typing import Final
 
 from attrs import define, field
 
 from dledger_py.broker.proposing.proposer import Proposer
+from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import (
     Ack,
+    AckedHandle,
     AcknowledgeMessages,
     DeferringPop,
     FailMessages,
@@ -23,8 +28,8 @@ from dledger_py.broker.state.commands.pops import (
     PopKeyedMessages,
     PopMessages,
     SuspendMessages,
-    merge_acks,
 )
+from dledger_py.broker.state.pops import MESSAGES_MAX
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
 POPS_MAX: Final = 256  # Per entry. A full entry blocks the event loop for 1 to 2 ms.
@@ -45,6 +50,8 @@ ReturnCommand = type[SuspendMessages] | type[FailMessages]
 AckCallback = Callable[[], None]
 ErrorCallback = Callable[[Exception], None]
 
+_FIRST: Final = itemgetter(0)
+
 
 @define(eq=False)
 class PopBatch:
@@ -52,10 +59,18 @@ class PopBatch:
 
     _proposer: Proposer
     _now_ms: Callable[[], int]
+    waiting: int = field(default=0, init=False)
+    """The number of requests in the batch."""
     _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
     """The total number of claims and admitted messages in the batched pops."""
-    _acks: list[Ack] = field(factory=list, init=False)
+    _acks: defaultdict[AckedHandle, list[int]] = field(
+        factory=lambda: defaultdict(list), init=False
+    )
+    """The acknowledged offsets. Most clients acknowledge each message separately, but a row of the
+    command costs every member much more than an additional offset.
+    """
+    _ack_room: int = field(default=ACKS_MAX, init=False)
     _ack_callbacks: list[tuple[AckCallback, ErrorCallback]] = field(factory=list, init=False)
     _changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
         factory=list, init=False
@@ -64,16 +79,9 @@ class PopBatch:
         factory=dict, init=False
     )
 
-    @property
-    def waiting(self) -> int:
-        """The number of requests in the batch."""
-        changes = len(self._changes)
-        if self._returns:
-            changes += sum(map(len, self._returns.values()))
-        return len(self._pops) + len(self._ack_callbacks) + changes
-
     def pop(self, pop: Pop, on_popped: PopCallback, on_error: ErrorCallback) -> None:
         """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
+        self.waiting += 1
         self._pops.append((pop, on_popped, on_error))
         self._claims += len(pop.claims)
         if isinstance(pop, DeferringPop):
@@ -84,21 +92,44 @@ class PopBatch:
         if len(self._pops) >= POPS_MAX or self._claims >= CLAIMS_MAX:
             self._propose_pops()
 
-    def ack(self, acks: list[Ack], on_done: AckCallback, on_error: ErrorCallback) -> None:
-        """Add acknowledgements to the batch.
+    def ack(
+        self, handle: AckedHandle, offset: int, on_done: AckCallback, on_error: ErrorCallback
+    ) -> None:
+        """Add an acknowledgement to the batch.
 
-        `on_done` is called once they are applied, even if none of the messages was in flight.
+        `on_done` is called once it is applied, even if the message was not in flight.
         """
-        self._acks += acks
+        self.waiting += 1
+        self._acks[handle].append(offset)
         self._ack_callbacks.append((on_done, on_error))
-        self._propose_acks_if_full()
+        self._ack_room -= 1
+        if self._ack_room <= 0:
+            self._propose_acks()
+
+    def ack_all(
+        self,
+        rows: Iterable[tuple[AckedHandle, Sequence[int]]],
+        on_done: AckCallback,
+        on_error: ErrorCallback,
+    ) -> None:
+        """Like `ack`, for several handles with several offsets each."""
+        self.waiting += 1
+        for handle, offsets in rows:
+            self._acks[handle] += offsets
+            self._ack_room -= ceil(len(offsets) / MESSAGES_MAX)
+        self._ack_callbacks.append((on_done, on_error))
+        if self._ack_room <= 0:
+            self._propose_acks()
 
     def change(
         self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
     ) -> None:
         """Add an invisible time change to the batch."""
+        self.waiting += 1
         self._changes.append((change, on_changed, on_error))
-        self._propose_acks_if_full()
+        self._ack_room -= 1
+        if self._ack_room <= 0:
+            self._propose_acks()
 
     def give_back(
         self,
@@ -108,6 +139,7 @@ class PopBatch:
         on_error: ErrorCallback,
     ) -> None:
         """Like `change`, but for a message that the consumer has suspended or that has failed."""
+        self.waiting += 1
         changes = self._returns.setdefault(command, [])
         changes.append((change, on_changed, on_error))
         if len(changes) >= ACKS_MAX:
@@ -122,17 +154,15 @@ class PopBatch:
         if self._pops:
             self._propose_pops()
 
-    def _propose_acks_if_full(self) -> None:
-        if len(self._acks) + len(self._changes) >= ACKS_MAX:
-            self._propose_acks()
-
     def _propose_pops(self) -> None:
         pops, self._pops, self._claims = self._pops, [], 0
+        self.waiting -= len(pops)
         stamped_ms = self._now_ms()
         if plain := [item for item in pops if not isinstance(item[0], DeferringPop)]:
-            command = PopMessages(stamped_ms=stamped_ms, pops=tuple(pop for pop, *_ in plain))
+            command = PopMessages(stamped_ms=stamped_ms, pops=tuple(map(_FIRST, plain)))
             self._propose_pop_command(command, plain)
-        if keyed := [item for item in pops if isinstance(item[0], DeferringPop)]:
+        if len(plain) < len(pops):
+            keyed = [item for item in pops if isinstance(item[0], DeferringPop)]
             keyed_pops = tuple(pop for pop, *_ in keyed if isinstance(pop, DeferringPop))
             defers = any(
                 claim.passed or claim.refills for pop in keyed_pops for claim in pop.claims
@@ -154,20 +184,23 @@ class PopBatch:
         self._proposer.submit(encode_command(command), on_applied, on_error)
 
     def _propose_acks(self) -> None:
-        acks, self._acks = self._acks, []
+        acks = [
+            Ack(*handle, offsets_to_runs(sorted(offsets[start : start + MESSAGES_MAX])))
+            for handle, offsets in self._acks.items()
+            for start in range(0, len(offsets), MESSAGES_MAX)
+        ]
+        self._acks.clear()
         ack_callbacks, self._ack_callbacks = self._ack_callbacks, []
-        changes, self._changes = self._changes, []
+        changes, self._changes, self._ack_room = self._changes, [], ACKS_MAX
         command = AcknowledgeMessages(
-            stamped_ms=self._now_ms(),
-            acks=merge_acks(acks),
-            changes=tuple(change for change, *_ in changes),
+            stamped_ms=self._now_ms(), acks=tuple(acks), changes=tuple(map(_FIRST, changes))
         )
         self._propose_changes(command, ack_callbacks, changes)
 
     def _propose_returns(self) -> None:
         returns, self._returns = self._returns, {}
         for command, changes in returns.items():
-            rows = tuple(change for change, *_ in changes)
+            rows = tuple(map(_FIRST, changes))
             self._propose_changes(command(stamped_ms=self._now_ms(), changes=rows), [], changes)
 
     def _propose_changes(
@@ -176,6 +209,8 @@ class PopBatch:
         ack_callbacks: list[tuple[AckCallback, ErrorCallback]],
         changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]],
     ) -> None:
+        self.waiting -= len(ack_callbacks) + len(changes)
+
         def on_applied(reply: Completed) -> None:
             for on_done, _on_error in ack_callbacks:
                 on_done()

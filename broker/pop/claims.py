@@ -25,7 +25,7 @@ def propose_claims(
     on_error: ErrorCallback = _ignore,
 ) -> None:
     """Add a pop of the selected messages to the next log entry. One callback is called later."""
-    cursors = [selection.mark_proposed(part) for part in parts]
+    cursors = [*map(selection.mark_proposed, parts)]
 
     def release_cursors(outcomes: Outcomes) -> None:
         for part, cursor, outcome in zip(parts, cursors, outcomes, strict=True):

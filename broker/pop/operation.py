@@ -40,7 +40,6 @@ from dledger_py.broker.pop.responses import PopResponse, build_response, empty_r
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
 from dledger_py.broker.pop.suspects import Allowed, SuspectGate
-from dledger_py.broker.state.commands.pops import Ack
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, threads_for
@@ -364,20 +363,20 @@ class PopOperation:
     def _on_claimed(self, stamped_ms: int, outcomes: Outcomes) -> None:
         self.gate.claims -= 1
         self._stamped_ms = stamped_ms
-        self._results = [
-            PopResponse(part=part, counts=outcome)
-            for part, outcome in zip(self._search.parts, outcomes, strict=True)
-            if part.count and not isinstance(outcome, Reason)
-        ]
+        results: list[PopResponse] = []
+        lost_race = False
         for part, outcome in zip(self._search.parts, outcomes, strict=True):
-            if part.are_missing and not isinstance(outcome, Reason):
-                # If this acknowledgement is lost, a later pop claims the messages again.
-                ack = Ack(*part.group_queue, part.offsets[0], stamped_ms, part.claim.runs)
-                self.broker.pop_batch.ack([ack], lambda *_: None, lambda _error: None)
             if isinstance(outcome, Reason):
+                lost_race = True
                 self._charge(part, -1)
-        lost_race = any(isinstance(outcome, Reason) for outcome in outcomes)
-        if self._results:
+            elif part.are_missing:
+                # If this acknowledgement is lost, a later pop claims the messages again.
+                ack = (*part.group_queue, part.offsets[0], stamped_ms), part.offsets
+                self.broker.pop_batch.ack_all([ack], lambda: None, lambda _error: None)
+            elif part.count:
+                results.append(PopResponse(part, outcome))
+        if results:
+            self._results = results
             self._read()
         elif self.deferred.abandoned:
             self.state = PopState.DONE
@@ -420,7 +419,7 @@ class PopOperation:
             return
         try:
             self._results = [
-                evolve(result, part=self._located_again(result.part)) for result in self._results
+                PopResponse(self._located_again(part), counts) for part, counts in self._results
             ]
         except Refused as refusal:
             self._fail(refusal)
@@ -446,17 +445,18 @@ class PopOperation:
         response = build_response(
             request, broker.config.broker_name, self._stamped_ms, results, bodies, remaining_count
         )
-        self._count_delivery([result.part for result in results], len(response.body))
+        self._count_delivery(len(response.body))
         self.state = PopState.DONE
         self.deferred.respond(response)
 
-    def _count_delivery(self, parts: Sequence[SelectedMessages], size: int) -> None:
-        broker, request = self.broker, self.request
-        messages = sum(part.count for part in parts)
+    def _count_delivery(self, size: int) -> None:
+        broker, request, messages = self.broker, self.request, 0
+        for part, _counts in self._results:
+            messages += part.count
+            if not isinstance(request, LitePop):
+                broker.client_table.pulled(*part.group_queue, part.claim.next_offset)
         broker.rates.pulls_found.total += 1
         broker.rates.count_delivered(request.topic, request.consumer_group, messages, size)
-        for part in () if isinstance(request, LitePop) else parts:
-            broker.client_table.pulled(*part.group_queue, part.claim.next_offset)
 
     # --- DONE ------------------------------------------------------------------------------------
 

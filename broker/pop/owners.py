@@ -132,9 +132,9 @@ class PopOwners(Scheduler[Owner]):
     ) -> None:
         if not is_tracked(connection) or connection.closed:
             return
-        owned_pops = self._owned_pops.setdefault(
-            (connection.id, request.consumer_group), _OwnedPops(PRUNE_THRESHOLD)
-        )
+        owner = (connection.id, request.consumer_group)
+        if (owned_pops := self._owned_pops.get(owner)) is None:
+            owned_pops = self._owned_pops[owner] = _OwnedPops(PRUNE_THRESHOLD)
         for pop, is_renewed in pops.items():
             owned_pops.pops.setdefault(pop, is_renewed)
         if len(owned_pops.pops) >= owned_pops.prune_threshold:

@@ -3,7 +3,7 @@
 import math
 import random
 from collections.abc import Iterator
-from itertools import chain, islice
+from itertools import islice
 from typing import Final
 
 import structlog
@@ -229,6 +229,8 @@ class PopQueues:
         """
         state = self.broker.state
         name, legacy_name = names.pop_retry_topic_names(group, topic)
+        if name not in state.topics.by_name and legacy_name not in state.topics.by_name:
+            return []
         return [
             template._replace(
                 group_queue=(group, stored_topic, queue_id),
@@ -260,12 +262,12 @@ class PopQueues:
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
         """Count the group's undelivered messages, in at most `COUNTED_QUEUES_MAX` queues."""
         queues = islice(self.queries(request, message_filter), COUNTED_QUEUES_MAX)
-        return sum(self.selection.count_left(query) for query in queues)
+        return sum(map(self.selection.count_left, queues))
 
     def _unconsumed_queue_ids(
         self, group: str, topic: str, *, by_priority: bool = False
-    ) -> Iterator[int]:
-        """Yield the ids of the queues with unconsumed messages.
+    ) -> list[int]:
+        """Return the ids of the queues with unconsumed messages.
 
         They start at a random queue, or descend from the highest priority. Messages in flight count
         as unconsumed, because the group's offset does not advance past them.
@@ -273,7 +275,7 @@ class PopQueues:
         broker = self.broker
         config = broker.state.topics.get(topic)
         if config is None:
-            return
+            return []
         queues, offsets = (
             broker.queues.of_topic(topic),
             broker.state.offsets.of_topic(group, topic),
@@ -285,12 +287,12 @@ class PopQueues:
         ]
         if not offsets.keys() <= queues.keys():  # An unused queue has an offset.
             queue_ids += offsets.keys() - queues.keys()
-        if by_priority:
-            queue_ids.sort(reverse=True)
-        first = random.randrange(len(queue_ids)) if queue_ids and not by_priority else 0
-        for queue_id in chain(islice(queue_ids, first, None), islice(queue_ids, first)):
-            if queue_id < config.read_queues:
-                yield queue_id
+        if queue_ids and max(queue_ids) >= config.read_queues:
+            queue_ids = [queue_id for queue_id in queue_ids if queue_id < config.read_queues]
+        if by_priority or len(queue_ids) < 2:
+            return sorted(queue_ids, reverse=True)
+        first = random.randrange(len(queue_ids))
+        return queue_ids[first:] + queue_ids[:first]
 
 
 def _priority(query: QueueQuery) -> int:

@@ -13,10 +13,9 @@ Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcesso
 """
 
 from collections.abc import Sequence
-from itertools import starmap
-from typing import Final
+from typing import Final, NamedTuple
 
-from attrs import evolve, frozen
+from attrs import evolve
 
 from dledger_py.broker.pop.lite_requests import LitePop
 from dledger_py.broker.pop.selected import SelectedMessages
@@ -41,8 +40,7 @@ from dledger_py.remoting.wire.message import decode_records
 _REQUIRED_PROPERTIES: Final = (props.POP_CK, props.UNIQ_KEY)
 
 
-@frozen(kw_only=True)
-class PopResponse:
+class PopResponse(NamedTuple):
     """The messages that a pop claimed from one queue."""
 
     part: SelectedMessages
@@ -109,7 +107,7 @@ def build_response(
     )
     return Response(
         header,
-        body=b"".join(starmap(client_records, zip(results, bodies, strict=True))),
+        body=b"".join(map(client_records, results, bodies)),
         remark="FOUND",
     )
 
@@ -149,10 +147,11 @@ def empty_response(request: PopMessage, code: ResponseCode, remark: str) -> Resp
 
 def _popped_queue(result: PopResponse) -> PoppedQueue:
     part = result.part
+    offsets = part.offsets
     return PoppedQueue(
         origin=part.origin,
         queue_id=part.group_queue[2],
-        first_offset=part.offsets[0],
-        offsets=part.offsets,
+        first_offset=offsets[0],
+        offsets=offsets,
         counts=result.counts,
     )

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple, Protocol
 from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
-from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state.claims import Claim, Run, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
@@ -66,9 +65,12 @@ class Span(NamedTuple):
         return sum(unit_sizes(self.units, self.chosen))
 
 
-@frozen(kw_only=True, eq=False)
+@define(kw_only=True, eq=False)
 class SelectedMessages:
-    """The messages selected from one queue, with their locations in the log."""
+    """The messages selected from one queue, with their locations in the log.
+
+    An instance is never modified. The class is not frozen, because every pop creates one.
+    """
 
     group_queue: GroupQueue
     origin: Origin
@@ -132,10 +134,16 @@ class Cursor:
     message_filter: MessageFilter = None
 
 
-def unit_sizes(units: Units, indexes: Sequence[int]) -> list[int]:
+def unit_sizes(units: Units, indexes: Sequence[int]) -> Sequence[int]:
     """Return the sizes of the records that the units at these indexes refer to."""
-    unpack, step, data = UNIT_LOCATION.unpack_from, UNIT.size, units.data
-    return [unpack(data, index * step)[1] for index in indexes]
+    return pick(units.sizes(), indexes)
+
+
+def pick(numbers: Sequence[int], indexes: Sequence[int]) -> Sequence[int]:
+    """Return the numbers at these indexes, which are usually a range."""
+    if type(indexes) is range:
+        return numbers[indexes.start : indexes.stop : indexes.step]
+    return [*map(numbers.__getitem__, indexes)]
 
 
 def spans_of(index: QueueIndex, group_queue: GroupQueue, runs: Sequence[Run]) -> list[Span]:

@@ -35,6 +35,7 @@ from dledger_py.broker.pop.selected import (
     SelectedMessages,
     Span,
     leading_offsets,
+    pick,
     spans_of,
     unit_sizes,
 )
@@ -87,9 +88,8 @@ class PopSelection:
         **Raises** `InFlightLimitReached` if too many messages are in flight, `BlockingIOError`
         if records must be read first, or `ArchiveUnavailable`.
         """
-        broker = self.broker
+        broker, (group, topic, _queue_id) = self.broker, query.group_queue
         queue = broker.state.pops.get(query.group_queue)
-        group = query.group_queue[0]
         if not broker.state.pops.has_room(group, broker.state):
             broker.limits.record("pops_in_flight", f"group {group}")
             raise InFlightLimitReached
@@ -103,11 +103,11 @@ class PopSelection:
             return QueueBlocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
         if self._is_keyed(query, queue):
             return self._select_keyed(query, queue, limit, bytes_max)
-        if _is_lite(query.group_queue) and (skip := self._skip_trimmed_lite(query)):
+        if topic.startswith(QUEUE_NAME_PREFIX) and (skip := self._skip_trimmed_lite(query)):
             return skip
         if queue is not None and queue.order.is_active:
             return self._select_released(query, queue, limit, bytes_max)
-        offset, end = self._next_offset(query), self._end_offset(query)
+        offset, end = self._remaining(query)
         if offset > end:
             return self._skip_to(query, end, end)
         if offset == end:
@@ -131,7 +131,7 @@ class PopSelection:
             and not part.claim.runs
             and not _is_lite(query.group_queue)
         ):
-            offset, end = part.claim.next_offset, self._end_offset(query)
+            offset, end = part.claim.next_offset, self._remaining(query)[1]
             if offset < end:
                 return self._select_next(query, offset, end, limit, bytes_max)
         return part
@@ -166,7 +166,8 @@ class PopSelection:
                 or admission_room(broker, query.group_queue[0], queue.order) <= 0
             ):
                 return until_ms
-        return until_ms if self._next_offset(query) == self._end_offset(query) else 0
+        offset, end = self._remaining(query)
+        return until_ms if offset == end else 0
 
     def blocked_until_ms(self, query: QueueQuery) -> float:
         """Return when an ordered queue's unacknowledged messages can next be popped.
@@ -210,8 +211,10 @@ class PopSelection:
 
     def count_left(self, query: QueueQuery) -> int:
         """Count the messages in a queue that have not been delivered to the consumer group yet."""
-        gaps = self.broker.state.queues.gaps(*query.group_queue[1:])
-        return gaps.count(self._next_offset(query), self._end_offset(query))
+        offset, end = self._remaining(query)
+        if offset >= end:
+            return 0
+        return self.broker.state.queues.gaps(*query.group_queue[1:]).count(offset, end)
 
     def skipped(self, query: QueueQuery) -> SelectedMessages | None:
         """Return a claim that skips the non-matching messages scanned so far, if any."""
@@ -248,33 +251,38 @@ class PopSelection:
     def _index(self, group_queue: GroupQueue) -> QueueIndex:
         return self.broker.lite_index if _is_lite(group_queue) else self.broker.queues
 
-    def _end_offset(self, query: QueueQuery) -> int:
-        return self._index(query.group_queue).next_offset(*query.group_queue[1:])
-
     @staticmethod
     def _is_keyed(query: QueueQuery, queue: PopQueue | None) -> bool:
         return query.keyed and (queue is None or queue.order.allows_keyed_pops)
 
     def _next_offset(self, query: QueueQuery) -> int:
-        """Return the offset at which the next pop starts.
+        return self._remaining(query)[0]
 
-        The offset can be past the end of the queue if the queue was re-created.
+    def _remaining(self, query: QueueQuery) -> tuple[int, int]:
+        """Return the offset at which the next pop starts, and the end of the queue.
+
+        The offset can be past the end if the queue was re-created.
         """
         broker, group_queue = self.broker, query.group_queue
         _group, topic, queue_id = group_queue
-        first = broker.queues.min_offset(topic, queue_id)  # This is 0 for a lite topic.
+        if topic.startswith(QUEUE_NAME_PREFIX):
+            first, end = 0, broker.lite_index.next_offset(topic, queue_id)
+        else:
+            first, end = broker.queues.bounds(topic, queue_id)
         cursor = self._cursors.get(group_queue)
         if cursor is not None and cursor.proposed:
-            return max(cursor.next_offset, first)
-        if self._is_keyed(query, broker.state.pops.get(group_queue)):
+            return max(cursor.next_offset, first), end
+        if query.keyed and self._is_keyed(query, broker.state.pops.get(group_queue)):
             offset = next_admitted_offset(broker.state, group_queue)
         else:
             offset = next_pop_offset(broker.state, group_queue)
         if offset is None:
-            end = None if query.init_mode == FROM_FIRST else history_end(broker.state, *group_queue)
+            start = (
+                None if query.init_mode == FROM_FIRST else history_end(broker.state, *group_queue)
+            )
             # As in RocketMQ, a group that skips the history still receives its last message.
-            return first if end is None else max(first, end - 1)
-        return max(offset, first)
+            offset = first if start is None else start - 1
+        return max(offset, first), end
 
     def _is_in_flight(self, group_queue: GroupQueue) -> bool:
         cursor = self._cursors.get(group_queue)
@@ -321,15 +329,15 @@ class PopSelection:
         if self.broker.now_ms() < (until_ms := self.blocked_until_ms(query)) < math.inf:
             return QueueBlocked(int(until_ms))
         index, (_group, topic, queue_id) = self.broker.lite_index, query.group_queue
-        offset = self._next_offset(query)
-        if offset >= self._end_offset(query) or index.range(topic, queue_id, offset, 1):
+        offset, end = self._remaining(query)
+        if offset >= end or index.range(topic, queue_id, offset, 1):
             return None
         return self._skip_to(query, offset, index.min_offset(topic, queue_id))
 
     def _select_keyed(
         self, query: QueueQuery, queue: PopQueue | None, limit: int, bytes_max: int
     ) -> SelectedMessages | QueueBlocked | None:
-        offset, end = self._next_offset(query), self._end_offset(query)
+        offset, end = self._remaining(query)
         if offset > end:
             return self._skip_to(query, end, end)
         return self._keyed_selection(query, queue, limit).select(bytes_max)
@@ -381,7 +389,7 @@ class PopSelection:
             cursor = self._cursor(query.group_queue)
             cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
             return None
-        offsets = [*map(units.offsets.__getitem__, selected_indexes)]
+        offsets = pick(units.offsets, selected_indexes)
         claim = Claim(
             topic=topic,
             queue_id=queue_id,

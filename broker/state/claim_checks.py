@@ -59,6 +59,16 @@ def are_ascending(runs: Sequence[Run], start: int) -> bool:
     return count_offsets(runs) <= MESSAGES_MAX
 
 
+def fit_in_checkpoint(runs: Sequence[Run]) -> bool:
+    """Check that no run is empty, and that one checkpoint could hold them all."""
+    room = MESSAGES_MAX
+    for _first, count in runs:
+        if not 1 <= count <= room:
+            return False
+        room -= count
+    return True
+
+
 def is_well_formed_keyed(claim: KeyedClaim) -> bool:
     """Check that a claim admits ascending offsets from the range that it has examined."""
     bounds = (

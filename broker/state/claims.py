@@ -4,6 +4,8 @@ See also: `claim_checks` validates a claim, and `pops` puts its messages in flig
 """
 
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
+from typing import Final
 
 from attrs import frozen
 
@@ -12,9 +14,13 @@ from dledger_py.broker.state.ordered_pops import Refill
 Run = tuple[int, int]
 """(first offset, number of offsets)."""
 
+_COUNT: Final = itemgetter(1)
+
 
 def offsets_to_runs(offsets: Iterable[int]) -> tuple[Run, ...]:
     """Run-length encode ascending offsets. For example, 3, 4, 5, 9 becomes (3, 3), (9, 1)."""
+    if type(offsets) is range and offsets and offsets.step == 1:
+        return ((offsets.start, len(offsets)),)
     runs: list[Run] = []
     first = end = 0
     for offset in offsets:
@@ -38,7 +44,7 @@ def runs_to_offsets(runs: Sequence[Run]) -> Sequence[int]:
 
 def count_offsets(runs: Sequence[Run]) -> int:
     """Return the total number of offsets in the runs."""
-    return sum(count for _first, count in runs)
+    return sum(map(_COUNT, runs))
 
 
 @frozen(kw_only=True)

@@ -164,6 +164,15 @@ class OrderedQueue(OrderedState):
             return chain.from_iterable(sequence.popped() for sequence in self.by_key.values())
         return iter(self.held.values())
 
+    def wholly_blocked_until_ms(self) -> int | None:
+        """Return until when no pop can succeed, or None if the queue is not consumed in order.
+
+        The result is 0 if the queue is consumed per key, because some keys may be free.
+        """
+        if self.by_key or self.deferred:
+            return 0
+        return max(map(_UNTIL_MS, self.held.values())) if self.held else None
+
     def unblock_times_ms(self) -> list[int]:
         """Return the time at which each sequence becomes unblocked."""
         sequences = self.by_key.values() or ([self] if self.held else [])

@@ -37,6 +37,7 @@ for a pop, and `pop.redelivery` handles the messages that are due.
 """
 
 import heapq
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from itertools import islice
@@ -49,6 +50,7 @@ from dledger_py.broker.state.claims import (
     Claim,
     DeferringClaim,
     KeyedClaim,
+    Run,
     count_offsets,
     runs_to_offsets,
 )
@@ -142,6 +144,13 @@ class Checkpoint:
         except ValueError:
             return 0
 
+    def bits(self, runs: Iterable[Run]) -> int:
+        """Like `bit`, for all the offsets in the runs."""
+        offsets, mask = self.offsets, 0
+        for first, count in runs:
+            mask |= (1 << bisect_left(offsets, first + count)) - (1 << bisect_left(offsets, first))
+        return self.pending & mask
+
 
 @define
 class PopQueue:
@@ -176,8 +185,8 @@ class PopQueue:
             checkpoint = self.checkpoints.get(handle)
             if checkpoint is None:
                 heapq.heappop(heap)
-            elif checkpoint.lowest != cached_lowest:
-                heapq.heapreplace(heap, (checkpoint.lowest, handle))
+            elif (current_lowest := checkpoint.lowest) != cached_lowest:
+                heapq.heapreplace(heap, (current_lowest, handle))
             else:
                 return min(lowest, cached_lowest)
         return lowest
@@ -455,27 +464,25 @@ class Pops:
             offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
         )
 
-    def ack(self, group_queue: GroupQueue, handle: Handle, offsets: Iterable[int]) -> int:
+    def ack(self, group: str, queue: PopQueue, handle: Handle, runs: Sequence[Run]) -> int:
         """Acknowledge messages, and return how many of them were in flight under this handle."""
-        queue = self._queues.get(group_queue)
-        if queue is None:
-            return 0
-        held, checkpoint = queue.order.held, queue.checkpoints.get(handle)
-        acked = 0
-        for offset in offsets:
-            message = held.get(offset)
-            if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
-                queue.order.remove(offset)
-                if not held and not queue.order.deferred:
-                    self.rows.add(group_queue[0], -1)
-                acked += 1
-            elif checkpoint is not None and (bit := checkpoint.bit(offset)):
-                checkpoint.pending ^= bit
-                acked += 1
+        acked, order = 0, queue.order
+        if held := order.held:
+            for offset in runs_to_offsets(runs):
+                message = held.get(offset)
+                if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
+                    order.remove(offset)
+                    acked += 1
+            if not held and not order.deferred:
+                self.rows.add(group, -1)
+        if (checkpoint := queue.checkpoints.get(handle)) is not None:
+            bits = checkpoint.bits(runs)
+            checkpoint.pending ^= bits
+            acked += bits.bit_count()
+            if not checkpoint.pending:
+                queue.delete(handle)
+                self.rows.add(group, -1)
         queue.in_flight -= acked
-        if checkpoint is not None and not checkpoint.pending:
-            queue.delete(handle)
-            self.rows.add(group_queue[0], -1)
         return acked
 
     def change(
@@ -542,11 +549,14 @@ class Pops:
         queue = self._queues.get(group_queue)
         if queue is None:
             return None
-        self.recount_keyed(group_queue[0], queue)
-        if not queue.checkpoints and not queue.order.is_active:
-            del self._queues[group_queue]
-            self._unindex_attempt(group_queue, queue)
-        return queue.progress
+        order = queue.order
+        if order.by_key or queue.counted_keyed:
+            self.recount_keyed(group_queue[0], queue)
+        if queue.checkpoints or order.held or order.deferred:
+            return queue.progress
+        del self._queues[group_queue]
+        self._unindex_attempt(group_queue, queue)
+        return queue.next_offset
 
     def recount_keyed(self, group: str, queue: PopQueue) -> None:
         """Update `keyed_messages` after a change to a queue."""

@@ -205,9 +205,17 @@ class DeferredResponse(Generic[ReplyT]):
         if self._flag & ONE_WAY:
             self._connection.respond(self._size, b"", b"")
             return
-        body = response.body
         head = render_head(response, self._opaque, self._serialization)
-        self._connection.respond(self._size, head, body)
+        self._connection.respond(self._size, head, response.body)
+
+    def succeed(self) -> None:
+        """Send a successful response without fields or a body, more cheaply than `respond`."""
+        assert not self.completed, "the request already has a response"
+        self.completed = True
+        head = b""
+        if not self._flag & ONE_WAY:
+            head = encode_head(0, RESPONSE, self._opaque, b"", None, 0, self._serialization)
+        self._connection.respond(self._size, head, b"")
 
     def refuse(self, error: Exception) -> None:
         """Send the error response that corresponds to *error*."""

@@ -13,6 +13,7 @@ from dledger_py.remoting.commands.pop import (
     PopReply,
     ack_bits,
     decode_handle,
+    identify_pop,
     message_offsets,
     order_counts,
     parse_popped,
@@ -56,11 +57,13 @@ def test_handle_has_the_format_that_java_writes() -> None:
 def test_malformed_handle_is_rejected(text) -> None:
     with pytest.raises(MalformedHandle):
         decode_handle(text)
+    assert identify_pop(text) is None
 
 
 @pytest.mark.parametrize("more", [" 4096", " -1", " 4096 and more", " "])
 def test_fields_that_newer_releases_append_to_a_handle_are_ignored(more) -> None:
     assert HANDLE == decode_handle(TEXT + more)
+    assert (HANDLE.first_offset, HANDLE.pop_ms, HANDLE.revive_qid) == identify_pop(TEXT + more)
 
 
 def test_fields_that_newer_brokers_append_to_the_offsets_of_a_pop_are_ignored() -> None:

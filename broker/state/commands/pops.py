@@ -17,11 +17,12 @@ from dledger_py.broker.state.claim_checks import (
     are_ascending,
     claims_deleted,
     continues,
+    fit_in_checkpoint,
     is_well_formed_deferring,
     is_well_formed_keyed,
     readable_range,
 )
-from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim, Run, offsets_to_runs
+from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim, Run
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReached, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
@@ -33,13 +34,14 @@ from dledger_py.broker.state.feature_level import (
     TRIMMED_ATTEMPTS,
     WORK_QUEUES,
 )
-from dledger_py.broker.state.pops import MESSAGES_MAX, Change, GroupQueue
+from dledger_py.broker.state.ordered_pops import OrderedQueue
+from dledger_py.broker.state.pops import Change, GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
-from dledger_py.remoting.commands.lite import split_lite_queue_name
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
@@ -59,24 +61,8 @@ class Ack(NamedTuple):
     """The offsets of the acknowledged messages."""
 
 
-def merge_acks(acks: Sequence[Ack]) -> tuple[Ack, ...]:
-    """Return equivalent acknowledgements, with as few as possible for each handle.
-
-    Most clients acknowledge each message separately. Every member decodes and applies each row of
-    the command, and a row costs much more than an additional offset.
-    """
-    offsets_by_handle: dict[tuple[str, str, int, int, int], list[int]] = {}
-    for ack in acks:
-        offsets = offsets_by_handle.setdefault(ack[:5], [])
-        for first, count in ack.runs:
-            offsets += range(first, first + count)
-    if len(offsets_by_handle) == len(acks):
-        return tuple(acks)
-    return tuple(
-        Ack(*handle, offsets_to_runs(sorted(offsets[start : start + MESSAGES_MAX])))
-        for handle, offsets in offsets_by_handle.items()
-        for start in range(0, len(offsets), MESSAGES_MAX)
-    )
+AckedHandle = tuple[str, str, int, int, int]
+"""The fields of an `Ack` that precede its runs."""
 
 
 class HandleChange(NamedTuple):
@@ -137,12 +123,13 @@ class PopMessages:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         effects: list[Effect] = []
-        outcomes = tuple(
-            tuple(_claim(tables, pop, claim, self.stamped_ms, effects) for claim in pop.claims)
+        outcomes = [
+            tuple([_claim(tables, pop, claim, self.stamped_ms, effects) for claim in pop.claims])
             for pop in self.pops
-        )
-        # Many keyed pops can share a queue, whose waiting pops should be woken only once.
-        return Applied(Popped(outcomes=outcomes), list(dict.fromkeys(effects)))
+        ]
+        if len(effects) > 1:  # Many keyed pops can share a queue, which should be woken only once.
+            effects = list(dict.fromkeys(effects))
+        return Applied(Popped(outcomes=tuple(outcomes)), effects)
 
 
 @frozen(kw_only=True)
@@ -182,22 +169,16 @@ class AcknowledgeMessages:
     changes: tuple[HandleChange, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        previous_states: dict[GroupQueue, _StateBefore] = {}
-        acked = 0
-        for ack in self.acks:
-            group_queue, handle = (
-                (ack.group, ack.topic, ack.queue_id),
-                (ack.first_offset, ack.pop_ms),
+        effects: list[Effect] = []
+        acked = _acknowledge(tables, self.acks, self.stamped_ms, effects)
+        changed: tuple[Reason | int, ...] = ()
+        if self.changes:
+            previous_states: dict[GroupQueue, _StateBefore] = {}
+            changed = _change_invisible_times(
+                tables, self.changes, self.stamped_ms, previous_states, Change.UNSPECIFIED
             )
-            if group_queue not in previous_states:
-                previous_states[group_queue] = _state_before(tables, group_queue)
-            acked += tables.pops.ack(group_queue, handle, _acknowledged_offsets(ack.runs))
-        changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, Change.UNSPECIFIED
-        )
-        return Applied(
-            Completed(acked=acked, changed=changed), _complete_all(tables, previous_states)
-        )
+            effects += _complete_all(tables, previous_states)
+        return Applied(Completed(acked=acked, changed=changed), effects)
 
 
 @frozen(kw_only=True)
@@ -466,6 +447,30 @@ def _state_before(tables: Tables, group_queue: GroupQueue) -> _StateBefore:
     return (None, False) if queue is None else (queue.due_ms, queue.order.is_active)
 
 
+def _acknowledge(
+    tables: Tables, acks: Sequence[Ack], stamped_ms: int, effects: list[Effect]
+) -> int:
+    """Apply acknowledgements, and return the number of messages that were in flight."""
+    pops, acked = tables.pops, 0
+    before: dict[GroupQueue, tuple[OrderedQueue, int | None]] = {}
+    for group, topic, queue_id, first_offset, pop_ms, runs in acks:
+        group_queue = (group, topic, queue_id)
+        if (queue := pops.get(group_queue)) is None:
+            continue
+        if group_queue not in before:
+            before[group_queue] = queue.order, queue.order.wholly_blocked_until_ms()
+        if fit_in_checkpoint(runs):
+            acked += pops.ack(group, queue, (first_offset, pop_ms), runs)
+    for group_queue, (order, until_ms) in before.items():
+        progress = pops.complete(group_queue)
+        assert progress is not None
+        tables.put_progress(group_queue, progress)
+        # An ordered consumer acknowledges one message at a time, and only the last frees the queue.
+        if until_ms is not None and not stamped_ms < until_ms == order.wholly_blocked_until_ms():
+            effects.append(QueueFreed(*group_queue))
+    return acked
+
+
 def _change_invisible_times(
     tables: Tables,
     changes: Sequence[HandleChange],
@@ -545,7 +550,7 @@ def _pop(
         return offset_range
     queue = tables.pops.get(group_queue)
     times = {"stamped_ms": stamped_ms, "invisible_ms": pop.invisible_ms}
-    is_lite = split_lite_queue_name(claim.topic) is not None
+    is_lite = claim.topic.startswith(QUEUE_NAME_PREFIX)
     if is_lite and (not pop.ordered or isinstance(claim, KeyedClaim)):
         return Reason.INVALID_SETTING
     # A keyed pop first finishes the messages that were popped in order per queue.
@@ -571,16 +576,6 @@ def _pop(
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
         tables.pops.trim_queue(group_queue, claim.next_offset, excuses=excuses)
     return tables.pops.pop_in_order(group_queue, claim, tables, attempt_id=pop.attempt_id, **times)
-
-
-def _acknowledged_offsets(runs: tuple[Run, ...]) -> Sequence[int]:
-    """Expand runs into offsets. The result is empty if the runs cannot fit in a checkpoint."""
-    offsets: list[int] = []
-    for first, count in runs:
-        if not 1 <= count <= MESSAGES_MAX - len(offsets):
-            return ()
-        offsets += range(first, first + count)
-    return offsets
 
 
 def _declined(reason: Reason, detail: str) -> Applied:

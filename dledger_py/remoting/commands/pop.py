@@ -87,6 +87,9 @@ _NUMBER: Final = "([0-9]{1,19})"
 _HANDLE: Final = re.compile(
     rf"{_NUMBER} {_NUMBER} {_NUMBER} {_NUMBER} ([012]) ([^ ]*) {_NUMBER} {_NUMBER}(?: |\Z)"
 )
+_USUAL_HANDLE: Final = re.compile(
+    r"(N) (N) N (N) 0 [^ ]* N N(?: |\Z)".replace("N", "[0-9]{1,18}")  # These fit in 64 bits.
+)
 
 
 class MalformedHandle(Malformed):
@@ -158,6 +161,14 @@ def decode_handle(text: str) -> Handle:
     )
 
 
+def identify_pop(text: str) -> tuple[int, ...] | None:
+    """Return the `first_offset`, `pop_ms` and `revive_qid` of a handle whose origin is `TOPIC`.
+
+    This is much cheaper than `decode_handle`, which must be used if the result is None.
+    """
+    return tuple(map(int, match.groups())) if (match := _USUAL_HANDLE.match(text)) else None
+
+
 def real_topic(group: str, topic: str, origin: Origin) -> str:
     """Resolve `origin` to a topic name for a message that `group` popped from `topic`."""
     match origin:
@@ -184,14 +195,14 @@ class PoppedQueue:
 def start_offsets(queues: Iterable[PoppedQueue]) -> str:
     """Format the `start_offset_info` field of a pop response."""
     return ";".join(
-        f"{queue.origin.value} {queue.queue_id} {queue.first_offset}" for queue in queues
+        f"{queue.origin._value_} {queue.queue_id} {queue.first_offset}" for queue in queues
     )
 
 
 def message_offsets(queues: Iterable[PoppedQueue]) -> str:
     """Format the `msg_offset_info` field of a pop response."""
     return ";".join(
-        f"{queue.origin.value} {queue.queue_id} {','.join(map(str, queue.offsets))}"
+        f"{queue.origin._value_} {queue.queue_id} {','.join(map(str, queue.offsets))}"
         for queue in queues
     )
 
@@ -204,12 +215,13 @@ def order_counts(queues: Iterable[PoppedQueue]) -> str:
     """
     parts = []
     for queue in queues:
-        parts += [
-            f"{queue.origin.value} qo{queue.queue_id}%{offset} {count}"
-            for offset, count in zip(queue.offsets, queue.counts, strict=True)
-            if count
-        ]
-        parts.append(f"{queue.origin.value} {queue.queue_id} {min(queue.counts, default=0)}")
+        if any(queue.counts):
+            parts += [
+                f"{queue.origin._value_} qo{queue.queue_id}%{offset} {count}"
+                for offset, count in zip(queue.offsets, queue.counts, strict=True)
+                if count
+            ]
+        parts.append(f"{queue.origin._value_} {queue.queue_id} {min(queue.counts, default=0)}")
     return ";".join(parts)
 
 
@@ -223,32 +235,25 @@ def parse_popped(reply: "PopReply") -> Mapping[tuple[Origin, int], PoppedQueue]:
     """
     try:
         first_offsets = {
-            (Origin(origin), int(queue_id)): int(first)
+            (origin, int(queue_id)): int(first)
             for origin, queue_id, first in _rows(reply.start_offset_info)
         }
-        offsets_by_queue = {
-            (Origin(origin), int(queue_id)): [int(offset) for offset in offsets.split(",")]
-            for origin, queue_id, offsets in _rows(reply.msg_offset_info)
-        }
-        counts = {
-            (Origin(origin), key): int(count)
-            for origin, key, count in _rows(reply.order_count_info)
-        }
-        return {
-            (origin, queue_id): PoppedQueue(
-                origin=origin,
+        counts = {(origin, key): int(count) for origin, key, count in _rows(reply.order_count_info)}
+        queues = {}
+        for origin, number, text in _rows(reply.msg_offset_info):
+            queue_id, offsets = int(number), [*map(int, text.split(","))]
+            least = counts.get((origin, str(queue_id)), 0)
+            attempts = [least] * len(offsets)
+            if any(counts.values()):
+                attempts = [counts.get((origin, f"qo{queue_id}%{at}"), least) for at in offsets]
+            queues[_ORIGINS[origin], queue_id] = PoppedQueue(
+                origin=_ORIGINS[origin],
                 queue_id=queue_id,
                 first_offset=first_offsets[origin, queue_id],
                 offsets=offsets,
-                counts=[
-                    counts.get(
-                        (origin, f"qo{queue_id}%{offset}"), counts.get((origin, str(queue_id)), 0)
-                    )
-                    for offset in offsets
-                ],
+                counts=attempts,
             )
-            for (origin, queue_id), offsets in offsets_by_queue.items()
-        }
+        return queues
     except (ValueError, KeyError) as error:
         raise Malformed(f"cannot parse the offsets in a pop response: {error}") from error
 

@@ -6,6 +6,7 @@ from attrs import asdict, evolve, fields
 from dledger_py.broker.pop.acknowledgements import BATCH_MAX
 from dledger_py.broker.pop.batch import ACKS_MAX
 from dledger_py.broker.state.codec import decode_command, encode_command
+from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.commands.pops import AcknowledgeMessages
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX, GROUP_LENGTH_MAX
 from dledger_py.ledger.config import LedgerConfig
@@ -15,6 +16,7 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import (
     RENEWABLE,
+    RETRY_V2_QID,
     AckMessages,
     BatchAck,
     BatchAcks,
@@ -168,7 +170,9 @@ def test_an_acknowledgement_that_names_no_message_is_rejected(harness, how, code
 def test_an_acknowledgement_of_a_trimmed_message_is_rejected(harness) -> None:
     harness.send(b"0", b"1")
     handle = harness.pop().handles[0]
-    harness.queues.trim("orders", 0, 1)
+    trim = TrimLog(stamped_ms=harness.now_ms, index=0, position=0, queues=(("orders", 0, 1),))
+    harness.context.proposer.propose(trim)
+    harness.end_iteration()
 
     assert 208 == harness.ack(handle)
 
@@ -445,6 +449,49 @@ def test_an_ordered_pop_waits_for_messages_from_unordered_pops(harness) -> None:
     harness.advance(200)
 
     assert [b"0"] == PopResult(poll()).bodies
+
+
+def test_an_ordered_pop_waits_only_for_the_unacknowledged_messages(harness) -> None:
+    harness.send(b"0", b"1", b"2")
+    first, _second, third = harness.pop(order=True).handles
+    harness.change(third, 10 * INVISIBLE_MS)
+    harness.advance(INVISIBLE_MS - 1_000)
+    poll, wakeups = waiting(harness, order=True), harness.held_pops.unblocks
+
+    harness.ack(first)
+    assert wakeups == harness.held_pops.unblocks
+    harness.ack(third)
+    assert poll() is None
+    harness.advance(1_000)
+
+    assert [b"1"] == PopResult(poll()).bodies
+
+
+@pytest.mark.parametrize("mark", [{"revive_qid": RETRY_V2_QID}, {"origin": Origin.RETRY_V2}])
+def test_the_handle_of_a_retry_never_acknowledges_an_original_message(harness, mark) -> None:
+    harness.send(b"0")
+    (handle,) = harness.pop().handles
+
+    harness.ack(evolve(handle, **mark), topic="orders")
+
+    assert 1 == in_flight(harness)
+
+
+def test_the_batch_counts_the_requests_that_wait_for_a_round(harness) -> None:
+    harness.send(b"0", b"1", b"2", b"3")
+    first, second, third = harness.pop(max_msg_nums=3).handles
+    harness.put(pop())
+    harness.put(_change(second, 1_000, retry=False))
+    harness.put(_change(third, 1_000, suspend=True))
+    harness.put(AckMessages(), batch(row([first])))
+    assert 4 == harness.pop_batch.waiting
+
+    for _ in range(ACKS_MAX - 2):  # This fills the entry for acknowledgements and changes.
+        harness.put(ack(first))
+    assert 2 == harness.pop_batch.waiting
+    harness.pop_batch.propose()
+
+    assert 0 == harness.pop_batch.waiting
 
 
 def test_a_new_leader_redelivers_messages_in_flight(harness) -> None:

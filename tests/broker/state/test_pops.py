@@ -247,3 +247,11 @@ def test_a_pop_or_acknowledgement_cannot_exceed_the_capacity_of_a_checkpoint() -
     many = ((0, 2**62),), ((0, 2**62), (0, -(2**62)))
 
     assert [0, 0] == [complete(machine, acks=((*KEY, 0, 1, runs),)).acked for runs in many]
+
+
+@given(st.sets(st.integers(0, 40), min_size=1), st.sets(st.integers(-5, 45)), st.integers(0, 2**41))
+def test_the_bits_of_runs_are_those_of_their_offsets(popped, acked, pending) -> None:
+    offsets = runs_to_offsets(offsets_to_runs(sorted(popped)))
+    checkpoint = pops.Checkpoint(offsets, pending % 2 ** len(offsets), 0)
+
+    assert sum(map(checkpoint.bit, acked)) == checkpoint.bits(offsets_to_runs(sorted(acked)))
