@@ -327,7 +327,8 @@ class Http2Connection:
 
     def take_output(self) -> bytearray:
         """Return the buffered output. The caller must subtract the bytes sent from `out_bytes`."""
-        self._write_data()
+        if self._senders:
+            self._write_data()
         out, self._out = self._out, bytearray()
         return out
 

@@ -112,7 +112,8 @@ class Http2FrameReader:
         self._header_frames: list[Frame] = []
 
     def held_bytes(self) -> int:
-        return len(self._buffered) + sum(len(frame[3]) for frame in self._header_frames)
+        parts = self._header_frames
+        return len(self._buffered) + (sum(len(frame[3]) for frame in parts) if parts else 0)
 
     def read(self, received: bytes | memoryview) -> Iterator[Frame]:
         """Add data to the stream, and yield the frames that it completes.

@@ -5,6 +5,7 @@ Responses do not use HPACK's dynamic table, so their header blocks are the same 
 See also: `header_decoder`.
 """
 
+import re
 from typing import Final
 from urllib.parse import quote
 
@@ -17,7 +18,7 @@ MESSAGE_CHARACTERS_MAX: Final = 600
 can take 12 bytes.
 """
 
-_DIGITS_MAX: Final = 12  # in a timeout. The specification allows 8 digits.
+_TIMEOUT: Final = re.compile("[0-9]{1,12}[HMSmun]")  # The specification allows only 8 digits.
 _UNITS_S: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _UNESCAPED: Final = "".join(map(chr, range(0x20, 0x7F))).replace("%", "")
 
@@ -38,12 +39,11 @@ def parse_timeout_s(text: str) -> float:
 
     **Raises** GrpcError if the value is invalid.
     """
-    digits, unit_s = text[:-1], _UNITS_S.get(text[-1:])
-    if unit_s is None or not (digits.isascii() and digits.isdecimal()) or len(digits) > _DIGITS_MAX:
+    if _TIMEOUT.fullmatch(text) is None:
         raise GrpcError(
             GrpcStatus.INTERNAL, f"invalid grpc-timeout {text!r} (expected a value such as '3S')"
         )
-    return int(digits) * unit_s
+    return int(text[:-1]) * _UNITS_S[text[-1]]
 
 
 def encode_trailers(status: GrpcStatus, message: str) -> bytes:

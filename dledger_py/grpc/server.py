@@ -106,6 +106,7 @@ class GrpcServer:
         self._handshakes: PendingConnections[Http2Connection] = PendingConnections()
         self._unauthenticated: PendingConnections[Http2Connection] = PendingConnections()
         self._dirty: set[Http2Connection] = set()
+        self._is_corked = False
         self._flusher = trio.lowlevel.ParkingLot()
         self._expiry = Alarm()  # for the earliest deadline of the calls that have no task
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
@@ -164,9 +165,18 @@ class GrpcServer:
 
     def flush_soon(self, connection: Http2Connection) -> None:
         """Schedule a flush, which sends the connection's output and updates its memory use."""
-        if not self._dirty:
+        if not (self._dirty or self._is_corked):
             self._flusher.unpark()
         self._dirty.add(connection)
+
+    def cork(self, work: Callable[[], None]) -> None:
+        """Call `work`, and then send the output that it has produced without waking a task."""
+        self._is_corked = True
+        try:
+            work()
+        finally:
+            self._is_corked = False
+            self._flush_all()
 
     def mark_authenticated(self, connection: Http2Connection, user: str) -> None:
         owner, transport = f"user {user}", self._transports.get(connection)
@@ -290,14 +300,18 @@ class GrpcServer:
     async def _read_ready(self) -> None:
         while True:
             await trio.lowlevel.wait_readable(self._epoll.fileno())
-            until_s = time.monotonic() + READ_SLICE_S
-            # Check the clock after each socket. Epoll returns the ready sockets in rotation.
-            while time.monotonic() < until_s and (ready_sockets := self._epoll.poll(0, 1)):
-                ((descriptor, events),) = ready_sockets
-                connection = self._by_descriptor[descriptor]
-                if events & ~WRITABLE or connection.reader.has_backlog:
-                    self._read(connection)
-                self._flush(connection)
+            self.cork(self._read_slice)
+
+    def _read_slice(self) -> None:
+        until_s = time.monotonic() + READ_SLICE_S
+        # Check the clock after each socket. Epoll returns the ready sockets in rotation.
+        while time.monotonic() < until_s and (ready_sockets := self._epoll.poll(0, 1)):
+            ((descriptor, events),) = ready_sockets
+            connection = self._by_descriptor[descriptor]
+            if events & ~WRITABLE or connection.reader.has_backlog:
+                self._read(connection)
+            self._dirty.discard(connection)
+            self._flush(connection)
 
     def _read(self, connection: Http2Connection) -> None:
         size = 0
@@ -322,10 +336,9 @@ class GrpcServer:
                 await trio.lowlevel.checkpoint()
             else:
                 await self._flusher.park()
-            self.flush()
+            self._flush_all()
 
-    def flush(self) -> None:
-        """Send the pending output without waiting for the writing task."""
+    def _flush_all(self) -> None:
         dirty_connections, self._dirty = self._dirty, set()
         for connection in dirty_connections:
             self._flush(connection)

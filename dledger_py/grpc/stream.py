@@ -38,6 +38,17 @@ TIMEOUT_TRAILERS: Final = headers.encode_trailers(
 class Stream:
     """Implements `TasklessCall` for the service. The other methods are used by the connection."""
 
+    # Most calls change few of these attributes, so their initial values belong to the class.
+    deadline = inf
+    unsent: bytes | memoryview = b""
+    window_offset = 0  # the send window minus the client's initial window size
+    has_task = False
+    _work: Cancellable | None = None  # the task's scope, or the result of `try_start`
+    _changes: trio.lowlevel.ParkingLot | None = None
+    _receive_window = INITIAL_WINDOW_BYTES
+    _current_bytes = 0  # the size of the message that the service is processing
+    _request_ended = _responding = _closed = False
+
     def __init__(
         self,
         connection: Http2Connection,
@@ -49,19 +60,10 @@ class Stream:
         self.method = metadata[":path"]
         self.metadata = metadata
         self.remote = connection.remote
-        self.deadline = inf
         self.opened_s = connection.last_received_s
-        self.unsent: bytes | memoryview = b""
-        self.window_offset = 0  # the send window minus the client's initial window size
-        self.has_task = False
         self._connection = connection
-        self._work: Cancellable | None = None  # the task's scope, or the result of `try_start`
-        self._changes: trio.lowlevel.ParkingLot | None = None
         self._received = bytearray()
-        self._receive_window = INITIAL_WINDOW_BYTES
-        self._current_bytes = 0  # the size of the message that the service is processing
         self._overhead_bytes = CALL_BYTES + header_bytes
-        self._request_ended = self._responding = self._closed = False
         connection.call_bytes += self._overhead_bytes
 
     def try_start(self, service: Service) -> bool:

@@ -129,7 +129,7 @@ async def _run(
                 )
                 if local_servers is not None:
                     # Otherwise responses would wait while the broker starts its next round.
-                    local_servers.after_delivery = server.flush
+                    local_servers.around_delivery = server.cork
                 await server.run(listener, stop)
 
 

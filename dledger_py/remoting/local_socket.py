@@ -15,6 +15,8 @@ Invariants:
 import errno
 import socket
 from collections.abc import Callable, Sequence
+from functools import partial
+from operator import call
 from typing import Final, Protocol, cast
 
 import structlog
@@ -53,8 +55,8 @@ class LocalServers:
     """The servers that run in this event loop."""
 
     owners: Sequence[ServerOwner] = ()
-    after_delivery: Callable[[], None] | None = None
-    """Called when a server has passed frames to a client, which may then have output to send."""
+    around_delivery: Callable[[Callable[[], None]], None] = call
+    """Calls the function that passes frames to a client, which may then have output to send."""
 
     def record(self, limit: str, owner: str) -> None:
         """Report a limit that a client has reached, together with those of the first server."""
@@ -119,9 +121,7 @@ class LocalSocket:
 
     def send(self, data: bytes | memoryview) -> int:
         try:
-            self._client.deliver(self._framer.feed(data))
-            if after_delivery := self._servers.after_delivery:
-                after_delivery()
+            self._servers.around_delivery(partial(self._client.deliver, self._framer.feed(data)))
         except Exception as error:
             log.exception("remoting.local_client_failed", conn=self._connection.id)
             raise OSError(errno.EPIPE, "the local client failed") from error

@@ -1,7 +1,10 @@
 """Tests for calls that the service handles without a task."""
 
+from contextlib import nullcontext
+
 import pytest
 from structlog.testing import capture_logs
+from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.grpc import frames
 from dledger_py.grpc.calls import GrpcStatus
@@ -31,6 +34,27 @@ async def test_a_complete_request_is_answered_without_calling_serve(size):
         assert max(len(frame.data) for frame in client.seen(frames.DATA, 1)) <= 16_384
         await client.check("/now")
         assert (1, 0) == (len(running.service.calls), running.service.abandoned)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_corked_output_is_sent_without_waking_a_task(fails):
+    async with serving() as running:
+        client = await running.connect(HELLO + request(1, "/later") + request(3, "/later"))
+        await client.check()
+        await wait_all_tasks_blocked()
+        first, second = running.service.taskless
+
+        def work():
+            first.complete(b"hi")
+            if fails:
+                raise ValueError
+
+        with pytest.raises(ValueError) if fails else nullcontext():
+            running.server.cork(work)
+
+        assert (0, 1) == (first._connection.out_bytes, len(running.server._flusher))
+        second.complete(b"hi")
+        assert [GrpcStatus.OK] * 2 == [await client.status(1), await client.status(3)]
 
 
 async def test_only_a_single_complete_message_is_offered():

@@ -69,7 +69,12 @@ async def check_echo(client, body):
 async def test_the_client_can_flush_its_output_as_soon_as_a_response_arrives(nursery):
     async with connected(nursery) as pair:
         pending_calls = []
-        pair.servers.after_delivery = lambda: pending_calls.append(pair.client.statistics().pending)
+
+        def around_delivery(deliver):
+            deliver()
+            pending_calls.append(pair.client.statistics().pending)
+
+        pair.servers.around_delivery = around_delivery
         assert pair.servers.try_attach(pair.client)
         await check_echo(pair.client, b"x")
 
