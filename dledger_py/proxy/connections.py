@@ -12,7 +12,7 @@ from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.client.transport.pool import Pool
-from dledger_py.limits import LimitRecorder, Usage
+from dledger_py.limits import LimitRecorder
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
@@ -95,13 +95,12 @@ class FairConnections:
     overflow: Connections
     _reached: LimitRecorder
     _shared_bytes: int = field(default=0, init=False)
-    _usage: Usage[str] = field(factory=Usage, init=False)
+    _bytes_by_owner: dict[str, int] = field(factory=dict, init=False)
 
     def acquire(self, owner: str, body: bytes) -> Connections:
         """Return the pool for a request. Call `release` when the request has ended."""
         size_bytes = REQUEST_BYTES + len(body)
-        self._usage.add(owner, size_bytes)
-        used_bytes = self._usage.by_owner[owner]
+        self._bytes_by_owner[owner] = used_bytes = self._bytes_by_owner.get(owner, 0) + size_bytes
         if used_bytes <= SHARED_BYTES_MAX - self._shared_bytes:
             self._shared_bytes += size_bytes
             return self.shared
@@ -111,6 +110,7 @@ class FairConnections:
 
     def release(self, owner: str, body: bytes, pool: Connections) -> None:
         size_bytes = REQUEST_BYTES + len(body)
-        self._usage.add(owner, -size_bytes)
+        if used_bytes := self._bytes_by_owner.pop(owner) - size_bytes:
+            self._bytes_by_owner[owner] = used_bytes
         if pool is self.shared:
             self._shared_bytes -= size_bytes

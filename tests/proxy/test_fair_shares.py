@@ -202,5 +202,5 @@ async def test_every_way_in_which_a_send_ends_releases_its_share(site, small_con
         await client.send(message())
 
     assert {GREEDY} == await owners_at(site, "proxy_requests")
-    assert GREEDY not in brokers.short_requests._usage.by_owner
+    assert GREEDY not in brokers.short_requests._bytes_by_owner
     await wait_until(lambda: not brokers.short_requests._shared_bytes, timeout_s=20)

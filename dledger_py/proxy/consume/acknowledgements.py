@@ -109,7 +109,9 @@ class AckMessageHandler:
         entry, topic, group = entries[0], request.topic, request.group
         text = entry.receipt_handle
         try:
-            receipt = decode_receipt(text, group=group.name, topic=topic.name)
+            receipt = self.renewals.find(caller, group.name, topic.name, text) or decode_receipt(
+                text, group=group.name, topic=topic.name
+            )
         except ProxyError:
             return None
         broker = receipt.handle.broker_name
@@ -145,7 +147,7 @@ class AckMessageHandler:
             return rpc.ChangeInvisibleDurationResponse(
                 status=error.status, receipt_handle=request.receipt_handle
             )
-        return rpc.ChangeInvisibleDurationResponse(status=OK, receipt_handle=receipt.encode())
+        return rpc.ChangeInvisibleDurationResponse(status=OK, receipt_handle=receipt.text)
 
     async def forward(
         self, caller: Caller, request: rpc.ForwardMessageToDeadLetterQueueRequest

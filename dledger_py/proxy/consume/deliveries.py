@@ -75,7 +75,7 @@ def _queue_deliveries(
         receipt = ReceiptHandle(
             group=group, topic=topic, handle=handle, position=physical_offset_of(record)
         )
-        response = encode_received_message(record, topic, receipt.encode(), count)
+        response = encode_received_message(record, topic, receipt.text, count)
         deliveries.append(Delivery(record, receipt, count, response))
     return deliveries
 
@@ -109,6 +109,6 @@ def _lite_deliveries(
             position=record.physical_offset,
             lite_topic=names[1],
         )
-        response = encode_received_message(data, pop.topic, receipt.encode(), count, handle.offset)
+        response = encode_received_message(data, pop.topic, receipt.text, count, handle.offset)
         deliveries.append(Delivery(data, receipt, count, response))
     return deliveries

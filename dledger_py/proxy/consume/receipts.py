@@ -11,7 +11,7 @@ Source: RocketMQ's ReceiptHandle.java.
 
 from typing import Final, TypeAlias
 
-from attrs import define, evolve
+from attrs import define, evolve, field
 from google.protobuf.duration_pb2 import Duration
 
 from dledger_py.client.subscriptions import RETRY_PREFIX
@@ -29,6 +29,7 @@ from dledger_py.remoting.commands.pop import (
     ChangeInvisibleTime,
     Handle,
     MalformedHandle,
+    Origin,
     PopMessage,
     decode_handle,
 )
@@ -58,7 +59,7 @@ class Expired(ProxyError):
         super().__init__(pb.INVALID_RECEIPT_HANDLE, "receipt handle is expired")
 
 
-@define(kw_only=True, unsafe_hash=True)
+@define(kw_only=True)
 class ReceiptHandle:
     """Identifies one delivery of a message. The async methods raise ProxyError on failure.
 
@@ -70,11 +71,12 @@ class ReceiptHandle:
     handle: Handle
     position: int | None
     lite_topic: str | None = None
+    text: str = field(init=False)
+    """The encoded form, which the client receives."""
 
-    def encode(self) -> str:
-        """Encode the receipt handle as a string for the client."""
+    def __attrs_post_init__(self) -> None:
         text = f"{self.handle.encode()} {-1 if self.position is None else self.position}"
-        return f"{text} {self.lite_topic}" if self.lite_topic else text
+        self.text = f"{text} {self.lite_topic}" if self.lite_topic else text
 
     def renewable(self) -> "ReceiptHandle":
         """Return the form of this handle that stays valid when the invisible time changes."""
@@ -117,7 +119,7 @@ class ReceiptHandle:
             "consumerGroup": self.group,
             "topic": self._storage_topic,
             "queueId": str(handle.queue_id),
-            "extraInfo": handle.encode(),
+            "extraInfo": self.text,  # Brokers ignore what follows their own handle.
             "offset": str(handle.offset),
         }
         if self.lite_topic is not None:
@@ -179,13 +181,13 @@ class ReceiptHandle:
 
     @property
     def _storage_topic(self) -> str:
-        if self.topic.startswith(RETRY_PREFIX):
+        if self.handle.origin is Origin.TOPIC or self.topic.startswith(RETRY_PREFIX):
             return self.topic
         return self.handle.real_topic(self.group, self.topic)
 
 
 def decode_receipt(text: str, *, group: str, topic: str) -> ReceiptHandle:
-    """Parse a string that `ReceiptHandle.encode` produced.
+    """Parse the `text` of a receipt handle.
 
     **Raises** ProxyError if it is not a valid receipt handle.
     """

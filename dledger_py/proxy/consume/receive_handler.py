@@ -55,7 +55,8 @@ class ReceiveMessageHandler:
         try:
             await self._pop_into(caller, request, deliveries)
             if request.auto_renew:
-                self.renewals.begin(caller, (delivery.receipt for delivery in deliveries))
+                receipts = [delivery.receipt for delivery in deliveries]
+                self.renewals.begin(caller, request.group.name, receipts)
             await call.send(_OK_RESPONSE, *[delivery.response for delivery in deliveries])
             # This waits until flow control has accepted all the messages.
             await call.send(self._delivery_time())

@@ -38,8 +38,13 @@ LEASES_MAX: Final = 100_000  # the limit on changed invisible times in one broke
 CONCURRENT_REQUESTS_MAX: Final = 32  # per client
 
 
+_LeaseKey = tuple[str, str, str]
+"""The consumer group, the topic and the text of the handle that the client holds."""
+
+
 @define(eq=False)
 class _Lease:
+    receipt: ReceiptHandle
     renew_at: float
     ends_at: float
     renewed_receipt: ReceiptHandle | None = None
@@ -50,8 +55,7 @@ class _Lease:
 class _Consumer:
     caller: Caller
     last_heartbeat_at: float = 0.0
-    leases: dict[ReceiptHandle, _Lease] = field(factory=dict)
-    """The leases, keyed by the handle that the client holds."""
+    leases: dict[_LeaseKey, _Lease] = field(factory=dict)
 
 
 @define(eq=False)
@@ -78,28 +82,34 @@ class Renewals:
             self.proxy.reached.record("proxy_leases", f"group {group}")
             raise ProxyError(pb.TOO_MANY_REQUESTS, "too many messages are awaiting acknowledgement")
 
-    def begin(self, caller: Caller, receipts: Iterable[ReceiptHandle]) -> None:
+    def begin(self, caller: Caller, group: str, receipts: Iterable[ReceiptHandle]) -> None:
         """Start the leases on messages that were popped with `INVISIBLE_MS`.
 
         The handles must be renewable.
         """
         leases = self._consumers.setdefault(caller.key, _Consumer(caller)).leases
         self.on_heartbeat(caller)
-        now = trio.current_time()
+        now, count = trio.current_time(), len(leases)
+        renew_at, ends_at = now + RENEW_AFTER_S, now + LEASE_S_MAX
         for receipt in receipts:
-            if receipt not in leases:
-                self._usage.add(receipt.group)
-            leases[receipt] = _Lease(now + RENEW_AFTER_S, now + LEASE_S_MAX)
+            leases[group, receipt.topic, receipt.text] = _Lease(receipt, renew_at, ends_at)
+        self._usage.add(group, len(leases) - count)
 
     def has(self, caller: Caller, receipt: ReceiptHandle) -> bool:
         """Check whether the proxy renews this message for the caller."""
         consumer = self._consumers.get(caller.key)
-        return consumer is not None and receipt in consumer.leases
+        return consumer is not None and _key(receipt) in consumer.leases
+
+    def find(self, caller: Caller, group: str, topic: str, text: str) -> ReceiptHandle | None:
+        """Return the leased handle that has this text, which saves decoding it."""
+        consumer = self._consumers.get(caller.key)
+        lease = consumer.leases.get((group, topic, text)) if consumer else None
+        return lease.receipt if lease else None
 
     def end(self, caller: Caller, receipt: ReceiptHandle) -> ReceiptHandle:
         """End a message's lease and return its latest handle, which the broker can find faster."""
         consumer = self._consumers.get(caller.key)
-        lease = consumer.leases.pop(receipt, None) if consumer else None
+        lease = consumer.leases.pop(_key(receipt), None) if consumer else None
         if lease is None:
             return receipt
         self._usage.add(receipt.group, -1)
@@ -141,13 +151,14 @@ class Renewals:
         them.
         """
         if consumer := self._consumers.pop(caller.key, None):
-            for receipt in consumer.leases:
-                self._usage.add(receipt.group, -1)
+            for lease in consumer.leases.values():
+                self._usage.add(lease.receipt.group, -1)
             consumer.leases.clear()
 
     def terminated(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
-            self.release(caller, list(consumer.leases), ACK_GRACE_MS)
+            receipts = [lease.receipt for lease in consumer.leases.values()]
+            self.release(caller, receipts, ACK_GRACE_MS)
 
     async def run(self) -> None:
         """Renew leases as they become due, until cancelled."""
@@ -161,7 +172,8 @@ class Renewals:
             if not consumer.leases or now - consumer.last_heartbeat_at > HEARTBEAT_TIMEOUT_S:
                 self.disconnected(consumer.caller)
             due_receipts: dict[str, list[ReceiptHandle]] = {}
-            for receipt, lease in list(consumer.leases.items()):
+            for lease in list(consumer.leases.values()):
+                receipt = lease.receipt
                 if lease.ends_at <= now:
                     self.end(consumer.caller, receipt)
                 elif lease.renew_at <= now:
@@ -183,7 +195,7 @@ class Renewals:
 
     async def _renew(self, consumer: _Consumer, pending_receipts: Iterator[ReceiptHandle]) -> None:
         for receipt in pending_receipts:
-            lease = consumer.leases.get(receipt)
+            lease = consumer.leases.get(_key(receipt))
             if lease is None:
                 continue
             # A handle that is not renewable fails if the client has changed the invisible time.
@@ -198,3 +210,7 @@ class Renewals:
             except ProxyError as error:
                 if error.code not in (pb.PROXY_TIMEOUT, pb.TOO_MANY_REQUESTS):
                     self.end(consumer.caller, receipt)
+
+
+def _key(receipt: ReceiptHandle) -> _LeaseKey:
+    return receipt.group, receipt.topic, receipt.text

@@ -279,7 +279,7 @@ def encode_request(
     missing.
     """
     flag = ONE_WAY if one_way else 0
-    fields_json = render_fields(fields) if fields else b""
+    fields_json = json_encode(fields) if fields else b""
     return encode_head(code, flag, opaque, fields_json, None, len(body), serialization) + body
 
 
