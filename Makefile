@@ -200,65 +200,67 @@ CHAOS = $(if $(TIMES),--times $(TIMES)) $(if $(NODES),--nodes $(NODES)) \
 chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENARIO, TIMES, NODES, GROUPS; for mixed: SEED, WEED; for Apache's clients: CLIENTS, FAULT, STABLE=0
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
 
+# The options that the benchmarks share. docs/development/benchmarks.md says which benchmark accepts which.
+BENCH = $(BIN)/python -m bench
+BENCH_OPTIONS = $(if $(SCALE),--scale $(SCALE)) $(if $(FLUSH),--flush $(FLUSH)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
+	$(if $(OUT),--out $(OUT))
+BENCH_WITH = $(if $(WITH),--with $(WITH))
+
 bench: $(READY)  ## Measure the throughput and latency of a local cluster with both flush policies
-	$(BIN)/python -m bench
+	$(BENCH) throughput $(BENCH_OPTIONS)
 
 bench-calls: $(READY)  ## Count the Python calls and bytecodes of a lone request. Options: LOAD=send, pop, grpc-send, grpc-receive, grpc-fifo or idle; TOP, FLUSH, WITH=../other
-	$(BIN)/python -m bench.calls $(LOAD) $(if $(TOP),--top $(TOP)) $(if $(SCALE),--scale $(SCALE)) $(if $(filter command line,$(origin ROUNDS)),--rounds $(ROUNDS)) $(if $(WITH),--with $(WITH)) $(if $(filter command line,$(origin FLUSH)),--flush $(FLUSH))
+	$(BENCH) calls $(LOAD) $(if $(TOP),--top $(TOP)) $(BENCH_WITH) $(BENCH_OPTIONS)
 
 bench-cpu: $(READY)  ## Measure the members' CPU time and memory at 500 lone sends per second. Options: FLUSH, WITH=../other
-	$(BIN)/python -m bench.cpu $(if $(WITH),--with $(WITH)) $(if $(filter command line,$(origin FLUSH)),--flush $(FLUSH))
+	$(BENCH) cpu $(BENCH_WITH) $(BENCH_OPTIONS)
 
 RUN ?= queues
 bench-scale: $(READY)  ## Measure how performance changes with scale (needs cc). Options: RUN=queues, connections, log, snapshot or soak
-	$(BIN)/python -m bench.scale $(RUN)
+	$(BENCH) scale $(RUN) $(BENCH_OPTIONS)
 
 bench-versus: $(READY)  ## Compare the performance of this checkout with another that is already set up (needs cc). Options: WITH=../other, SIGNED=1, POPS=1
-	$(BIN)/python -m bench.versus $(WITH) $(if $(SIGNED),--signed) $(if $(POPS),--loads pops)
+	$(BENCH) versus $(WITH) $(if $(SIGNED),--signed) $(if $(POPS),--loads pops) $(BENCH_OPTIONS)
 
-FLUSH ?= sync
 bench-work-queues: $(READY)  ## Measure order per key, priorities and lite topics against their goals. Options: LOAD=keys, priority or lite; SCALE, FLUSH, WITH=../other (needs cc)
-	$(if $(WITH),$(BIN)/python -m bench.versus $(WITH) --loads pops --flush $(FLUSH) --rounds 5)
-	$(BIN)/python -m bench.work_queues $(LOAD) --flush $(FLUSH) $(if $(SCALE),--scale $(SCALE))
+	$(BENCH) work-queues $(LOAD) $(BENCH_WITH) $(BENCH_OPTIONS)
 
 bench-archive: $(READY)  ## Measure the archive against its goals (needs cc). Options: LOAD=sends, reads, history or downloads (needs WEED); GB="1 10", FLUSH, WITH=../other
-	$(if $(WITH),$(BIN)/python -m bench.versus $(WITH) --flush $(FLUSH) --rounds 5)
-	$(BIN)/python -m bench.archive $(LOAD) --flush $(FLUSH) $(if $(GB),--gb $(GB))
+	$(BENCH) archive $(LOAD) $(if $(GB),--gb $(GB)) $(BENCH_WITH) $(BENCH_OPTIONS)
 
 bench-worker: $(READY)  ## Compare the worker with a plain consumer loop, Celery and Dramatiq (needs rabbitmq-server). Options: SYSTEMS=ours, celery or dramatiq; SCALE
 	$(INSTALL) '.[bench-worker]' --quiet
-	$(BIN)/python -m bench.worker $(SYSTEMS) $(if $(SCALE),--scale $(SCALE))
+	$(BENCH) worker $(SYSTEMS) $(BENCH_OPTIONS)
 
 bench-quotas: $(READY)  ## Measure how producers, consumers and replays with a quota affect a neighbour's latency (under three minutes)
-	$(BIN)/python -m bench.quotas
+	$(BENCH) quotas $(BENCH_OPTIONS)
 
 bench-bad-jobs: $(READY)  ## Measure how long healthy messages wait behind a hot key and behind retries (about ten minutes)
-	$(BIN)/python -m bench.bad_jobs
+	$(BENCH) bad-jobs $(LOAD) $(BENCH_OPTIONS)
 
 bench-timers: $(READY)  ## Measure how a flood of timers delays the timers of other topics (about five minutes)
-	$(BIN)/python -m bench.timers
+	$(BENCH) timers $(LOAD) $(BENCH_OPTIONS)
 
 bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower forwards (needs cc)
-	$(BIN)/python -m bench.forwarding
+	$(BENCH) forwarding $(BENCH_OPTIONS)
 
 bench-client: $(READY)  ## Measure the client's CPU time per send under Trio and asyncio
-	$(BIN)/python -m bench.client
+	$(BENCH) client $(BENCH_OPTIONS)
 
 bench-migration: $(READY)  ## Measure the offline import against a plain copy. Options: MEGABYTES, MEMBERS="1 3"
-	$(BIN)/python -m bench.migration $(if $(MEGABYTES),--megabytes $(MEGABYTES)) $(if $(MEMBERS),--members $(MEMBERS))
+	$(BENCH) migration $(if $(MEGABYTES),--megabytes $(MEGABYTES)) $(if $(MEMBERS),--members $(MEMBERS)) $(BENCH_OPTIONS)
 
 bench-dev: $(READY)  ## Measure the startup time of `dledger dev`
-	$(BIN)/python -m bench.dev
+	$(BENCH) dev $(BENCH_OPTIONS)
 
 bench-console: $(READY)  ## Measure the console's pages with 10,000 topics, and its effect on a loaded cluster (needs cc)
-	$(BIN)/python -m bench.console
+	$(BENCH) console $(BENCH_OPTIONS)
 
-ROUNDS ?= 3
-BENCH_PEERS = --rounds $(ROUNDS) $(if $(PEERS),--peers $(PEERS)) \
-	$(if $(WORKLOADS),--workloads $(WORKLOADS)) $(if $(SCALE),--scale $(SCALE)) \
-	$(if $(OUT),--out $(OUT)) $(if $(CACHE),--cache $(CACHE)) $(if $(WARM_UP),--warm-up $(WARM_UP))
-bench-peers: $(READY)  ## Compare performance with RocketMQ, Kafka, RabbitMQ and NATS. Options: ROUNDS, PEERS, WORKLOADS (names, java or generator), SCALE, WARM_UP, OUT
-	$(BIN)/python -m bench.peers $(BENCH_PEERS)
+BENCH_PEERS = $(if $(PEERS),--peers $(PEERS)) \
+	$(if $(WORKLOADS),--workloads $(WORKLOADS)) \
+	$(if $(CACHE),--cache $(CACHE)) $(if $(WARM_UP),--warm-up $(WARM_UP))
+bench-peers: $(READY)  ## Compare performance with RocketMQ, Kafka, RabbitMQ and NATS. Options: ROUNDS, PEERS, WORKLOADS (names, java or generator), SCALE, WARM_UP, OUT, WITH=../other
+	$(BENCH) peers $(BENCH_PEERS) $(BENCH_WITH) $(BENCH_OPTIONS)
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \
 	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure) \

@@ -1,45 +1,37 @@
-"""`python -m bench.archive`: measure the cost of the archive against its goals.
+"""Measure the cost of the archive against its goals.
 
-    python -m bench.archive                        # all four loads, in about ten minutes
-    python -m bench.archive history --gb 1 10      # the goal's sizes; needs 35 GB of free space
-    python -m bench.archive downloads --queues 16  # needs SeaweedFS, on PATH or in $WEED
-    python -m bench.archive --set archive.bucket=… # more settings for the archiving cluster
-
-docs/performance.md describes the method.
+`sends` and `reads` alternate between a cluster that archives its topic and one that does not. The
+other cluster is paused meanwhile. `history` restarts one cluster at two sizes of its history, and
+`downloads` counts what one member downloads from SeaweedFS. docs/performance.md has the details.
 """
 
 import argparse
 import os
+import secrets
 import shutil
-import subprocess
-import sys
-import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from functools import partial
-from pathlib import Path
 from statistics import mean, median
 from typing import Final
 
 import trio
-from attrs import frozen
 
-from bench.errors import PeerMissing
-from bench.measure import anonymous_mb, rss_mb
-from bench.peers.workloads import build_generator
+from bench import versus
+from bench.checkouts import checkouts
+from bench.cluster import TIMEOUT_S, Bench, Row, open_bench
+from bench.measure import anonymous_mb
 from bench.replay import MESSAGES, REPLAYS, CountingRelay, Replay
-from bench.scale import START_TIMEOUT_S, Bench, Row, for_all_nodes, log_size_bytes
+from bench.runner import Benchmark, Run, positive
 from dledger_py.admin import retention
 from dledger_py.client import connect
-from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import open_connection
-from dledger_py.cluster.local import LocalCluster
-from dledger_py.runtime import logs
-from toolchain.children import ChildFailed, wait_until
+from toolchain.children import wait_until
 from toolchain.seaweed import HOST, open_seaweed
 
 TOPIC: Final = "History"
 QUEUES: Final = 4
+RULE: Final = "+reserve.mode=forever"
 BODY_BYTES: Final = 1024
 SEGMENT_BYTES: Final = 16 << 20
 LOG_BYTES: Final = 2 * SEGMENT_BYTES
@@ -53,133 +45,138 @@ RESTARTS: Final = 3
 QUEUE_COUNTS: Final = (1, 4, 16, 64, 256)  # The topics whose downloads are counted.
 
 
-@frozen(kw_only=True)
-class Run:
-    """The options and the resources of one run."""
-
-    options: argparse.Namespace
-    generator: Path
-
-    @asynccontextmanager
-    async def cluster(self, *, log_bytes: int, rule: str = "") -> AsyncIterator[Bench]:
-        """Run three members with the topic, which is archived if it has a rule."""
-        with tempfile.TemporaryDirectory(prefix="dledger-", dir=self.options.scratch) as folder:
-            settings = {
-                "retention_bytes": str(log_bytes),
-                "ledger.segment_size_bytes": str(SEGMENT_BYTES),
-                "ledger.election_timeout_ms": "3000",  # A paused cluster should keep its leader.
-            }
-            if rule:
-                settings |= dict(setting.partition("=")[::2] for setting in self.options.set)
-            if "archive.bucket" in settings:
-                settings["cluster_id"] = Path(folder).name  # Clusters must not share objects.
-            cluster = LocalCluster(Path(folder), flush=self.options.flush, settings=settings)
-            async with cluster.running():
-                bench = Bench(cluster=cluster, generator=self.generator)
-                try:
-                    await _create_topic(cluster, rule)
-                    yield bench
-                finally:
-                    with trio.CancelScope(shield=True):
-                        await for_all_nodes(bench, cluster.kill)
-
-    def archiving_cluster(self) -> AbstractAsyncContextManager[Bench]:
-        return self.cluster(log_bytes=LOG_BYTES, rule="+reserve.mode=forever")
+@asynccontextmanager
+async def _open_cluster(
+    run: Run, *, log_bytes: int = LOG_BYTES, rule: str = ""
+) -> AsyncIterator[Bench]:
+    """Run three members with the topic, which is archived if it has a rule."""
+    settings = {
+        "retention_bytes": str(log_bytes),
+        "ledger.segment_size_bytes": str(SEGMENT_BYTES),
+        "ledger.election_timeout_ms": "3000",  # A paused cluster should keep its leader.
+    }
+    if rule:
+        settings |= dict(setting.partition("=")[::2] for setting in run.options.set)
+    if "archive.bucket" in settings:
+        settings["cluster_id"] = f"bench-{secrets.token_hex(4)}"  # Clusters must not share objects.
+    async with open_bench(run, settings=settings) as bench:
+        await bench.create_topic(TOPIC, queues=QUEUES, attributes=rule)
+        yield bench
 
 
 async def sends(run: Run) -> None:
     """Compare sends to a topic that is archived with sends to one that is only trimmed."""
-    async with run.cluster(log_bytes=LOG_BYTES) as plain, run.archiving_cluster() as archiving:
+    async with _open_cluster(run) as plain, _open_cluster(run, rule=RULE) as archiving:
 
         async def send(bench: Bench) -> Row:
             args = ("--in-flight", 64, "--queues", QUEUES)
-            row = await bench.cost(TOPIC, *args, count=ROUND_MESSAGES)
-            return row | {"log_mb": log_size_bytes(bench.cluster) / 1e6}
+            row = await bench.cost(TOPIC, *args, count=run.scaled(ROUND_MESSAGES, minimum=4_000))
+            return row | {"log_mb": bench.log_size_bytes() / 1e6}
 
         await _alternate((plain, archiving), send, WARM_UP_ROUNDS)
-        results = await _alternate((plain, archiving), send, run.options.rounds)
+        results = await _alternate((plain, archiving), send, run.rounds)
     p99s_ms = [mean(row["p99_ms"] for row in rows) for rows in results]
+    table = run.report.table(
+        "Sends",
+        "Topic | Rate (messages/s) | p99 (ms) | Longest (ms) | CPU time (µs)"
+        " | Log after each round (MB)",
+    )
     for title, rows, p99_ms in zip(("not archived", "archived"), results, p99s_ms, strict=True):
-        _report(
-            f"sends, {title}: {_rate(rows):,.0f}/s  p99 {p99_ms:.1f} ms  "
-            f"max {max(row['max_ms'] for row in rows):.0f} ms  "
-            f"{mean(row['cost_us'] for row in rows):.0f} µs per message  "
-            f"log after each round {' '.join(format(row['log_mb'], '.0f') for row in rows)} MB"
+        table.add(
+            *(title, _rate(rows), p99_ms, max(row["max_ms"] for row in rows)),
+            *(mean(row["cost_us"] for row in rows), [row["log_mb"] for row in rows]),
         )
     ratio = _rate(results[1]) / _rate(results[0])
-    _judge(f"the rate is {ratio:.0%} (goal: at least 80%)", is_met=ratio >= 0.8)
+    run.report.goal(
+        "rate of archived sends", f"{ratio:.0%}", goal="at least 80%", is_met=ratio >= 0.8
+    )
     ratio = p99s_ms[1] / p99s_ms[0]
-    _judge(f"p99 is {ratio:.2f} times as long (goal: at most 2)", is_met=ratio <= 2)
+    run.report.goal(
+        "p99 of archived sends", f"{ratio:.2f} times", goal="at most 2", is_met=ratio <= 2
+    )
 
 
 async def reads(run: Run) -> None:
     """Compare reading the same messages from the archive and from the log."""
-    async with run.cluster(log_bytes=0) as plain, run.archiving_cluster() as archiving:
+    count = QUEUES * run.scaled(ROUND_MESSAGES // QUEUES)
+    async with _open_cluster(run, log_bytes=0) as plain, _open_cluster(run, rule=RULE) as archiving:
         for bench in (plain, archiving):
-            await _fill(bench, ROUND_MESSAGES + TRIMMED_BYTES // BODY_BYTES)
+            await _fill(bench, count + TRIMMED_BYTES // BODY_BYTES)
         await _wait_trimmed(archiving)
-        drain = partial(_drain, count=ROUND_MESSAGES)
-        results = await _alternate((plain, archiving), drain, run.options.rounds)
+        drain = partial(_drain, count=count)
+        results = await _alternate((plain, archiving), drain, run.rounds)
     log_rate, archive_rate = map(_rate, results)
-    _report(f"reads: {log_rate:,.0f}/s from the log, {archive_rate:,.0f}/s from the archive")
+    table = run.report.table("Reads", "Source | Rate (messages/s)")
+    table.add("log", log_rate)
+    table.add("archive", archive_rate)
     ratio = archive_rate / log_rate
-    _judge(f"the rate is {ratio:.0%} (goal: at least 50%)", is_met=ratio >= 0.5)
+    run.report.goal(
+        "rate of archived reads", f"{ratio:.0%}", goal="at least 50%", is_met=ratio >= 0.5
+    )
 
 
 async def history(run: Run) -> None:
     """Compare the memory and the start time of one cluster at two sizes of its history."""
+    table = run.report.table("History", "Size (GB) | Start (s) | Resident memory (MB)")
     figures, stored = [], 0
-    async with run.archiving_cluster() as bench:
-        for size_gb in run.options.gb:
+    async with _open_cluster(run, rule=RULE) as bench:
+        for size_gb in sorted(max(0.001, size * run.scale) for size in run.options.gb):
             while (missing := int(size_gb * 1e9 / BODY_BYTES) - stored) > 0:
                 await _fill(bench, count := min(missing, FILL_STEP_MESSAGES))
                 await _wait_trimmed(bench)
                 stored += count
-            starts_s = [await _restart(bench) for _ in range(RESTARTS)]
+            starts_s = [await _restart(bench) for _ in range(run.scaled(RESTARTS))]
             await _drain(bench, stored - stored % QUEUES)
-            figures.append((median(starts_s), max(map(rss_mb, bench.pids))))
-            _report(f"{size_gb:g} GB: start {median(starts_s):.2f} s  RSS {bench.memory()}")
-    for name, small, large in zip(("the start time", "memory"), *figures, strict=True):
+            figures.append((median(starts_s), max(bench.memory_mb())))
+            table.add(size_gb, median(starts_s), bench.memory_mb())
+            table.show_progress()
+    for name, small, large in zip(("start time", "memory"), *figures, strict=True):
         growth = large / small - 1
-        _judge(f"{name} changes by {growth:+.0%} (goal: at most +20%)", is_met=growth <= 0.2)
+        run.report.goal(
+            f"growth of the {name}", f"{growth:+.0%}", goal="at most +20%", is_met=growth <= 0.2
+        )
 
 
 async def downloads(run: Run) -> None:
     """Count the bytes and the requests with which one member replays a topic from a bucket."""
     if not shutil.which(os.environ.get("WEED", "weed")):
-        _report("downloads: skipped, because SeaweedFS was not found (set WEED)")
+        run.report.skipped.append("downloads, because SeaweedFS was not found (set WEED)")
         return
-    with tempfile.TemporaryDirectory(prefix="dledger-", dir=run.options.scratch) as folder:
-        async with open_seaweed(Path(folder, "seaweed")) as seaweed, trio.open_nursery() as nursery:
-            relay = CountingRelay(seaweed.ports["s3.port"])
-            listeners = await trio.open_tcp_listeners(0, host=HOST)
-            nursery.start_soon(trio.serve_listeners, relay.serve, listeners)
-            endpoint = f"http://{HOST}:{listeners[0].socket.getsockname()[1]}"
-            bucket = seaweed.settings | {"endpoint": endpoint}
-            ratios = []
-            for queues in run.options.queues:
-                settings = {f"archive.{key}": value for key, value in bucket.items()} | {
-                    "cluster_id": f"queues-{queues}",
-                    "retention_bytes": str(LOG_BYTES),
-                }
-                directory = Path(folder, str(queues))
-                cluster = LocalCluster(directory, nodes=1, flush="async", settings=settings)
-                async with cluster.running():
-                    bench = Bench(cluster=cluster, generator=run.generator)
-                    ratios += await _count_downloads(bench, relay, queues)
-            nursery.cancel_scope.cancel()
+    async with open_seaweed(run.scratch / "seaweed") as seaweed, trio.open_nursery() as nursery:
+        relay = CountingRelay(seaweed.ports["s3.port"])
+        listeners = await trio.open_tcp_listeners(0, host=HOST)
+        nursery.start_soon(trio.serve_listeners, relay.serve, listeners)
+        endpoint = f"http://{HOST}:{listeners[0].socket.getsockname()[1]}"
+        bucket = seaweed.settings | {"endpoint": endpoint}
+        ratios = []
+        for queues in run.options.queues:
+            settings = {f"archive.{key}": value for key, value in bucket.items()} | {
+                "cluster_id": f"queues-{queues}",
+                "retention_bytes": str(LOG_BYTES),
+            }
+            async with open_bench(run, nodes=1, flush="async", settings=settings) as bench:
+                ratios += await _count_downloads(run, bench, relay, queues)
+        nursery.cancel_scope.cancel()
     ratio = max(ratios)
-    _judge(f"at most {ratio:.2f} times the data (goal: at most 1.5)", is_met=ratio <= 1.5)
+    run.report.goal(
+        "downloads", f"{ratio:.2f} times the data", goal="at most 1.5", is_met=ratio <= 1.5
+    )
 
 
-async def _count_downloads(bench: Bench, relay: CountingRelay, queues: int) -> list[float]:
+async def _count_downloads(
+    run: Run, bench: Bench, relay: CountingRelay, queues: int
+) -> list[float]:
     """Archive a topic, and return how many times its size each replay downloads."""
-    cluster, (node,) = bench.cluster, bench.cluster.members
+    cluster = bench.cluster
+    table = run.report.table(
+        "Downloads by one member with asynchronous flush",
+        "Queues | Replay | Data (MiB) | Downloaded (times) | Requests | Resident memory (MB)"
+        " | Without mapped files (MB)",
+    )
 
     @asynccontextmanager
     async def open_replay() -> AsyncIterator[Replay]:
-        await cluster.wait_leader(timeout_s=START_TIMEOUT_S)
-        host, _, port = cluster.members[node].address.rpartition(":")
+        host, _, port = (await bench.leader()).rpartition(":")
         async with (
             connect(cluster.namesrv_address) as client,
             open_connection(host, int(port)) as connection,
@@ -193,10 +190,10 @@ async def _count_downloads(bench: Bench, relay: CountingRelay, queues: int) -> l
     async def stored(name: str) -> int:
         return int(getattr((await retention.status(cluster.admin(), TOPIC))[0].storage, name))
 
-    await _create_topic(cluster, "+reserve.mode=forever", queues)
+    await bench.create_topic(TOPIC, queues=queues, attributes=RULE)
     async with open_replay() as replay:
         await replay.fill(bytes(BODY_BYTES))
-    await wait_until(is_archived, what="archiving", explain=str, timeout_s=START_TIMEOUT_S)
+    await wait_until(is_archived, what="archiving", explain=str, timeout_s=TIMEOUT_S)
     data_bytes, ratios = await stored("archive_bytes"), []
     for name, consume in REPLAYS.items():
         await _restart(bench)  # This empties the cache.
@@ -204,26 +201,12 @@ async def _count_downloads(bench: Bench, relay: CountingRelay, queues: int) -> l
             relay.requests = relay.received_bytes = 0
             await consume(replay)
         ratios.append(relay.received_bytes / data_bytes)
-        _report(
-            f"{queues} queues, {name}: {ratios[-1]:.2f} times {data_bytes / 2**20:.0f} MiB "
-            f"in {relay.requests:,} requests  RSS {bench.memory()}, "
-            f"of which {anonymous_mb(bench.pids[0]):.0f} MB are not mapped files"
+        table.add(
+            *(queues, name, data_bytes / 2**20, ratios[-1], relay.requests),
+            *(bench.memory_mb()[0], anonymous_mb(bench.pids[0])),
         )
+        table.show_progress()
     return ratios
-
-
-async def _create_topic(cluster: LocalCluster, rule: str, queues: int = QUEUES) -> None:
-    async def is_created() -> bool:
-        try:  # A rule is rejected until the group has raised its feature level.
-            await cluster.admin().update_topic(
-                TOPIC, read_queues=queues, write_queues=queues, attributes=rule
-            )
-        except ClientError:
-            return False
-        return True
-
-    await cluster.wait_leader(timeout_s=START_TIMEOUT_S)
-    await wait_until(is_created, what="creating the topic", explain=str, timeout_s=60)
 
 
 async def _alternate(
@@ -252,9 +235,9 @@ async def _drain(bench: Bench, count: int) -> Row:
 
 async def _wait_trimmed(bench: Bench) -> None:
     async def is_trimmed() -> bool:
-        return log_size_bytes(bench.cluster) <= TRIMMED_BYTES
+        return bench.log_size_bytes() <= TRIMMED_BYTES
 
-    await wait_until(is_trimmed, what="waiting for a trim", explain=str, timeout_s=START_TIMEOUT_S)
+    await wait_until(is_trimmed, what="waiting for a trim", explain=str, timeout_s=TIMEOUT_S)
 
 
 async def _restart(bench: Bench) -> float:
@@ -273,49 +256,33 @@ def _rate(rows: Sequence[Row]) -> float:
     return len(rows) / sum(1 / float(row["per_s"]) for row in rows)
 
 
-def _judge(result: str, *, is_met: bool) -> None:
-    _report(f"  {'met' if is_met else 'MISSED'}: {result}")
+LOADS: Final = {load.__name__: load for load in (sends, reads, history, downloads)}
 
 
-def _report(line: str) -> None:
-    print(line, flush=True)
+def measure(run: Run) -> None:
+    if run.baseline:
+        versus.compare(run, checkouts(run), versus.KINDS)
+    for name in run.loads:
+        trio.run(LOADS[name], run)
 
 
-LOADS: Final = {"sends": sends, "reads": reads, "history": history, "downloads": downloads}
+def _options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--gb", type=positive, nargs=2, default=(0.1, 1.0), help="the two sizes of the history")
+    add("--queues", type=int, nargs="+", choices=QUEUE_COUNTS, default=QUEUE_COUNTS)
+    add("--set", action="append", default=[], metavar="KEY=VALUE", help="for the archiving cluster")
 
 
-def main() -> int:
-    """Run the benchmarks. Return 1 if a load fails, or 2 if the generator cannot be built."""
-    parser = argparse.ArgumentParser(
-        prog="bench.archive", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("load", nargs="?", choices=LOADS, help="the only load to run")
-    parser.add_argument("--flush", choices=("sync", "async"), default="sync")
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--gb", type=float, nargs=2, default=(0.1, 1.0), help="the history's sizes")
-    parser.add_argument("--queues", type=int, nargs="+", choices=QUEUE_COUNTS, default=QUEUE_COUNTS)
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE")
-    parser.add_argument("--scratch", type=Path, help="the directory for the members' data")
-    options = parser.parse_args()
-    if options.rounds < 1 or not 0.001 <= options.gb[0] < options.gb[1]:
-        parser.error("expected at least one round, and two ascending sizes of at least 0.001 GB")
-    logs.configure(level="error")
-    try:
-        run = Run(options=options, generator=build_generator())
-    except PeerMissing as error:
-        print(f"bench-archive: {error}", file=sys.stderr)
-        return 2
-    status = 0
-    try:
-        for name in [options.load] if options.load else LOADS:
-            trio.run(LOADS[name], run)
-    except* (subprocess.CalledProcessError, ChildFailed) as errors:
-        for failure in errors.exceptions:
-            reason = getattr(failure, "stderr", b"").decode().strip() or failure
-            print(f"bench-archive: {reason}", file=sys.stderr)
-        status = 1
-    return status
-
+BENCHMARK = Benchmark(
+    "archive",
+    __doc__,
+    measure,
+    flush="sync",
+    rounds=5,
+    loads=LOADS,
+    can_compare=True,
+    options=_options,
+)
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    BENCHMARK.main()

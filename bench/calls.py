@@ -29,7 +29,7 @@ from bench.errors import LoadFailed
 from bench.grpc_load import Channel
 from bench.load import BrokerConnection, numbered_send, send_all
 from bench.pop_load import pop_and_ack_one
-from bench.report import RATIO, Report, number, print_progress, share
+from bench.report import Report, print_progress
 from bench.runner import Benchmark, Run
 from dledger_py.admin import Admin, groups
 from dledger_py.client.sync import connect
@@ -175,11 +175,10 @@ def add_results(
     top: int,
 ) -> None:
     """Add one load to the report. The baseline and the leader come first."""
-    calls, bytecodes = number("Calls"), number("Bytecodes")
     totals = report.table(
         "Cost of one request",
-        *("Load", "Checkout", calls, bytecodes, RATIO),
-        *(number("Calls by member"), number("Bytecodes by member"), number("Duration", "s", 2)),
+        "Load | Checkout | Calls | Bytecodes | Ratio | Calls by member | Bytecodes by member"
+        " | Duration (s)",
         note="The leader is listed first. The ratio compares bytecodes with the first checkout.",
     )
     baseline = 0.0
@@ -194,7 +193,7 @@ def add_results(
         for role, counts in zip(("leader", "follower"), members, strict=False):
             title = f"Top functions of the {role}: {load}, in {checkout}"
             for count in sorted(counts, key=lambda count: -count.bytecodes)[:top]:
-                table = report.table(title, "File", "Function", number("Calls", "", 1), bytecodes)
+                table = report.table(title, "File | Function | Calls | Bytecodes")
                 file = f"{count.package}/{Path(count.file).name}"
                 table.add(file, f"`{count.function}`", count.calls, count.bytecodes)
 
@@ -202,9 +201,7 @@ def add_results(
 def _add_packages(
     report: Report, title: str, checkout: str, members: Sequence[Sequence[Count]]
 ) -> None:
-    table = report.table(
-        title, "Checkout", "Package", number("Bytecodes"), share("Share"), share("Share by member")
-    )
+    table = report.table(title, "Checkout | Package | Bytecodes | Share (%) | Share by member (%)")
     by_member: list[dict[str, float]] = [defaultdict(float) for _ in members]
     overall: dict[str, float] = defaultdict(float)
     for packages, counts in zip(by_member, members, strict=True):
@@ -217,19 +214,19 @@ def _add_packages(
             table.add(checkout, package, bytecodes, fraction, shares)
 
 
-def _add_options(parser: argparse.ArgumentParser) -> None:
+def _options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--top", type=int, default=0, help="list this many functions per role")
 
 
-BENCHMARK: Final = Benchmark(
-    name="calls",
-    description=__doc__,
-    measure=measure,
+BENCHMARK = Benchmark(
+    "calls",
+    __doc__,
+    measure,
     flush="both",
     rounds=1,
     loads=LOADS,
     can_compare=True,
-    add_options=_add_options,
+    options=_options,
 )
 
 if __name__ == "__main__":

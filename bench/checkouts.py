@@ -5,10 +5,10 @@ import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from statistics import fmean
+from statistics import fmean, median
 from typing import Any, Final, TypeVar
 
 from attrs import frozen
@@ -57,9 +57,20 @@ def checkouts(run: Run) -> list[str]:
     return [run.baseline, HERE] if run.baseline else [HERE]
 
 
-def in_turn(sides: Sequence[T], round_number: int) -> Sequence[T]:
-    """Return the order of the sides in a round. It alternates, so that no side is always first."""
-    return sides if round_number % 2 else sides[::-1]
+def alternate(sides: Sequence[Side], rounds: int, load: Callable[[Side], T]) -> list[list[T]]:
+    """Return each side's results. The order reverses in each round, after a round of warm-up."""
+    results: list[list[T]] = [[] for _ in sides]
+    turns = list(zip(sides, results, strict=True))
+    for _ in range(rounds + 1):
+        turns.reverse()
+        for side, side_results in turns:
+            side_results.append(load(side))
+    return [side_results[1:] for side_results in results]
+
+
+def median_ratio(rounds: Sequence[Sequence[float]], baseline: Sequence[Sequence[float]]) -> float:
+    """Compare the first figure of each round with the baseline's, and return the median ratio."""
+    return median(ours[0] / theirs[0] for ours, theirs in zip(rounds, baseline, strict=True))
 
 
 @contextmanager

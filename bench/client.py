@@ -1,81 +1,58 @@
-"""`python -m bench.client`: measure the client's CPU time per send.
+"""Measure the client's CPU time per send.
 
-A local cluster with asynchronous flush runs in separate processes. Each task in this process sends
-a 1 KiB message with `await mq.send(...)`, waits for the response, and sends again. The thread's
-user and system time is sampled every few thousand messages, and each such interval is called a
-slice. The table shows the median slice and the fastest slice. The fastest slice is the least
-affected by other programs.
+A local cluster runs in separate processes. Each task in this process sends a 1 KiB message with
+`await mq.send(...)`, waits for the response, and sends again. The thread's user and system time is
+sampled after each round of a few thousand messages. The table shows the median round and the
+fastest round, which is the least affected by other programs.
 """
 
 import argparse
-import statistics
-import tempfile
 import time
-from pathlib import Path
+from functools import partial
 from typing import Final
 
 import anyio
 import trio
-from rich.console import Console
-from rich.table import Table
 
+from bench.cluster import open_bench
+from bench.measure import medians
+from bench.runner import Benchmark, Run, positive_int
 from dledger_py.client import Client, connect
-from dledger_py.cluster.local import LocalCluster
-from dledger_py.runtime import logs
 
 IN_FLIGHT: Final = (1, 64, 256)
-SLICE_MESSAGES: Final = 4096
-"""The number of messages per slice. It is divided by 8 when only one send is in flight."""
+ROUND_MESSAGES: Final = 4096
+"""The number of messages per round. It is divided by 8 when only one send is in flight."""
 
 TOPIC: Final = "Bench"
 
 
-def main() -> int:
-    """Run the benchmark on each event loop in turn, and print a table."""
-    parser = argparse.ArgumentParser(prog="bench.client", description=__doc__)
-    parser.add_argument("--slices", type=int, default=20, help="the number of slices per row")
-    parser.add_argument("--body-bytes", type=int, default=1024)
-    options = parser.parse_args()
-    logs.configure(level="error")
-    rows = trio.run(_measure, options.slices, b"x" * options.body_bytes)
-    _print(rows)
-    return 0
+async def measure(run: Run) -> None:
+    table = run.report.table(
+        "The client's CPU time per send",
+        "Event loop | In flight | Median (µs) | Fastest (µs) | Rate (messages/s)",
+    )
+    async with open_bench(run) as bench:
+        for in_flight in IN_FLIGHT:
+            load = partial(_run_rounds, run, bench.cluster.namesrv_address, in_flight)
+            results = {
+                "trio": await load(),
+                "asyncio": await trio.to_thread.run_sync(
+                    partial(anyio.run, load, backend="asyncio")
+                ),
+            }
+            for loop, rounds in results.items():
+                cpu_us, rate = medians(rounds)
+                table.add(loop, in_flight, cpu_us, min(rounds)[0], rate)
 
 
-Slices = dict[tuple[str, int], list[tuple[float, float]]]
-"""The results of all slices, keyed by event loop and number of sends in flight.
-
-Each result is the CPU time per message in µs and the number of messages per second.
-"""
-
-
-async def _measure(slices: int, body: bytes) -> Slices:
-    results: Slices = {}
-    with tempfile.TemporaryDirectory(prefix="dledger-bench-") as scratch:
-        cluster = LocalCluster(Path(scratch), flush="async")
-        async with cluster.running():
-            await cluster.wait_leader()
-            address = cluster.namesrv_address
-            for in_flight in IN_FLIGHT:
-                trio_row = await _measure_slices(address, in_flight, slices, body)
-                results["trio", in_flight] = trio_row
-                results["asyncio", in_flight] = await trio.to_thread.run_sync(
-                    lambda depth: anyio.run(
-                        _measure_slices, address, depth, slices, body, backend="asyncio"
-                    ),
-                    in_flight,
-                )
-    return results
-
-
-async def _measure_slices(
-    address: str, in_flight: int, slices: int, body: bytes
-) -> list[tuple[float, float]]:
-    count = max(1, SLICE_MESSAGES // (8 if in_flight == 1 else 1) // in_flight)
+async def _run_rounds(run: Run, address: str, in_flight: int) -> list[tuple[float, float]]:
+    """Return the CPU time per message in µs and the rate of each round."""
+    count = run.scaled(ROUND_MESSAGES // (8 if in_flight == 1 else 1) // in_flight)
+    body = b"x" * run.options.body_bytes
     results = []
     async with connect(address) as mq:
         await _send(mq, count, body)
-        for _ in range(slices):
+        for _ in range(run.rounds):
             cpu, clock = time.thread_time(), time.perf_counter()
             async with anyio.create_task_group() as tasks:
                 for _ in range(in_flight):
@@ -91,23 +68,12 @@ async def _send(mq: Client, count: int, body: bytes) -> None:
         await mq.send(TOPIC, body)
 
 
-def _print(rows: Slices) -> None:
-    table = Table(title="client CPU time per send, µs")
-    table.add_column("event loop")
-    for name in ("in flight", "median", "quickest", "sends/s"):
-        table.add_column(name, justify="right")
-    for (loop, in_flight), slices in rows.items():
-        cpu = [cpu_us for cpu_us, _ in slices]
-        rate = statistics.median(rate for _, rate in slices)
-        table.add_row(
-            loop,
-            str(in_flight),
-            f"{statistics.median(cpu):.1f}",
-            f"{min(cpu):.1f}",
-            f"{rate:,.0f}",
-        )
-    Console().print(table)
+def _options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--slices", dest="rounds", type=positive_int, help=argparse.SUPPRESS)
+    parser.add_argument("--body-bytes", type=positive_int, default=1024)
 
+
+BENCHMARK = Benchmark("client", __doc__, measure, flush="async", rounds=20, options=_options)
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    BENCHMARK.main()

@@ -1,17 +1,16 @@
-"""`python -m bench.dev`: measure how long `dledger dev` takes to start and to store a message."""
+"""Measure how long `dledger dev` takes to start and to store a message.
+
+Each round starts a new process with its default settings. The table shows the medians.
+"""
 
 import json
-import os
 import subprocess
 import sys
 import time
-from pathlib import Path
-from statistics import median
 
+from bench.measure import cpu_seconds, medians, rss_mb
+from bench.runner import Benchmark, Run
 from dledger_py.client.sync import connect
-from dledger_py.runtime.interpreter import describe_interpreter
-
-RUNS = 7
 
 
 def start(nodes: int) -> tuple[float, float, float, float]:
@@ -27,23 +26,26 @@ def start(nodes: int) -> tuple[float, float, float, float]:
             assert process.stdout is not None
             address = json.loads(process.stdout.readline())["namesrv"]
             ready_s = time.monotonic() - start_s
-            stat = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
+            cpu_s, memory_mb = cpu_seconds(process.pid), rss_mb(process.pid)
             with connect(address) as mq:
                 mq.send("Orders", b"hello")
                 sent_s = time.monotonic() - start_s
         finally:
             process.terminate()
-    cpu_s = (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
-    return ready_s, cpu_s, int(stat[21]) * os.sysconf("SC_PAGE_SIZE") / 1e6, sent_s
+    return ready_s, cpu_s, memory_mb, sent_s
 
 
-def main() -> None:
-    print(f"medians of {RUNS} starts; {describe_interpreter()}")
-    row = "{:<12} ready {:.2f} s (CPU {:.2f} s, {:.0f} MB); first message stored after {:.2f} s"
-    for name, nodes in (("1 node", 1), ("3 nodes", 3)):
-        runs = [start(nodes) for _ in range(RUNS)]
-        print(row.format(name, *map(median, zip(*runs, strict=True))), flush=True)
+def measure(run: Run) -> None:
+    table = run.report.table(
+        "Startup",
+        "Nodes | Ready after (s) | CPU time (s) | Resident memory (MB)"
+        " | First message stored after (s)",
+    )
+    for nodes in (1, 3):
+        table.add(nodes, *medians(start(nodes) for _ in range(run.rounds)))
 
+
+BENCHMARK = Benchmark("dev", __doc__, measure, rounds=7, can_scale=False)
 
 if __name__ == "__main__":
-    main()
+    BENCHMARK.main()

@@ -1,17 +1,20 @@
-"""`python -m bench.fixtures [PYTHON]`: measure the cost of the pytest fixtures in a new project.
+"""Measure the cost of the pytest fixtures in a new project.
 
-PYTHON is an interpreter with this package, pytest-asyncio and pytest-xdist installed. It defaults
-to the current interpreter. The exit status is 1 if a test fails or leaks a resource.
+Each row is a new pytest process, whose fixtures have their default settings. The five tests are the
+manual's examples. The run fails if a test fails or leaks a resource.
 """
 
+import argparse
 import os
 import re
 import subprocess
 import sys
 import time
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
+
+from bench.errors import LoadFailed
+from bench.runner import Benchmark, Run
 
 MANUAL: Final = Path(__file__).parent.parent / "docs/testing.md"
 
@@ -34,10 +37,9 @@ def nothing_is_left():
     yield
     assert before == open_resources()
     assert not any(folder.exists() for folder in folders)
-    medians = (median(starts), median(startup_cpu_ms))
-    Path("start").write_text("%.1f ms (%.1f ms of CPU time)" % medians)
+    Path("start").write_text(f"{median(starts)} {median(startup_cpu_ms)}")
 
-@pytest.mark.parametrize("number", range(200))
+@pytest.mark.parametrize("number", range(TEST_COUNT))
 def test_send(request, number):
     began, before = time.perf_counter(), time.process_time()
     rocketmq = request.getfixturevalue("rocketmq")
@@ -55,31 +57,41 @@ def example_tests_from_docs() -> list[str]:
     return re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)
 
 
-def run(python: str, title: str, tests: str, *arguments: str) -> None:
-    """Run the tests in a new pytest process, and print how long the process took."""
-    with TemporaryDirectory() as directory:
-        Path(directory, "test_it.py").write_text(tests)
-        start_s, cpu_before_s = time.monotonic(), sum(os.times()[2:4])
-        command = [python, "-m", "pytest", "-q", *arguments]
-        completed = subprocess.run(command, cwd=directory, capture_output=True, text=True)
-        if completed.returncode:
-            sys.exit(completed.stdout + completed.stderr)
-        line = f"{title:24} {time.monotonic() - start_s:5.1f} s"
-        line += f", {sum(os.times()[2:4]) - cpu_before_s:4.1f} s of CPU"
-        if (start := Path(directory, "start")).exists():
-            line += f"; median startup {start.read_text()}; no leaks"
-        print(line)
+def run_tests(run: Run, title: str, tests: str, *arguments: str) -> None:
+    """Run the tests in a new pytest process, and report how long the process took."""
+    folder = run.new_directory()
+    (folder / "test_it.py").write_text(tests)
+    start_s, cpu_before_s = time.monotonic(), sum(os.times()[2:4])
+    command = [os.path.abspath(run.options.python), "-m", "pytest", "-q", *arguments]
+    completed = subprocess.run(command, cwd=folder, capture_output=True, text=True)
+    if completed.returncode:
+        raise LoadFailed(completed.stdout + completed.stderr)
+    figures = time.monotonic() - start_s, sum(os.times()[2:4]) - cpu_before_s
+    start = folder / "start"
+    startup = list(map(float, start.read_text().split())) if start.exists() else [None, None]
+    run.report.table(
+        "Test sessions",
+        "Tests | Duration (s) | CPU time (s) | Median startup (ms) | Its CPU time (ms)",
+    ).add(title, *figures, *startup)
 
 
-def main(python: str = sys.executable) -> None:
-    python = os.path.abspath(python)
+def measure(run: Run) -> None:
     plain, with_async, *_others = example_tests_from_docs()
-    run(python, "five tests, plain", plain)
-    run(python, "five tests, Trio", with_async, "-o", "trio_mode=true")
-    run(python, "five tests, asyncio", with_async, "-o", "asyncio_mode=auto")
-    run(python, "200 tests", MANY_TESTS)
-    run(python, "200 tests, two workers", MANY_TESTS, "-n", "2")
+    run_tests(run, "five tests, plain", plain)
+    run_tests(run, "five tests, Trio", with_async, "-o", "trio_mode=true")
+    run_tests(run, "five tests, asyncio", with_async, "-o", "asyncio_mode=auto")
+    count = run.scaled(200)
+    many_tests = MANY_TESTS.replace("TEST_COUNT", str(count))
+    run_tests(run, f"{count} tests", many_tests)
+    run_tests(run, f"{count} tests, two workers", many_tests, "-n", "2")
 
+
+def _options(parser: argparse.ArgumentParser) -> None:
+    help_text = "an interpreter with this package, pytest-asyncio and pytest-xdist"
+    parser.add_argument("python", nargs="?", default=sys.executable, help=help_text)
+
+
+BENCHMARK = Benchmark("fixtures", __doc__, measure, options=_options)
 
 if __name__ == "__main__":
-    main(*sys.argv[1:2])
+    BENCHMARK.main()

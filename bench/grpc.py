@@ -1,7 +1,7 @@
-"""`python -m bench.grpc`: measure the CPU time and memory that `dledger proxy` uses.
+"""Measure the CPU time and memory that `dledger proxy` uses.
 
-The benchmark requires `java` and `mvn`. It runs one broker with asynchronous flush on the loopback
-interface, and prints two Markdown tables:
+The benchmark requires `java` and `mvn`. It runs one broker on the loopback
+interface, and reports the following:
 
 - The proxy's CPU time per 1 KiB send, with 64 sends in flight on one plaintext connection. Rounds
   alternate between our proxy and Apache's. Apache's proxy is warmed up first, and its JIT
@@ -12,10 +12,8 @@ interface, and prints two Markdown tables:
 
 import argparse
 import json
-import os
 import ssl
 import sys
-import tempfile
 import time
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -25,10 +23,14 @@ from typing import Final
 import trio
 from attrs import frozen
 
+from bench.cluster import open_bench
 from bench.grpc_load import HOST, Channel, unverified_tls_context
 from bench.measure import FIXED_COMPILER_THREADS, CompilerThreads, cpu_seconds, rss_mb
 from bench.peers.maven import fetch_jars
+from bench.peers.peer import CACHE
 from bench.peers.rocketmq import HEAP
+from bench.report import print_progress
+from bench.runner import Benchmark, Run
 from dledger_py.admin.groups import update as update_group
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.ports import PortReservations
@@ -117,32 +119,32 @@ def warm_up(proxy: Proxy, sends: float) -> None:
         trio.from_thread.check_cancelled()
         cost_us, rate = measure_sends(proxy, 2 * ROUND_S)
         sends -= rate * 2 * ROUND_S
-        print(f"warming up: {cost_us:.0f} µs per send, {rate:,.0f} sends/s", file=sys.stderr)
+        print_progress(f"warming up: {cost_us:.0f} µs per send, {rate:,.0f} sends/s")
 
 
 def _cpu_without_jit_s(pid: int) -> float:
     return cpu_seconds(pid) - CompilerThreads.of([pid]).cpu_seconds()
 
 
-def print_sends(proxies: list[Proxy], rounds: int) -> None:
+def report_sends(run: Run, proxies: list[Proxy]) -> None:
+    seconds = ROUND_S * run.scale
     results = [
-        {target: measure_sends(target, ROUND_S) for target in proxies} for _ in range(rounds)
+        {target: measure_sends(target, seconds) for target in proxies} for _ in range(run.rounds)
     ]
-    print("| proxy | median µs/send | µs/send by round | sends/s | MB |\n|---|---|---|---|---|")
+    table = run.report.table(
+        "Sends", "Proxy | CPU time (µs) | By round (µs) | Rate (messages/s) | Resident memory (MB)"
+    )
     for proxy in proxies:
         costs, rates = zip(*(result[proxy] for result in results), strict=True)
-        round_costs = ", ".join(f"{cost:.0f}" for cost in costs)
-        print(
-            f"| {proxy.name} | {median(costs):.0f} | {round_costs} | {median(rates):,.0f} |"
-            f" {rss_mb(proxy.pid):.0f} |"
-        )
+        table.add(proxy.name, median(costs), costs, median(rates), rss_mb(proxy.pid))
 
 
-def print_memory(proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> None:
+def report_memory(run: Run, proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> None:
+    consumers = run.scaled(CONSUMERS)
     before_mb = rss_mb(proxy.pid)
     with ExitStack() as sockets:
         channels = []
-        for _ in range(CONSUMERS):
+        for _ in range(consumers):
             channels.append(channel := Channel(proxy.port, tls))
             sockets.enter_context(channel.socket)
         # Finish all handshakes before starting the consumers, because a receive call times out
@@ -155,51 +157,46 @@ def print_memory(proxy: Proxy, broker_name: str, tls: ssl.SSLContext | None) -> 
             channel.ping()
         for channel in channels:
             channel.check_waiting()
-    print(f"| {proxy.name} | {before_mb:.0f} | {after_mb:.0f} | {after_mb - before_mb:.0f} |")
-
-
-async def run(folder: Path, ports: PortReservations, options: argparse.Namespace) -> None:
-    settings = {"retention_bytes": str(256 << 20)}
-    cluster = LocalCluster(folder, nodes=1, flush="async", settings=settings)
-    async with cluster.running():
-        await cluster.wait_leader()
-        admin, name = cluster.admin(), cluster.cluster_name
-        for topic in (SEND_TOPIC, EMPTY_TOPIC):
-            await admin.update_topic(topic, cluster=name, attributes="+message.type=NORMAL")
-        async with open_children() as children:
-            launcher = Launcher(cluster, children, ports)
-            proxies = [await launcher.start_ours("dledger proxy")]
-            if not options.only_ours:
-                proxies.append(await launcher.start_apache(options.cache.absolute()))
-                await trio.to_thread.run_sync(warm_up, proxies[-1], options.warm_up)
-            await trio.to_thread.run_sync(print_sends, proxies, options.rounds)
-        await update_group(admin, GROUP, {}, cluster=name)
-        print(f"\n| {CONSUMERS:,} consumers | MB before | MB after | increase |\n|---|---|---|---|")
-        for kind, tls in (("plain text", None), ("TLS", unverified_tls_context())):
-            async with open_children() as children:
-                proxy = await Launcher(cluster, children, ports).start_ours(kind)
-                await trio.to_thread.run_sync(print_memory, proxy, cluster.broker_name, tls)
-
-
-def main() -> None:
-    cache = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "dledger-bench"
-    parser = argparse.ArgumentParser(prog="python -m bench.grpc", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument(
-        "--warm-up",
-        type=int,
-        default=600_000,
-        help="the number of sends that warm up Apache's proxy",
+    table = run.report.table(
+        f"Memory with {consumers:,} consumers",
+        "Connections | Before (MB) | After (MB) | Increase (MB)",
     )
-    parser.add_argument(
-        "--only-ours", action="store_true", help="skip Apache's proxy (needs no Java)"
-    )
-    parser.add_argument("--cache", type=Path, default=cache, help="where to cache Apache's jars")
-    options = parser.parse_args()
+    table.add(proxy.name, before_mb, after_mb, after_mb - before_mb)
+
+
+async def measure(run: Run) -> None:
     raise_file_limit()
-    with tempfile.TemporaryDirectory() as folder, closing(PortReservations()) as ports:
-        trio.run(run, Path(folder), ports, options)
+    async with open_bench(run, nodes=1, settings={"retention_bytes": str(256 << 20)}) as bench:
+        with closing(PortReservations()) as ports:
+            await _measure_proxies(run, bench.cluster, ports)
 
+
+async def _measure_proxies(run: Run, cluster: LocalCluster, ports: PortReservations) -> None:
+    admin, name = cluster.admin(), cluster.cluster_name
+    for topic in (SEND_TOPIC, EMPTY_TOPIC):
+        await admin.update_topic(topic, cluster=name, attributes="+message.type=NORMAL")
+    async with open_children() as children:
+        launcher = Launcher(cluster, children, ports)
+        proxies = [await launcher.start_ours("dledger proxy")]
+        if not run.options.only_ours:
+            proxies.append(await launcher.start_apache(run.options.cache.absolute()))
+            await trio.to_thread.run_sync(warm_up, proxies[-1], run.options.warm_up * run.scale)
+        await trio.to_thread.run_sync(report_sends, run, proxies)
+    await update_group(admin, GROUP, {}, cluster=name)
+    for kind, tls in (("plain text", None), ("TLS", unverified_tls_context())):
+        async with open_children() as children:
+            proxy = await Launcher(cluster, children, ports).start_ours(kind)
+            await trio.to_thread.run_sync(report_memory, run, proxy, cluster.broker_name, tls)
+
+
+def _options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--warm-up", type=int, default=600_000, help="the sends that warm up Apache's proxy")
+    add("--only-ours", action="store_true", help="skip Apache's proxy (needs no Java)")
+    add("--cache", type=Path, default=CACHE, help="where to cache Apache's jars")
+
+
+BENCHMARK = Benchmark("grpc", __doc__, measure, flush="async", rounds=5, options=_options)
 
 if __name__ == "__main__":
-    main()
+    BENCHMARK.main()

@@ -1,21 +1,13 @@
-"""A single-process load generator that keeps a fixed number of requests in flight.
+"""A load generator that keeps a fixed number of requests in flight.
 
 The generator must use little CPU time, so that the results reflect the broker's speed. It therefore
 uses blocking sockets, builds frames from a template in which only the request id changes, and reads
 only the code and id of each response.
-
-    python -m bench.load send  --address 127.0.0.1:10911 --topic T --in-flight 64 --count 20000
-    python -m bench.load drain --address 127.0.0.1:10911 --topic T --queues 4
-
-The output is one JSON line with the rate, the latencies, and the generator's CPU time.
 """
 
-import argparse
-import json
 import select
 import socket
 import struct
-import sys
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
@@ -136,7 +128,7 @@ class BrokerConnection:
 
 
 def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) -> dict[str, float]:
-    """Run a closed loop of unbatched sends. Raise RuntimeError if too many are rejected."""
+    """Run a closed loop of unbatched sends. Raise LoadFailed if too many are rejected."""
     connection = BrokerConnection(address)
     body = b"x" * body_bytes
     templates = [
@@ -183,9 +175,7 @@ def send(address: str, topic: str, in_flight: int, count: int, body_bytes: int) 
             if response.code != 0:
                 rejected_count += 1
                 if rejected_count > REJECTED_SENDS_MAX:
-                    raise RuntimeError(
-                        f"sends are being rejected: {response.code} {response.remark}"
-                    )
+                    raise LoadFailed(f"sends are being rejected: {response.code} {response.remark}")
         send_count = min(response_count, count - (opaque - FIRST_OPAQUE))
         if send_count > 0:
             connection.send(next_requests(send_count))
@@ -292,28 +282,3 @@ def summarize(latencies: list[float], seconds: float, cpu_s: float) -> dict[str,
         "p999_ms": percentile(latencies, 0.999) * 1000,
         "client_cpu_s": cpu_s,
     }
-
-
-def main() -> int:
-    """Run one load and print its results."""
-    parser = argparse.ArgumentParser(prog="bench.load", description=__doc__)
-    parser.add_argument("load", choices=("send", "drain"))
-    parser.add_argument("--address", required=True)
-    parser.add_argument("--topic", required=True)
-    parser.add_argument("--in-flight", type=int, default=64)
-    parser.add_argument("--count", type=int, default=20_000)
-    parser.add_argument("--body-bytes", type=int, default=1024)
-    parser.add_argument("--queues", type=int, default=4)
-    options = parser.parse_args()
-    if options.load == "send":
-        results = send(
-            options.address, options.topic, options.in_flight, options.count, options.body_bytes
-        )
-    else:
-        results = drain(options.address, options.topic, options.queues)
-    print(json.dumps(results))
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

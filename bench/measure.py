@@ -9,6 +9,7 @@ import time
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
+from statistics import median
 from typing import Final
 
 from attrs import frozen
@@ -138,6 +139,11 @@ def percentile(values: Iterable[float], fraction: float) -> float:
     """Return the value that this fraction of the values lies below."""
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * fraction))]
+
+
+def medians(rounds: Iterable[Sequence[float]]) -> list[float]:
+    """Return the median of each figure, given the figures of each round."""
+    return [median(values) for values in zip(*rounds, strict=True)]
 
 
 def idle_seconds() -> float:

@@ -1,34 +1,32 @@
-"""`python -m bench.quotas`: measure how a client that exceeds its quota affects a neighbour.
+"""Measure how a client that exceeds its quota affects a neighbour.
 
 The neighbour and the other client run in their own processes. Except for the replays, they are open
 loops, so they do not slow down when they are throttled. The cases alternate in short rounds. Each
-latency is the median of the rounds, so that one stall of the disk does not decide the result. The
-exit status is 1 if a goal is missed.
+latency is the median of the rounds, so that one stall of the disk does not decide the result.
 """
 
-import argparse
+import math
 import select
-import sys
-import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from functools import partial
 from itertools import count
 from multiprocessing import get_context
-from statistics import median
+from statistics import mean
 from typing import Final, NamedTuple
 
 import trio
 
+from bench.cluster import open_bench
 from bench.errors import LoadFailed
-from bench.load import FIRST_OPAQUE, BrokerConnection, Template, send_all, summarize
-from bench.measure import cpu_seconds
+from bench.load import FIRST_OPAQUE, BrokerConnection, Template, numbered_send, send_all
+from bench.measure import cpu_seconds, medians, percentile
+from bench.runner import Benchmark, Run
 from dledger_py.admin import groups, retention
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
-from dledger_py.remoting.commands.send import SendMessage
 from toolchain.children import wait_until
 
 QUOTA_PER_S: Final = 200
@@ -49,7 +47,7 @@ HISTORY_MESSAGES: Final = 16_384
 """The archived messages. A replay starts again when it has read them."""
 
 
-class Run(NamedTuple):
+class Window(NamedTuple):
     """Where and when one client runs."""
 
     address: str
@@ -57,9 +55,10 @@ class Run(NamedTuple):
     start_s: float
     """The start on the monotonic clock."""
     warm_up_s: float
+    measured_s: float
 
     def measures(self, now_s: float) -> bool:
-        return 0 <= now_s - self.start_s - self.warm_up_s < MEASURED_S
+        return 0 <= now_s - self.start_s - self.warm_up_s < self.measured_s
 
 
 class Outcome(NamedTuple):
@@ -71,9 +70,7 @@ class Outcome(NamedTuple):
 
 
 def _send(topic: str) -> Template:
-    properties = f"UNIQ_KEY\x01{'0' * 22}{FIRST_OPAQUE}\x02"
-    request = SendMessage(producer_group="bench", topic=topic, queue_id=0, properties=properties)
-    return Template(request, BODY)
+    return numbered_send(topic, body=BODY)
 
 
 def _pull(group: str, topic: str, offset: int, messages: int) -> Template:
@@ -89,18 +86,18 @@ def _pull(group: str, topic: str, offset: int, messages: int) -> Template:
     return Template(request)
 
 
-def repeat(template: Template, rate_per_s: int, run: Run) -> Outcome:
+def repeat(template: Template, rate_per_s: int, window: Window) -> Outcome:
     """Send a request for one message at a fixed rate, and wait for all responses."""
-    total = round(rate_per_s * (run.warm_up_s + MEASURED_S))
+    total = round(rate_per_s * (window.warm_up_s + window.measured_s))
     sent_at: dict[int, float] = {}
     latencies_s: list[float] = []
     sent = rejected = 0
-    with BrokerConnection(run.address) as connection:
+    with BrokerConnection(window.address) as connection:
         while sent < total or sent_at:
             now_s = time.monotonic()
-            due = min(total, int((now_s - run.start_s) * rate_per_s))
+            due = min(total, int((now_s - window.start_s) * rate_per_s))
             if due > sent:
-                ids, sent = range(run.first_id + sent, run.first_id + due), due
+                ids, sent = range(window.first_id + sent, window.first_id + due), due
                 sent_at.update(dict.fromkeys(ids, now_s))
                 connection.send(b"".join(map(template.with_id, ids)))
             if not select.select([connection], [], [], TICK_S)[0]:
@@ -109,7 +106,7 @@ def repeat(template: Template, rate_per_s: int, run: Run) -> Outcome:
             now_s = time.monotonic()
             for response, _size in responses:
                 latency_s = now_s - sent_at.pop(response.opaque)
-                if not run.measures(now_s):
+                if not window.measures(now_s):
                     continue
                 if response.code:
                     rejected += 1
@@ -118,24 +115,20 @@ def repeat(template: Template, rate_per_s: int, run: Run) -> Outcome:
     return Outcome(latencies_s, len(latencies_s), rejected)
 
 
-def replay(group: str, run: Run) -> Outcome:
+def replay(group: str, window: Window) -> Outcome:
     """Read the archived messages as fast as the broker allows, with one pull in flight."""
     offset = messages = 0
-    with BrokerConnection(run.address) as connection:
-        while time.monotonic() < run.start_s + run.warm_up_s + MEASURED_S:
-            connection.send(_pull(group, "History", offset, 32).with_id(run.first_id))
-            while not (responses := list(connection.responses())):
-                pass
-            response = responses[0][0]
-            response.check()
+    with BrokerConnection(window.address) as connection:
+        while time.monotonic() < window.start_s + window.warm_up_s + window.measured_s:
+            response = connection.call(_pull(group, "History", offset, 32).with_id(window.first_id))
             next_offset = int(response.ext["nextBeginOffset"])
-            if run.measures(time.monotonic()):
+            if window.measures(time.monotonic()):
                 messages += next_offset - offset
             offset = next_offset if next_offset + 32 <= HISTORY_MESSAGES else 0
     return Outcome([], messages, 0)
 
 
-Client = Callable[[Run], Outcome]
+Client = Callable[[Window], Outcome]
 
 _LIMITED_PULL: Final = _pull("limited", "Unlimited", 0, 1)
 CASES: Final[dict[str, tuple[Client, float]]] = {
@@ -156,57 +149,67 @@ GOAL_CASES: Final = ("producer at its quota", "producer at ten times")
 _ids = count(FIRST_OPAQUE, IDS_PER_RUN)
 
 
-def _cpu_share(pid: int, warm_up_s: float) -> float:
+def _window(run: Run, address: str, warm_up_s: float) -> Window:
+    measured_s = max(0.2, MEASURED_S * run.scale)
+    return Window(address, next(_ids), time.monotonic() + 0.02, warm_up_s, measured_s)
+
+
+def _cpu_share(pid: int, window: Window) -> float:
     """Return the share of a core that a process uses in the measured part of a run."""
-    time.sleep(warm_up_s)
+    time.sleep(window.warm_up_s)
     before_s = cpu_seconds(pid)
-    time.sleep(MEASURED_S)
-    return (cpu_seconds(pid) - before_s) / MEASURED_S
+    time.sleep(window.measured_s)
+    return (cpu_seconds(pid) - before_s) / window.measured_s
 
 
-def measure_neighbour(address: str, leader_pid: int, rounds: int) -> dict[str, float]:
-    """Run all cases, print a row for each, and return the neighbour's p99 in milliseconds."""
-    summaries: dict[str, list[dict[str, float]]] = {case: [] for case in CASES}
-    messages, cpu_shares = dict.fromkeys(CASES, 0), dict.fromkeys(CASES, 0.0)
+def measure_neighbour(run: Run, address: str, leader_pid: int) -> None:
+    """Run all cases, and report the neighbour's latency in each."""
+    results: dict[str, list[tuple[float, ...]]] = {case: [] for case in CASES}
     with ProcessPoolExecutor(2, get_context("spawn")) as pool:
 
-        def run(other: Client, warm_up_s: float) -> tuple[Outcome, Outcome, float]:
-            start_s = time.monotonic() + 0.02
-            clients = (partial(repeat, _send("Neighbour"), NEIGHBOUR_PER_S), other)
-            runs = [pool.submit(c, Run(address, next(_ids), start_s, warm_up_s)) for c in clients]
-            cpu_share = _cpu_share(leader_pid, warm_up_s)
-            return runs[0].result(), runs[1].result(), cpu_share
+        def run_case(other: Client, warm_up_s: float) -> tuple[float, ...]:
+            window = _window(run, address, warm_up_s)
+            neighbour = pool.submit(repeat, _send("Neighbour"), NEIGHBOUR_PER_S, window)
+            outcome = pool.submit(other, window._replace(first_id=next(_ids)))
+            cpu_share = _cpu_share(leader_pid, window)
+            latencies_s, _, rejected = neighbour.result()
+            if rejected:
+                raise LoadFailed(f"{rejected} of the neighbour's sends failed")
+            # No response may arrive in the measured part while the processes are starting.
+            p50_ms, p99_ms = (1000 * percentile(latencies_s or [math.inf], p) for p in (0.5, 0.99))
+            return outcome.result().messages / window.measured_s, cpu_share, p50_ms, p99_ms
 
-        run(*CASES["producer without a quota"])  # This starts the processes.
-        for number in range(rounds):
-            for case in GOAL_CASES if number % 3 else CASES:
-                neighbour, other, cpu_share = run(*CASES[case])
-                if neighbour.rejected:
-                    raise LoadFailed(f"{neighbour.rejected} of the neighbour's sends failed")
-                cpu_shares[case] += cpu_share
-                summaries[case].append(summarize(neighbour.latencies_s, MEASURED_S, 0))
-                messages[case] += other.messages
-    print(f"{'other client':26} messages/s  leader CPU  neighbour p50 ms  p99 ms")
-    p99_ms = {}
-    for case in CASES:
-        runs = len(summaries[case])
-        p50_ms = median(summary["p50_ms"] for summary in summaries[case])
-        p99_ms[case] = median(summary["p99_ms"] for summary in summaries[case])
-        print(
-            f"{case:26} {messages[case] / runs / MEASURED_S:10.0f} {cpu_shares[case] / runs:11.0%} "
-            f"{p50_ms:17.2f} {p99_ms[case]:7.2f}"
-        )
-    return p99_ms
+        run_case(*CASES["producer without a quota"])  # This starts the processes.
+        for n in range(run.rounds):
+            for case in GOAL_CASES if n % 3 else CASES:
+                results[case].append(run_case(*CASES[case]))
+    table = run.report.table(
+        "The neighbour's latency",
+        "Other client | Rate (messages/s) | Leader CPU (%) | p50 (ms) | p99 (ms) | Rise of p99 (%)",
+        note="The rise is relative to the same client at its quota.",
+    )
+    p99s_ms = {case: medians(rounds)[3] for case, rounds in results.items()}
+    rises = {
+        f"{client} at ten times": p99s_ms[f"{client} at ten times"]
+        / p99s_ms[f"{client} at its quota"]
+        - 1
+        for client in ("producer", "consumer")
+    }
+    for case, rounds in results.items():
+        rate, cpu_share, _, _ = map(mean, zip(*rounds, strict=True))
+        table.add(case, rate, cpu_share, *medians(rounds)[2:], rises.get(case))
+    name, rise = "rise of p99 if a producer exceeds its quota", rises["producer at ten times"]
+    run.report.goal(name, f"{rise:+.0%}", goal=f"below {RISE_MAX:+.0%}", is_met=rise < RISE_MAX)
 
 
-def measure_costs(address: str, leader_pid: int) -> float:
-    """Print the leader's CPU time per stored and per rejected send. Return the highest ratio."""
+def measure_costs(run: Run, address: str, leader_pid: int) -> None:
+    """Report the leader's CPU time per stored and per rejected send."""
 
     def cost_us(topic: str, rate_per_s: int) -> float:
-        run = Run(address, next(_ids), time.monotonic(), FLOOD_WARM_UP_S)
+        window = _window(run, address, FLOOD_WARM_UP_S)
         with ThreadPoolExecutor(1) as pool:
-            producer = pool.submit(repeat, _send(topic), rate_per_s, run)
-            cpu_share = _cpu_share(leader_pid, run.warm_up_s)
+            producer = pool.submit(repeat, _send(topic), rate_per_s, window)
+            cpu_share = _cpu_share(leader_pid, window)
             producer.result()
         return cpu_share / rate_per_s * 1e6
 
@@ -215,9 +218,14 @@ def measure_costs(address: str, leader_pid: int) -> float:
         {rate: min(cost_us(topic, rate) for _ in range(2)) for rate in COST_RATES_PER_S}
         for topic in ("Blocked", "Unlimited")
     )
-    for rate, cost in stored_us.items():
-        print(f"{rate:,} sends/s: {cost:.0f} µs if stored, {rejected_us[rate]:.0f} µs if rejected")
-    return max(rejected_us[rate] / stored_us[rate] for rate in COST_RATES_PER_S)
+    table = run.report.table(
+        "The leader's CPU time per send", "Rate (messages/s) | Stored (µs) | Rejected (µs)"
+    )
+    for rate in COST_RATES_PER_S:
+        table.add(rate, stored_us[rate], rejected_us[rate])
+    ratio = max(rejected_us[rate] / stored_us[rate] for rate in COST_RATES_PER_S)
+    goal = f"below {COST_RATIO_MAX:.0%} of a send"
+    run.report.goal("cost of a rejection", f"{ratio:.0%}", goal=goal, is_met=ratio < COST_RATIO_MAX)
 
 
 async def prepare(cluster: LocalCluster, address: str) -> None:
@@ -244,33 +252,19 @@ async def prepare(cluster: LocalCluster, address: str) -> None:
         await admin.ask(member.address, UpdateBrokerConfig(), b"retentionBytes=0")
 
 
-async def main(rounds: int) -> int:
+async def measure(run: Run) -> None:
     settings = {
         "retention_bytes": str(2 * SEGMENT_BYTES),
         "ledger.segment_size_bytes": str(SEGMENT_BYTES),
     }
-    with tempfile.TemporaryDirectory() as folder:
-        async with LocalCluster(folder, settings=settings).running() as cluster:
-            leader = cluster.members[await cluster.wait_leader()]
-            await prepare(cluster, leader.address)
-            assert leader.pid is not None
-            target = leader.address, leader.pid
-            p99_ms = await trio.to_thread.run_sync(measure_neighbour, *target, rounds)
-            ratio = await trio.to_thread.run_sync(measure_costs, *target)
-    print(f"a rejection costs at most {ratio:.0%} of a send (goal: below {COST_RATIO_MAX:.0%})")
-    rises = {
-        client: p99_ms[f"{client} at ten times"] / p99_ms[f"{client} at its quota"] - 1
-        for client in ("producer", "consumer")
-    }
-    print(f"a consumer that exceeds its quota changes the p99 by {rises['consumer']:+.0%}")
-    print(
-        f"a producer that exceeds its quota changes the p99 by {rises['producer']:+.0%} "
-        f"(goal: below {RISE_MAX:+.0%})"
-    )
-    return int(rises["producer"] >= RISE_MAX or ratio >= COST_RATIO_MAX)
+    async with open_bench(run, settings=settings) as bench:
+        target = await bench.leader(), await bench.leader_pid()
+        await prepare(bench.cluster, target[0])
+        await trio.to_thread.run_sync(measure_neighbour, run, *target)
+        await trio.to_thread.run_sync(measure_costs, run, *target)
 
+
+BENCHMARK = Benchmark("quotas", __doc__, measure, flush="sync", rounds=9)
 
 if __name__ == "__main__":
-    parser = argparse.ArgumentParser(prog="bench.quotas", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=9)
-    sys.exit(trio.run(main, parser.parse_args().rounds))
+    BENCHMARK.main()

@@ -12,7 +12,7 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
 from attrs import asdict, define, field, frozen
 
@@ -24,47 +24,43 @@ ROOT: Final = Path(__file__).resolve().parents[1]
 PADDED_WIDTH_MAX: Final = 50
 """Longer cells do not widen their column, so that one sentence cannot make every line wrap."""
 
+TIE_MARGIN: Final = 0.05
+"""A ratio within this margin of 1 counts as a tie."""
+
 Cell = str | float | Sequence[float] | None
 """Text, a number, a series of numbers, or None if the column does not apply to the row."""
 
 
 @frozen
 class Column:
-    """The heading of a column. A column without a `format` contains text."""
+    """The heading of a column. If the unit is `%`, the cells are fractions of 1."""
 
     name: str
     unit: str = ""
-    format: str = ""
-    """The format specification for numbers."""
+    better: Literal["higher", "lower"] | None = None
+    """For a ratio, which side of 1 is ours. Markdown shows wins in bold, and losses in italics."""
+
+    @classmethod
+    def parse(cls, heading: str) -> "Column":
+        name, _, unit = heading.partition(" (")
+        return cls(name, unit.removesuffix(")"))
 
     @property
     def heading(self) -> str:
         return f"{self.name} ({self.unit})" if self.unit else self.name
 
     def text(self, cell: Cell) -> str:
+        """Format a cell. Numbers below 100 get one decimal, and those below 10 get two."""
         if cell is None or isinstance(cell, str):
             return " ".join((cell or "").split()).replace("|", r"\|")
         if isinstance(cell, Sequence):
             return "; ".join(map(self.text, cell))
-        return format(cell, self.format)
-
-
-def number(name: str, unit: str = "", decimals: int = 0) -> Column:
-    """Return a column of numbers."""
-    return Column(name, unit, f",.{decimals}f")
-
-
-def share(name: str, decimals: int = 0) -> Column:
-    """Return a column of fractions, which Markdown shows as percentages."""
-    return Column(name, "", f".{decimals}%")
-
-
-RATE: Final = number("Rate", "messages/s")
-RATIO: Final = number("Ratio", decimals=2)
-P50: Final = number("p50", "ms", 2)
-P99: Final = number("p99", "ms", 2)
-LONGEST: Final = number("Longest", "ms", 1)
-MEMORY: Final = number("Resident memory", "MB")
+        value = cell * 100 if self.unit == "%" else cell
+        decimals = 0 if isinstance(value, int) else (abs(value) < 100) + (abs(value) < 10)
+        mark = ""
+        if self.better and abs(cell - 1) > TIE_MARGIN:
+            mark = "**" if (cell > 1) == (self.better == "higher") else "*"
+        return f"{mark}{value:,.{decimals}f}{mark}"
 
 
 @define
@@ -90,8 +86,9 @@ class Table:
         for column, *cells in zip(self.columns, *self.rows, strict=True):
             texts = [column.heading, *map(column.text, cells)]
             width = max([3, *(len(text) for text in texts if len(text) <= PADDED_WIDTH_MAX)])
-            texts.insert(1, "-" * (width - 1) + (":" if column.format else "-"))
-            columns.append([t.rjust(width) if column.format else t.ljust(width) for t in texts])
+            is_text = any(isinstance(cell, str) for cell in cells)
+            texts.insert(1, "-" * (width - 1) + ("-" if is_text else ":"))
+            columns.append([text.ljust(width) if is_text else text.rjust(width) for text in texts])
         lines = "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
         return "\n\n".join(filter(None, (f"### {self.title}", self.note, lines)))
 
@@ -118,13 +115,17 @@ class Report:
     failures: list[str] = field(factory=list)
     skipped: list[str] = field(factory=list)
 
-    def table(self, title: str, *columns: Column | str, note: str = "") -> Table:
-        """Return the table with this title, adding it if necessary. A string is a text column."""
+    def table(self, title: str, columns: str | Sequence[Column], note: str = "") -> Table:
+        """Return the table with this title, adding it if necessary.
+
+        The columns can be given as their headings, such as `Load | Rate (messages/s)`.
+        """
         for table in self.tables:
             if table.title == title:
                 return table
-        headings = [Column(column) if isinstance(column, str) else column for column in columns]
-        self.tables.append(Table(title, headings, note))
+        if isinstance(columns, str):
+            columns = [Column.parse(heading) for heading in columns.split(" | ")]
+        self.tables.append(Table(title, columns, note))
         return self.tables[-1]
 
     def goal(self, name: str, result: str, *, goal: str, is_met: bool) -> None:

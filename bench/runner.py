@@ -68,7 +68,7 @@ class Run:
         return Path(tempfile.mkdtemp(dir=self.scratch))
 
 
-@frozen(kw_only=True)
+@frozen
 class Benchmark:
     """A benchmark and its defaults. It does not accept a shared option whose default is None."""
 
@@ -80,12 +80,16 @@ class Benchmark:
     rounds: int | None = None
     loads: Collection[str] = ()
     """The names of the parts that can be selected."""
+    can_scale: bool = True
     can_compare: bool = False
-    add_options: Callable[[argparse.ArgumentParser], object] = lambda _parser: None
+    options: Callable[[argparse.ArgumentParser], object] = lambda _parser: None
+    """Adds the benchmark's own options."""
 
     def main(self, arguments: Sequence[str] | None = None) -> NoReturn:
         """Run the benchmark as a program."""
-        # SIGTERM must stop the servers and remove their data, as Ctrl-C does.
+        # SIGTERM must stop the servers and remove their data, as Ctrl-C does. A shell starts
+        # background jobs with SIGINT ignored.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
         logs.configure(level="error")
         sys.exit(self.run(sys.argv[1:] if arguments is None else arguments))
@@ -132,16 +136,22 @@ class Benchmark:
             conflict_handler="resolve",
         )
         parser.set_defaults(flush=self.flush, rounds=self.rounds, baseline=None, loads=[], load=[])
+        parser.set_defaults(scale=1.0)
         add = parser.add_argument
         if self.loads:
             add("loads", nargs="*", metavar="LOAD", help=f"any of {', '.join(self.loads)}")
             add("--load", action="append", help=argparse.SUPPRESS)
-        add("--scale", type=positive, default=1.0, help="a factor for counts and durations")
+        if self.can_scale:
+            add("--scale", type=positive, help="a factor for counts and durations")
         if self.flush:
             policies = dict.fromkeys(("sync", "async", self.flush))
             add("--flush", choices=policies, help="the flush policy (default: %(default)s)")
         if self.rounds:
-            add("--rounds", type=count, help="the number of repetitions (default: %(default)s)")
+            add(
+                "--rounds",
+                type=positive_int,
+                help="the number of repetitions (default: %(default)s)",
+            )
         if self.can_compare:
             help_text = "compare with another checkout, optionally with other settings"
             add(
@@ -154,7 +164,7 @@ class Benchmark:
         add("--out", type=Path, metavar="FILE", help="also write FILE.md and FILE.json")
         add("--json", action="store_true", help="print JSON instead of Markdown")
         add("--scratch", type=directory, metavar="DIR", help="where the servers store their data")
-        self.add_options(parser)
+        self.options(parser)
         options = parser.parse_args(arguments)
         for name in (*options.loads, *options.load):
             if name not in self.loads:
@@ -190,7 +200,7 @@ def positive(text: str) -> float:
     return float(text)
 
 
-def count(text: str) -> int:
+def positive_int(text: str) -> int:
     positive(text)
     return int(text)
 
@@ -203,6 +213,6 @@ def directory(text: str) -> Path:
 
 def checkout(text: str) -> str:
     folder = text.partition(":")[0]
-    if not Path(folder, ".venv/bin/dledger").exists():
+    if folder != "." and not Path(folder, ".venv/bin/dledger").exists():
         raise argparse.ArgumentTypeError(f"{folder} is not set up (run: make -C {folder} setup)")
     return text

@@ -1,4 +1,4 @@
-"""`python -m bench.scrape`: measure the cost of a metrics scrape with 100 and 10,000 topics.
+"""Measure the cost of a metrics scrape with 100 and 10,000 topics.
 
 The scraped broker is a leader. Each topic has four queues, with one message in each. The topic's
 consumer group has pulled once and lags on all four queues. The benchmark reports the event loop
@@ -7,16 +7,13 @@ thread's CPU time.
 
 import argparse
 import json
-import logging
 import statistics
 import time
-from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Final
 
-import structlog
 import trio
 
+from bench.runner import Benchmark, Run, positive_int
 from dledger_py.broker.app import Broker
 from dledger_py.broker.monitoring.lag import CACHE_MS_PER_QUEUE
 from dledger_py.broker.settings.config import BrokerConfig
@@ -29,7 +26,6 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.runtime import process
 
 QUEUES: Final = 4
-SCRAPES: Final = 5
 CALLERS: Final = 50
 
 
@@ -53,8 +49,8 @@ class StepTimer(trio.abc.Instrument):
 
 
 async def fill(connection: Connection, numbers: range) -> None:
-    for number in numbers:
-        topic, group = f"topic-{number}", f"group-{number}"
+    for n in numbers:
+        topic, group = f"topic-{n}", f"group-{n}"
         await connection.call(
             CreateGroup(), json.dumps({"groupName": group}).encode(), timeout_s=60
         )
@@ -89,9 +85,10 @@ async def fill(connection: Connection, numbers: range) -> None:
         await connection.call(commit, timeout_s=60)
 
 
-async def measure(count: int, folder: Path) -> None:
+async def _scrape(run: Run, count: int) -> None:
+    folder = run.new_directory()
     broker = Broker(
-        BrokerConfig(listen="127.0.0.1:0", vip=False, namesrv=(), data_dir=folder, flush="async")
+        BrokerConfig(listen="127.0.0.1:0", vip=False, namesrv=(), data_dir=folder, flush=run.flush)
     )
     endpoint = Endpoint([broker.monitor])
     async with trio.open_nursery() as nursery:
@@ -105,7 +102,7 @@ async def measure(count: int, folder: Path) -> None:
         await endpoint.respond("/metrics")  # The first scrape triggers the imports.
         steps, totals_ms = StepTimer(), []
         trio.lowlevel.add_instrument(steps)
-        for _ in range(SCRAPES):
+        for _ in range(run.rounds):
             await trio.sleep(count * QUEUES * CACHE_MS_PER_QUEUE / 1000)
             start_s = time.thread_time()
             _status, chunks = await endpoint.respond("/metrics")
@@ -113,24 +110,27 @@ async def measure(count: int, folder: Path) -> None:
             totals_ms.append((time.thread_time() - start_s) * 1000)
         text = b"".join(chunks)
         series = sum(not line.startswith(b"#") for line in text.splitlines())
-        print(
-            f"{count} topics and groups: {series} series, {len(text) / 1e6:.2f} MB, "
-            f"{statistics.median(totals_ms):.0f} ms; median slice "
-            f"{statistics.median(steps.durations_ms):.1f} ms, longest "
-            f"{max(steps.durations_ms):.1f} ms"
+        run.report.table(
+            "One scrape",
+            "Topics and groups | Series | Size (MB) | CPU time (ms) | Median slice (ms)"
+            " | Longest (ms)",
+        ).add(
+            *(count, series, len(text) / 1e6, statistics.median(totals_ms)),
+            *(statistics.median(steps.durations_ms), max(steps.durations_ms)),
         )
         nursery.cancel_scope.cancel()
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("counts", type=int, nargs="*", default=[100, 10_000])
-    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR))
-    for count in parser.parse_args().counts:
-        with TemporaryDirectory() as folder:
-            if code := process.run(measure, count, Path(folder)):
-                raise SystemExit(code)
+def measure(run: Run) -> None:
+    for count in run.options.counts:
+        trio.run(_scrape, run, run.scaled(count))
 
+
+def _options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("counts", type=positive_int, nargs="*", default=[100, 10_000])
+
+
+BENCHMARK = Benchmark("scrape", __doc__, measure, flush="async", rounds=5, options=_options)
 
 if __name__ == "__main__":
-    main()
+    BENCHMARK.main()

@@ -1,7 +1,7 @@
-"""`python -m bench.tls`: measure the broker's TLS overhead and the impact of handshakes on sends.
+"""Measure the broker's TLS overhead and the impact of handshakes on sends.
 
-The benchmark runs one broker on the loopback interface, with asynchronous flush and permissive TLS.
-It prints two Markdown tables with the medians of the rounds:
+The benchmark runs one broker on the loopback interface, with permissive TLS.
+It reports the medians of the rounds:
 
 - The broker's CPU time per send with and without TLS. For comparison, the table also shows how long
   the `ssl` module alone takes to decrypt the same requests and encrypt the same responses in
@@ -15,20 +15,20 @@ import multiprocessing
 import secrets
 import socket
 import ssl
-import tempfile
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from statistics import median, quantiles
+from statistics import median
 from typing import Any, Final
 
 import trio
 import trustme
 from attrs import frozen
 
-from bench.ledger_path import cpu_s
-from dledger_py.cluster.local import LocalCluster
+from bench.cluster import open_bench
+from bench.measure import cpu_seconds, medians, percentile
+from bench.runner import Benchmark, Run, positive
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Framer, encode_request
 
@@ -62,19 +62,8 @@ class Target:
         return context.wrap_socket(sock, server_hostname=HOST) if context else sock
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument(
-        "--seconds", type=float, default=1.0, help="the duration of each connection storm"
-    )
-    parser.add_argument("--rsa", action="store_true", help="use an RSA 2048 key instead of P-256")
-    with tempfile.TemporaryDirectory(prefix="dledger-bench-") as scratch:
-        trio.run(_run, Path(scratch), parser.parse_args())
-
-
-async def _run(folder: Path, options: argparse.Namespace) -> None:
-    ca = trustme.CA()
+async def measure(run: Run) -> None:
+    folder, options, ca = run.scratch, run.options, trustme.CA()
     certificate = ca.issue_cert(HOST, key_type=trustme.KeyType["RSA" if options.rsa else "ECDSA"])
     files = {
         "ca": ca.cert_pem,
@@ -85,13 +74,11 @@ async def _run(folder: Path, options: argparse.Namespace) -> None:
         (folder / name).touch(0o600)
         content.write_to_path(folder / name)
     settings = {"tls.mode": "permissive"} | {f"tls.{name}": str(folder / name) for name in files}
-    cluster = LocalCluster(folder / "cluster", nodes=1, flush="async", settings=settings)
-    async with cluster.running():
-        member = cluster.members[await cluster.wait_leader()]
-        assert member.pid is not None
-        target = Target(port=int(member.address.rpartition(":")[2]), pid=member.pid, folder=folder)
-        await trio.to_thread.run_sync(_print_costs, target, options.rounds)
-        await trio.to_thread.run_sync(_print_storms, target, options.rounds, options.seconds)
+    async with open_bench(run, nodes=1, settings=settings) as bench:
+        port = int((await bench.leader()).rpartition(":")[2])
+        target = Target(port=port, pid=await bench.leader_pid(), folder=folder)
+        await trio.to_thread.run_sync(_measure_costs, run, target)
+        await trio.to_thread.run_sync(_measure_storms, run, target)
 
 
 def _encode_sends(size_kib: int, count: int) -> bytes:
@@ -122,34 +109,34 @@ def _call(sock: socket.socket, requests: bytes, count: int) -> int:
     return size
 
 
-def _print_costs(target: Target, rounds: int) -> None:
-    print("| CPU time, µs | plain | TLS | difference | `ssl` alone |")
-    print("|---|---:|---:|---:|---:|")
-    for size_kib, count, writes in LOADS:
+def _measure_costs(run: Run, target: Target) -> None:
+    table = run.report.table(
+        "CPU time", "Load | Plain (µs) | TLS (µs) | Difference (µs) | `ssl` alone (µs)"
+    )
+    for size_kib, count, full_writes in LOADS:
+        writes = run.scaled(full_writes)
         requests = _encode_sends(size_kib, count)
         rows = []
-        for _ in range(rounds):
+        for _ in range(run.rounds):
             row = []
             for context in (None, target.client_context()):
                 with target.connect(context) as sock:
                     responses = bytes(_call(sock, _encode_sends(size_kib, count), count))
-                    start_s = cpu_s(target.pid)
+                    start_s = cpu_seconds(target.pid)
                     for _ in range(writes):
                         _call(sock, _encode_sends(size_kib, count), count)
-                    row.append(cpu_s(target.pid) - start_s)
+                    row.append(cpu_seconds(target.pid) - start_s)
             rows.append([*row, _ssl_only_seconds(target, requests, responses, writes)])
-        plain, tls, ssl_only = (
-            median(column) * 1e6 / writes / count for column in zip(*rows, strict=True)
-        )
-        figures = " | ".join(f"{value:.1f}" for value in (plain, tls, tls - plain, ssl_only))
-        print(f"| {size_kib} KiB, {count} in flight | {figures} |")
-    start_s = cpu_s(target.pid)
+        plain, tls, ssl_only = (seconds * 1e6 / writes / count for seconds in medians(rows))
+        table.add(f"{size_kib} KiB, {count} in flight", plain, tls, tls - plain, ssl_only)
+    handshakes = run.scaled(HANDSHAKES, minimum=10)
+    start_s = cpu_seconds(target.pid)
     context = target.client_context()
-    for _ in range(HANDSHAKES):
+    for _ in range(handshakes):
         target.connect(context).close()
-    tls = (cpu_s(target.pid) - start_s) / HANDSHAKES
-    ssl_only = median(_handshake(target)[0] for _ in range(HANDSHAKES // 10))
-    print(f"| a new connection | | {tls * 1e6:.0f} | | {ssl_only * 1e6:.0f} |")
+    tls = (cpu_seconds(target.pid) - start_s) / handshakes
+    ssl_only = median(_handshake(target)[0] for _ in range(handshakes // 10))
+    table.add("a new connection", None, tls * 1e6, None, ssl_only * 1e6)
 
 
 def _handshake(target: Target) -> tuple[float, ssl.SSLObject, Any, ssl.MemoryBIO, ssl.MemoryBIO]:
@@ -189,9 +176,12 @@ def _ssl_only_seconds(target: Target, requests: bytes, responses: bytes, writes:
     return median(elapsed_s) * writes
 
 
-def _print_storms(target: Target, rounds: int, seconds: float) -> None:
-    print("\n| background load | connections/s | p50, ms | p99, ms | max, ms |")
-    print("|---|---:|---:|---:|---:|")
+def _measure_storms(run: Run, target: Target) -> None:
+    seconds = run.options.seconds * run.scale
+    table = run.report.table(
+        "Latency of sends",
+        "Background load | Rate (connections/s) | p50 (ms) | p99 (ms) | Longest (ms)",
+    )
     storms = (
         ("nothing", 0, False, 1),
         ("new plain connections", STORM_THREADS, False, 1),
@@ -206,17 +196,16 @@ def _print_storms(target: Target, rounds: int, seconds: float) -> None:
         executor.submit(_storm, target, 0, False, 0).result()  # Wait for the worker's imports.
         for name, threads, tls, count in storms:
             rows = []
-            for _ in range(rounds):
+            for _ in range(run.rounds):
                 storm = executor.submit(_storm, target, threads, tls, seconds)
                 until_s, latencies_ms = time.perf_counter() + seconds, []
                 while time.perf_counter() < until_s:
                     requests, start_s = _encode_sends(1, count), time.perf_counter()
                     _call(sock, requests, count)
                     latencies_ms.append((time.perf_counter() - start_s) * 1000)
-                p99 = quantiles(latencies_ms, n=100, method="inclusive")[98]
+                p99 = percentile(latencies_ms, 0.99)
                 rows.append((storm.result(), median(latencies_ms), p99, max(latencies_ms)))
-            per_s, *latencies = (median(column) for column in zip(*rows, strict=True))
-            print(f"| {name} | {per_s:.0f} | {' | '.join(f'{ms:.2f}' for ms in latencies)} |")
+            table.add(name, *medians(rows))
 
 
 def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
@@ -240,5 +229,12 @@ def _storm(target: Target, threads: int, tls: bool, seconds: float) -> float:
         return sum(pool.map(connect_repeatedly, range(threads))) / (time.monotonic() - start_s)
 
 
+def _options(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--seconds", type=positive, default=1.0, help="the duration of a storm")
+    parser.add_argument("--rsa", action="store_true", help="use an RSA 2048 key instead of P-256")
+
+
+BENCHMARK = Benchmark("tls", __doc__, measure, flush="async", rounds=5, options=_options)
+
 if __name__ == "__main__":
-    main()
+    BENCHMARK.main()

@@ -1,22 +1,13 @@
-"""`python -m bench.versus`: compare the speed of this checkout with that of another.
+"""Compare the speed of this checkout with that of another.
 
-    git clone . ../before && make -C ../before setup     # then, in that clone: git checkout …
-    python -m bench.versus ../before                     # asynchronous flush, unless --flush sync
-    python -m bench.versus ../before . .:deduplication_messages=0
-    python -m bench.versus ../before --signed            # the cost of access control
-    python -m bench.versus ../before --loads pops        # pops and acknowledgements, not sends
+All clusters run the whole time and receive alternating bursts of about one second, so that other
+work on the machine affects them equally. An idle cluster uses a few per cent of a core. The first
+round is discarded. The ratio is the median ratio between the rates of adjacent bursts. The CPU time
+is per message, for the leader and for the mean of the two followers.
 
-Both clusters run the whole time and receive alternating bursts of about one second, so that other
-work on the machine affects both equally. The result is the median ratio between the rates of
-adjacent bursts. An idle cluster uses a few per cent of a core.
-
-To change broker settings, append them to the directory after a colon. Each checkout must have its
-virtual environment in `.venv`. The loads use unbatched sends over one connection unless their
-titles say otherwise. The first round is discarded. The report shows the CPU time per message for
-the leader, and the mean for the two followers.
-
-In the pop loads, a new consumer group consumes the same backlog in each burst, and acknowledges
-each pop with one request. The latencies are those of the pops.
+The loads use unbatched sends over one connection unless their titles say otherwise. In the pop
+loads, a new consumer group consumes the same backlog in each burst, and acknowledges each pop with
+one request. The latencies are those of the pops.
 
 With `--signed`, all clusters except the first enforce access control, and the generator
 authenticates as a normal user. The generator signs its requests before the measurement starts, so
@@ -24,29 +15,25 @@ the results show the cost to brokers but not to clients.
 """
 
 import argparse
-import json
-import os
-import statistics
-import subprocess
-import sys
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import trio
-from attrs import evolve, field, frozen
+from attrs import evolve, frozen
 
-from bench.errors import PeerMissing
-from bench.measure import cpu_seconds, rss_mb
-from bench.peers.workloads import build_generator
+from bench.checkouts import HERE, Side, alternate, median_ratio, run_cluster
+from bench.cluster import generate
+from bench.errors import LoadFailed, PeerMissing
+from bench.measure import medians
 from bench.pop_load import pop_and_ack
+from bench.report import describe_commit
+from bench.runner import Benchmark, Run, checkout
 from bench.signing import add_publisher, enforcing_settings
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.client.credentials import Credentials
 
-ROUNDS: Final = 13
 TOPIC: Final = "Versus"
 
 BurstResult = tuple[float, float, float, float, float]
@@ -98,79 +85,21 @@ BACKLOG: Final = Kind(title="the backlog of the pop loads", words=("--queues", 8
 """The backlog is twice the size of a burst, so that no queue runs out of messages."""
 
 
-@frozen(kw_only=True)
-class Side:
-    """The running cluster of one checkout."""
-
-    name: str
-    leader: str
-    """The leader's address."""
-    leader_pid: int
-    follower_pids: Sequence[int]
-    credentials: Credentials | None = None
-
-    def burst(self, generator: Path, kind: Kind | PopKind) -> BurstResult:
-        """Run one burst. Raise CalledProcessError or LoadFailed if it fails."""
-        before = self._used_s()
-        if isinstance(kind, PopKind):
-            row = pop_and_ack(
-                self.leader, TOPIC, count=kind.count, batch=kind.batch, ordered=kind.ordered
-            )
-        else:
-            row = self._send(generator, kind)
-        leader, follower = (
-            (after - earlier) * 1e6 / row["count"]
-            for after, earlier in zip(self._used_s(), before, strict=True)
-        )
-        return row["per_s"], row["p50_ms"], row["p99_ms"], leader, follower
-
-    def _send(self, generator: Path, kind: Kind) -> dict[str, float]:
-        command = [generator, "send", "--dialect", "remoting", "--topic", TOPIC]
-        command += ["--address", self.leader, "--count", kind.count]
-        command += ["--body-bytes", kind.body_bytes, *kind.words]
-        environment = dict(os.environ)
-        if self.credentials:
-            command += ["--access-key", self.credentials.access_key]
-            environment["DLEDGER_SECRET_KEY"] = self.credentials.secret_key
-        completed = subprocess.run(
-            [str(word) for word in command], capture_output=True, check=True, env=environment
-        )
-        row: dict[str, float] = json.loads(completed.stdout)
-        return row | {"count": kind.count}
-
-    def memory(self) -> str:
-        """Return the resident memory of the leader and the followers as text."""
-        others = " and ".join(f"{rss_mb(pid):.0f}" for pid in self.follower_pids)
-        return f"{rss_mb(self.leader_pid):.0f} MB (leader), {others} MB"
-
-    def _used_s(self) -> tuple[float, float]:
-        followers = [cpu_seconds(pid) for pid in self.follower_pids]
-        return cpu_seconds(self.leader_pid), statistics.fmean(followers)
-
-
-@contextmanager
-def run_cluster(spec: str, flush: str, directory: Path, *more_settings: str) -> Iterator[Side]:
-    """Run a cluster for `spec`, which has the form `DIRECTORY[:KEY=VALUE,…]`."""
-    folder, _, settings = spec.partition(":")
-    program = [str(Path(folder).resolve() / ".venv" / "bin" / "dledger"), "cluster"]
-    data = ["--data", str(directory)]
-    options = [
-        word
-        for setting in (*settings.split(","), *more_settings)
-        if setting
-        for word in ("--set", setting)
-    ]
-    options += ["--flush", flush, "--ports", "free", "--detach"]
-    subprocess.run(
-        [*program, "up", *data, *options], cwd=folder, check=True, stdout=subprocess.DEVNULL
+def burst(run: Run, side: Side, kind: Kind | PopKind) -> BurstResult:
+    """Run one burst. Raise CalledProcessError or LoadFailed if it fails."""
+    count = run.scaled(kind.count, minimum=kind.count // 50)
+    before = side.cpu_seconds()
+    if isinstance(kind, PopKind):
+        row = pop_and_ack(side.leader, TOPIC, count=count, batch=kind.batch, ordered=kind.ordered)
+        count = int(row["count"])
+    else:
+        send = partial(generate, side.leader, "send", TOPIC, credentials=side.credentials)
+        row = trio.run(send, "--count", count, "--body-bytes", kind.body_bytes, *kind.words)
+    leader, follower = (
+        (after - earlier) * 1e6 / count
+        for after, earlier in zip(side.cpu_seconds(), before, strict=True)
     )
-    try:
-        completed = subprocess.run(
-            [*program, "status", *data, "--json"], cwd=folder, check=True, capture_output=True
-        )
-        yield side_of(spec, json.loads(completed.stdout))
-    finally:
-        subprocess.run([*program, "down", *data], cwd=folder, stdout=subprocess.DEVNULL)
+    return row["per_s"], row["p50_ms"], row["p99_ms"], leader, follower
 
 
 @contextmanager
@@ -178,119 +107,69 @@ def run_signed_cluster(spec: str, flush: str, directory: Path) -> Iterator[Side]
     """Run a cluster like `run_cluster`, but with access control enforced."""
     key_file = directory.with_suffix(".key")
     keys = ClusterKeys.create(key_file)
-    with run_cluster(spec, flush, directory, *enforcing_settings(key_file)) as side:
+    settings = (f"--set={setting}" for setting in enforcing_settings(key_file))
+    with run_cluster(spec, flush, directory, *settings) as side:
         credentials = trio.run(add_publisher, side.leader, keys, TOPIC)
         yield evolve(side, name=f"{spec} (signed)", credentials=credentials)
 
 
-def side_of(name: str, status: Mapping[str, Any]) -> Side:
-    """Build a `Side` from the status of a cluster that has a leader."""
-    brokers = [server for server in status["servers"] if server["role"]]
-    (leader,) = (server for server in brokers if server["role"] == "leader")
-    return Side(
-        name=name,
-        leader=leader["address"],
-        leader_pid=leader["pid"],
-        follower_pids=[server["pid"] for server in brokers if server is not leader],
+def compare(
+    run: Run, specs: Sequence[str], kinds: Sequence[Kind | PopKind], *, is_signed: bool = False
+) -> None:
+    """Run each kind of burst on the clusters of these checkouts. The first is the baseline."""
+    table = run.report.table(
+        "Comparison of the checkouts",
+        "Load | Checkout | Rate (messages/s) | Ratio | p50 (ms) | p99 (ms) | Leader CPU (µs)"
+        " | Follower CPU (µs)",
     )
-
-
-@frozen
-class Comparison:
-    """The results of one kind of burst, by side and round. The first side is the baseline."""
-
-    kind: Kind | PopKind
-    by_side: Mapping[str, list[BurstResult]] = field(factory=dict)
-
-    def lines(self) -> Iterator[str]:
-        """Yield the lines of the report."""
-        yield self.kind.title
-        base = next(iter(self.by_side.values()))
-        for name, rounds in self.by_side.items():
-            rate, p50, p99, leader, follower = map(statistics.median, zip(*rounds, strict=True))
-            ratio = statistics.median(
-                result[0] / baseline_result[0]
-                for result, baseline_result in zip(rounds, base, strict=True)
-            )
-            yield (
-                f"  {rate:>8,.0f}/s  {ratio:5.2f}  p50 {p50:6.3f} ms  p99 {p99:6.2f} ms"
-                f"  leader {leader:5.1f} µs  follower {follower:5.1f} µs   {name}"
-            )
-
-
-def run_comparisons(
-    sides: Sequence[Side], kinds: Sequence[Kind | PopKind], rounds: int, generator: Path
-) -> Iterator[Comparison]:
-    """Run each kind of burst on all sides, reversing the order of the sides in each round."""
-    for kind in kinds:
-        kind_comparison = Comparison(kind, {side.name: [] for side in sides})
-        for number in range(rounds + 1):
-            for side in sides if number % 2 else reversed(sides):
-                result = side.burst(generator, kind)
-                if number:
-                    kind_comparison.by_side[side.name].append(result)
-        yield kind_comparison
-
-
-def main() -> int:
-    """Run the comparison and return the exit code."""
-    options = _options()
-    try:
-        generator = build_generator()
-    except PeerMissing as error:
-        print(error, file=sys.stderr)
-        return 1
-    sides = options.sides if len(options.sides) > 1 else [*options.sides, "."]
+    memory = run.report.table(
+        "Resident memory of each member, starting with the leader",
+        "Checkout | Idle (MB) | At the end (MB)",
+    )
     with ExitStack() as stack:
-        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dledger-versus-")))
-        clusters = []
-        for number, checkout in enumerate(sides):
-            start = run_signed_cluster if options.signed and number else run_cluster
-            clusters.append(
-                stack.enter_context(start(checkout, options.flush, scratch / str(number)))
-            )
-        print(f"three members, {options.flush} flush")
-        for side in clusters:
-            print(f"idle: {side.memory()}   {side.name}", flush=True)
-        kinds: Sequence[Kind | PopKind] = KINDS
-        if options.loads == "pops":
-            kinds = POP_KINDS
-            for side in clusters:
-                side.burst(generator, BACKLOG)
-        for comparison in run_comparisons(clusters, kinds, options.rounds, generator):
-            print(*comparison.lines(), sep="\n", flush=True)
-        for side in clusters:
-            print(f"at the end: {side.memory()}   {side.name}")
-    return 0
+        sides: list[Side] = []
+        for spec in specs:
+            start = run_signed_cluster if is_signed and sides else run_cluster
+            sides.append(stack.enter_context(start(spec, run.flush, run.new_directory())))
+        idle_mb = [side.memory_mb() for side in sides]
+        if kinds is POP_KINDS:
+            for side in sides:
+                burst(run, side, BACKLOG)
+        for kind in kinds:
+            results = alternate(sides, run.rounds, partial(burst, run, kind=kind))
+            for side, rounds in zip(sides, results, strict=True):
+                rate, *others = medians(rounds)
+                table.add(kind.title, side.name, rate, median_ratio(rounds, results[0]), *others)
+                table.show_progress()
+        for side, before_mb in zip(sides, idle_mb, strict=True):
+            memory.add(side.name, before_mb, side.memory_mb())
 
 
-def _options() -> argparse.Namespace:
-    first, _, rest = (__doc__ or "").partition("\n\n")
-    parser = argparse.ArgumentParser(
-        prog="bench.versus",
-        description=first,
-        epilog=rest,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
-    )
-    parser.add_argument(
-        "sides",
-        nargs="+",
-        metavar="FOLDER[:KEY=VALUE,…]",
-        help="the checkouts; the first is the baseline",
-    )
-    parser.add_argument("--flush", choices=("sync", "async"), default="async")
-    parser.add_argument("--loads", choices=("sends", "pops"), default="sends")
-    parser.add_argument("--rounds", type=int, default=ROUNDS)
-    parser.add_argument(
-        "--signed",
-        action="store_true",
-        help="enforce access control on all clusters except the first",
-    )
-    options = parser.parse_args()
-    if options.signed and options.loads == "pops":
-        parser.error("--signed cannot be combined with --loads pops, because pops are not signed")
-    return options
+def measure(run: Run) -> None:
+    specs = [*filter(None, [run.baseline]), *run.options.sides]
+    if not specs:
+        raise PeerMissing("there is no checkout to compare with: use --with DIR, or WITH=DIR")
+    if run.options.signed and run.options.kind == "pops":
+        raise LoadFailed("--signed cannot be combined with --loads pops, as pops are not signed")
+    for spec in specs:
+        run.report.header[f"Checkout {spec}"] = describe_commit(Path(spec.partition(":")[0]))
+    kinds: Sequence[Kind | PopKind] = POP_KINDS if run.options.kind == "pops" else KINDS
+    compare(run, specs if specs[1:] else [*specs, HERE], kinds, is_signed=run.options.signed)
 
+
+def _options(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    help_text = (
+        "the checkouts; the first is the baseline, and a single one is compared with this one"
+    )
+    add("sides", nargs="*", type=checkout, metavar="DIR[:KEY=VALUE,…]", help=help_text)
+    add("--loads", dest="kind", choices=("sends", "pops"), default="sends")
+    add("--signed", action="store_true", help="enforce access control on all but the first")
+
+
+BENCHMARK = Benchmark(
+    "versus", __doc__, measure, flush="async", rounds=13, can_compare=True, options=_options
+)
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    BENCHMARK.main()

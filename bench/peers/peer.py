@@ -3,6 +3,7 @@
 A system consists of three servers. The benchmark can start them, find the leader, and kill it.
 """
 
+import os
 import shutil
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
@@ -12,6 +13,9 @@ from typing import Protocol
 from attrs import field, frozen
 
 from bench.errors import PeerMissing
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "dledger-bench"
+"""The default directory for downloads."""
 
 NODES = 3
 """The number of servers in each system. Three is the minimum that tolerates a failed server."""

@@ -1,13 +1,12 @@
-"""Presents the results as a table, as Markdown and as a chart.
+"""Presents the results of the comparison with other systems as a report and as a chart.
 
-    python -m bench.peers.report results.jsonl              # a table for the terminal
-    python -m bench.peers.report results.jsonl --markdown   # docs/development/benchmark-results.md
-    python -m bench.peers.report a.jsonl b.jsonl --out DIR  # results.md and results.png for both
+    python -m bench.peers.report results.jsonl              # docs/development/benchmark-results.md
+    python -m bench.peers.report a.jsonl b.jsonl --out DIR  # one report and chart for both runs
 
 Values are medians over the rounds. A ratio is our result divided by the other system's result in
 the same round, so anything that slows the machine down for a few minutes affects both results. The
 median of these ratios is shown. Each system is compared with whichever of our two flush policies
-has the closest durability. The exception is the Markdown table that compares all systems at their
+has the closest durability. The exception is the table that compares all systems at their
 defaults. The Java loads have their own tables, which come first (see `java.report`).
 """
 
@@ -15,17 +14,23 @@ import argparse
 import json
 import statistics
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
-from typing import Final
-
-from attrs import frozen
-from rich.console import Console
-from rich.markdown import Markdown
-from rich.table import Table
+from typing import Final, Literal
 
 from bench.peers.java import report as java_report
 from bench.peers.rows import Row
+from bench.report import (
+    TIE_MARGIN,
+    Cell,
+    Column,
+    Report,
+    print_progress,
+)
+
+METHOD: Final = """\
+Each system has three servers on this machine, and only one system runs at a time. Values are
+medians over the rounds. A ratio is our result divided by the other system's in the same round."""
 
 METRICS: Final = (
     "per_s", "p50_ms", "p99_ms", "p999_ms", "gap_ms", "server_us", "client_us", "rss_mb",
@@ -38,34 +43,27 @@ NOISE_THRESHOLD: Final = 0.05
 """The share of CPU time that other programs may use before a measurement counts as noisy."""
 
 
-@frozen(kw_only=True)
-class ComparedMetric:
-    """A metric on which systems are compared."""
-
-    name: str
-    title: str
-    higher_is_better: bool = False
-
-
-COMPARED_METRICS: Final = (
-    ComparedMetric(name="per_s", title="Throughput", higher_is_better=True),
-    ComparedMetric(name="p50_ms", title="p50"),
-    ComparedMetric(name="p99_ms", title="p99"),
-    ComparedMetric(name="p999_ms", title="p99.9"),
-    ComparedMetric(name="server_us", title="Server CPU"),
-    ComparedMetric(name="rss_mb", title="Memory"),
-    ComparedMetric(name="gap_ms", title="Longest pause"),
-)
+COMPARED_METRICS: Final = {
+    "per_s": "Throughput", "p50_ms": "p50", "p99_ms": "p99", "p999_ms": "p99.9",
+    "server_us": "Server CPU", "rss_mb": "Memory", "gap_ms": "Longest pause",
+}  # fmt: skip
 IGNORED_METRICS: Final = {
     "e2e": ("per_s",),  # The generator sets the rate.
-    "gap": tuple(
-        metric_spec.name for metric_spec in COMPARED_METRICS if metric_spec.name != "gap_ms"
-    ),
+    "gap": tuple(metric for metric in COMPARED_METRICS if metric != "gap_ms"),
 }
 """The metrics that do not apply, keyed by the kind of workload."""
 
-TIE_MARGIN: Final = 0.05
-"""A ratio within this margin of 1 counts as a tie."""
+_FIGURES: Final = {
+    "per_s": "Rate (messages/s)",
+    "p50_ms": "p50 (ms)",
+    "p99_ms": "p99 (ms)",
+    "p999_ms": "p99.9 (ms)",
+    "server_us": "Server CPU (µs)",
+    "client_us": "Client CPU (µs)",
+    "rss_mb": "Resident memory (MB)",
+    "foreign_cpu": "Background CPU (%)",
+}
+"""The columns of a workload's table. Each compared metric is followed by its ratio."""
 
 
 def measurement_rows(rows: Iterable[Row]) -> list[Row]:
@@ -102,248 +100,102 @@ def ratios(rows: Iterable[Row], metric: str) -> dict[tuple[str, str], float]:
     """
     by_key = {(row["workload"], row["round"], row["peer"]): row for row in measurement_rows(rows)}
     results: dict[tuple[str, str], list[float]] = {}
-    for (workload, number, peer), row in by_key.items():
-        ours = by_key.get((workload, number, row["like"]))
+    for (workload, n, peer), row in by_key.items():
+        ours = by_key.get((workload, n, row["like"]))
         if peer != row["like"] and ours is not None and ours.get(metric) and row.get(metric):
             results.setdefault((workload, peer), []).append(ours[metric] / row[metric])
     return {key: statistics.median(values) for key, values in results.items()}
 
 
-def format_ratio(metric_spec: ComparedMetric, ratio: float) -> str:
-    """Format a ratio in bold if our result is better, and in italics if it is worse."""
-    if abs(ratio - 1) <= TIE_MARGIN:
-        return f"{ratio:.2f}"
-    mark = "**" if (ratio > 1) == metric_spec.higher_is_better else "*"
-    return f"{mark}{ratio:.2f}{mark}"
-
-
-def verdicts(rows: Sequence[Row]) -> dict[tuple[str, str], list[str]]:
-    """Return the formatted ratios in the order of `COMPARED_METRICS`, keyed by workload and peer.
-
-    If a metric does not apply, its ratio is an empty string.
-    """
-    loads = {row["workload"]: row["load"] for row in measurement_rows(rows)}
-    results: dict[tuple[str, str], list[str]] = {}
-    for index, metric_spec in enumerate(COMPARED_METRICS):
-        for key, ratio in ratios(rows, metric_spec.name).items():
-            if metric_spec.name in IGNORED_METRICS.get(loads[key[0]], ()):
-                continue
-            results.setdefault(key, [""] * len(COMPARED_METRICS))[index] = format_ratio(
-                metric_spec, ratio
-            )
-    return results
-
-
-def skipped_and_failed(rows: Iterable[Row]) -> list[str]:
-    """Return a line for each measurement that was skipped or failed."""
+def problems(rows: Iterable[Row], outcome: Literal["skipped", "failed"]) -> list[str]:
+    """Return a line for each measurement with this outcome."""
     return [
         f"{row['peer']} {outcome}{_describe_measurement(row)}: {row[outcome].splitlines()[0]}"
         for row in rows
-        for outcome in ("skipped", "failed")
         if outcome in row
     ]
 
 
-# -- formatting ------------------------------------------------------------------------------------
-
-
-def markdown(rows: Sequence[Row]) -> str:
-    """Return the complete results section of docs/development/benchmark-results.md."""
-    parts = [_describe_run(rows), *java_report.summary(rows)]
-    parts += ["### Durability"] if parts[1:] else []
-    parts += [_durability_table(rows), *_generator_sections(_generator_rows(rows))]
-    parts += java_report.details(rows)
-    parts.append("### Skipped or failed measurements\n\n" + _bullet_list(skipped_and_failed(rows)))
-    return "\n\n".join(parts) + "\n"
-
-
-def _generator_rows(rows: Iterable[Row]) -> list[Row]:
-    return [row for row in rows if "workload" in row and not java_report.is_java(row)]
-
-
-def _generator_sections(rows: Sequence[Row]) -> list[str]:
-    if not rows:
-        return []
-    parts = [
-        "### Each system at its defaults",
-        f"This table uses our default, `{OUR_DEFAULT}`, even for comparisons with systems that "
-        "acknowledge a message before syncing it.",
-        _summary_table(at_defaults(rows)),
-        "### At equal durability",
-        "From here on, each system is compared with `ours-sync` or `ours-async`, as shown in "
-        'the "Compared with" column of the durability table.',
-        _summary_table(rows),
-    ]
-    results, workloads = medians(rows), _workload_titles(rows)
-    for workload, title in workloads.items():
-        parts.append(f"### {title}\n\n{_workload_table(rows, results, workload)}")
-    return parts
-
-
-def print_table(rows: Sequence[Row], console: Console) -> None:
-    """Print the ratios for the Java loads, and all medians and ratios for the other workloads."""
-    for paragraph in java_report.summary(rows):
-        console.print(Markdown(paragraph))
-    if generator_rows := _generator_rows(rows):
-        console.print(_terminal_table(generator_rows))
-    for line in skipped_and_failed(rows):
-        console.print(line, markup=False)
-
-
-def _terminal_table(rows: Sequence[Row]) -> Table:
-    table = Table(title="Medians (each ratio is our result divided by the other system's)")
-    table.add_column("Workload")
-    table.add_column("System")
-    for name in _COLUMNS:
-        table.add_column(name, justify="right")
-    results = medians(rows)
-    for workload, title in _workload_titles(rows).items():
-        for number, (peer, cells) in enumerate(_table_rows(rows, results, workload)):
-            table.add_row(title if number == 0 else "", peer, *cells)
-        table.add_section()
-    return table
-
-
-def write_all(rows: Sequence[Row], directory: Path) -> None:
-    """Print the table, and write results.md and results.png to `directory`."""
-    print_table(rows, Console(width=None if sys.stdout.isatty() else 220))
-    (directory / "results.md").write_text(markdown(rows))
-    try:
-        from bench.peers import picture  # matplotlib is an optional dependency.
-    except ImportError as error:
-        print(f"cannot draw the chart: {error}; run pip install -e '.[bench]'", file=sys.stderr)
-    else:
-        picture.draw(medians(rows), _workload_titles(rows), directory / "results.png")
-    print(f"the results are in {directory}", file=sys.stderr)
-
-
-_COLUMNS: Final = (
-    "Messages/s", "Ratio", "p50 (ms)", "Ratio", "p99 (ms)", "Ratio", "p99.9 (ms)", "Ratio",
-    "Server CPU (µs)", "Ratio", "Client CPU (µs)", "RSS (MB)", "Background CPU",
-)  # fmt: skip
-
-
-def _table_rows(
-    rows: Sequence[Row], results: Mapping[tuple[str, str], Mapping[str, float]], workload: str
-) -> Iterable[tuple[str, list[str]]]:
-    """Yield each system with its cells for `_COLUMNS`."""
-    by_metric = {
-        metric_spec.name: ratios(rows, metric_spec.name) for metric_spec in COMPARED_METRICS
-    }
-    for (name, peer), figures in results.items():
-        if name != workload:
-            continue
-
-        def ratio_cell(metric: str, key: tuple[str, str] = (name, peer)) -> str:
-            ratio = by_metric[metric].get(key)
-            return "" if ratio is None else f"{ratio:.2f}"
-
-        if "topics" in figures:
-            peer = f"{peer} ({figures['topics']:,.0f} topics)"
-        if "gap_ms" in figures:
-            gap = [
-                f"{figures['gap_ms']:,.0f} ms{_unfinished_pause_note(rows, name, peer)}",
-                ratio_cell("gap_ms"),
-            ]
-            yield peer, gap + [""] * (len(_COLUMNS) - len(gap))
-            continue
-        yield (
-            peer,
-            [
-                f"{figures['per_s']:,.0f}",
-                ratio_cell("per_s"),
-                f"{figures['p50_ms']:.2f}",
-                ratio_cell("p50_ms"),
-                f"{figures['p99_ms']:.2f}",
-                ratio_cell("p99_ms"),
-                f"{figures['p999_ms']:.2f}",
-                ratio_cell("p999_ms"),
-                f"{figures['server_us']:.0f}",
-                ratio_cell("server_us"),
-                f"{figures['client_us']:.1f}",
-                f"{figures['rss_mb']:.0f}",
-                f"{figures['foreign_cpu']:.0%}",
-            ],
-        )
-
-
-def _workload_table(
-    rows: Sequence[Row], results: Mapping[tuple[str, str], Mapping[str, float]], workload: str
-) -> str:
-    lines = list(_table_rows(rows, results, workload))
-    headers: tuple[str, ...] = ("System", *_COLUMNS)
-    if not any(any(cells[2:]) for _, cells in lines):
-        headers = ("System", "Longest pause", "Ratio")
-        lines = [(peer, cells[:2]) for peer, cells in lines]
-    table = ["| " + " | ".join(headers) + " |", "|---" + "|---:" * (len(headers) - 1) + "|"]
-    table += ["| " + " | ".join((peer, *cells)) + " |" for peer, cells in lines]
-    return "\n".join(table)
-
-
-def _describe_run(rows: Sequence[Row]) -> str:
-    machine: Row = next((row["machine"] for row in rows if "machine" in row), {})
-    figures = measurement_rows(rows)
-    noisy_count = sum(row.get("foreign_cpu", 0) > NOISE_THRESHOLD for row in figures)
-    rounds = max((int(result["rounds"]) for result in medians(rows).values()), default=0)
-    starts = " and ".join(row["machine"]["at"] for row in rows if "machine" in row)
-    return (
-        f"The run started at {starts or '?'} on a machine with "
-        f"{machine.get('cores', '?')} cores ({machine.get('cpu', '?')}) and "
-        f"{machine.get('memory_gb', '?')} GB of memory. It used Linux "
-        f"{machine.get('kernel', '?')} and {machine.get('python', '?')}. All values are medians "
-        f"of {rounds} rounds. In {noisy_count} of {len(figures)} measurements, other programs used "
-        f"more than {NOISE_THRESHOLD:.0%} of the machine's CPU time. A ratio is our result divided "
-        "by the other system's result in the same round."
+def add_results(report: Report, rows: Sequence[Row]) -> None:
+    """Add all tables to the report."""
+    measured = measurement_rows(rows)
+    noisy_count = sum(row.get("foreign_cpu", 0) > NOISE_THRESHOLD for row in measured)
+    report.header["Rounds"] = f"{max((m['rounds'] for m in medians(rows).values()), default=0)}"
+    report.header["Noise"] = (
+        f"other programs used more than {NOISE_THRESHOLD:.0%} of the machine's CPU time in "
+        f"{noisy_count} of {len(measured)} measurements"
     )
+    java_report.add_summary(report, rows)
+    table = report.table(
+        "Durability", "System | Release | State of an acknowledged message | Compared with"
+    )
+    for peer, row in {row["peer"]: row for row in measured}.items():
+        table.add(peer, row["version"], row["promise"], "" if row["like"] == peer else row["like"])
+    generated = [row for row in measured if not java_report.is_java(row)]
+    note = (
+        f"This table uses our default, `{OUR_DEFAULT}`, even for comparisons with systems that "
+        "acknowledge a message before syncing it."
+    )
+    _add_summary(report, "Each system at its defaults", note, at_defaults(generated))
+    note = 'From here on, each system is compared as shown under "Durability".'
+    _add_summary(report, "At equal durability", note, generated)
+    for workload, title in _workload_titles(generated).items():
+        _add_workload(report, title, [row for row in generated if row["workload"] == workload])
+    java_report.add_details(report, rows)
+    report.skipped += problems(rows, "skipped")
+    report.failures += problems(rows, "failed")
 
 
-def _summary_table(rows: Sequence[Row]) -> str:
-    """Return a table of all compared metrics, with a line for each workload and peer."""
-    headers = ["Workload", "Other system", *(metric_spec.title for metric_spec in COMPARED_METRICS)]
-    table = ["| " + " | ".join(headers) + " |", "|---|---" + "|---:" * len(COMPARED_METRICS) + "|"]
-    formatted_ratios = verdicts(rows)
-    if not formatted_ratios:
-        return "This run did not include the systems needed for this comparison."
-    for workload, title in _workload_titles(rows).items():
-        lines = [
-            (peer, cells) for (name, peer), cells in formatted_ratios.items() if name == workload
-        ]
-        for number, (peer, cells) in enumerate(lines):
-            table.append("| " + " | ".join((title if not number else "", peer, *cells)) + " |")
-    legend = (
-        "Each cell is our result divided by the other system's. A ratio is **bold** if ours is "
+def _add_summary(report: Report, title: str, note: str, rows: Sequence[Row]) -> None:
+    """Add a table of all compared metrics, with a line for each workload and peer."""
+    columns = [
+        Column(name, better="higher" if metric == "per_s" else "lower")
+        for metric, name in COMPARED_METRICS.items()
+    ]
+    note += (
+        " Each cell is our result divided by the other system's. A ratio is **bold** if ours is "
         f"better by more than {TIE_MARGIN:.0%}, and *italic* if ours is worse. Higher is better "
         "for throughput, and lower for everything else."
     )
-    return legend + "\n\n" + "\n".join(table)
+    table = report.table(title, [Column("Workload"), Column("Other system"), *columns], note=note)
+    by_metric = {metric: ratios(rows, metric) for metric in COMPARED_METRICS}
+    workloads = list(_workload_titles(rows))
+    by_key = {(row["workload"], row["peer"]): row for row in rows}
+    for key, row in sorted(by_key.items(), key=lambda item: workloads.index(item[0][0])):
+        ignored = IGNORED_METRICS.get(row["load"], ())
+        cells = [None if m in ignored else found.get(key) for m, found in by_metric.items()]
+        if any(cells):
+            table.add(row["title"], row["peer"], *cells)
 
 
-def _durability_table(rows: Sequence[Row]) -> str:
-    lines = ["| System | Release | State of an acknowledged message | Compared with |"]
-    lines.append("|---|---|---|---|")
-    seen_peers = set()
-    for row in measurement_rows(rows):
-        if row["peer"] not in seen_peers:
-            seen_peers.add(row["peer"])
-            baseline_name = "" if row["like"] == row["peer"] else row["like"]
-            lines.append(
-                f"| {row['peer']} | {row['version']} | {row['promise']} | {baseline_name} |"
-            )
-    return "\n".join(lines)
+def _add_workload(report: Report, title: str, rows: Sequence[Row]) -> None:
+    """Add the medians of one workload, with a line for each system."""
+    figures = {"gap_ms": "Longest pause (ms)"} if "gap_ms" in rows[0] else _FIGURES
+    for key, values in medians(rows).items():
+        peer = key[1]
+        if "topics" in values:
+            peer += f" ({values['topics']:,.0f} topics)"
+        if count := sum(not row.get("gap_ended", True) for row in rows if row["peer"] == key[1]):
+            peer += f" (writes did not resume in {count} of the rounds)"
+        cells: list[tuple[str, Cell]] = [("System", peer)]
+        for metric, column in figures.items():
+            cells.append((column, values[metric]))
+            if metric in COMPARED_METRICS:
+                cells.append(("Ratio", ratios(rows, metric).get(key)))
+        report.table(title, " | ".join(name for name, _ in cells)).add(*(c for _, c in cells))
+
+
+def draw_chart(rows: Sequence[Row], path: Path) -> None:
+    try:
+        from bench.peers import picture  # matplotlib is an optional dependency.
+    except ImportError as error:
+        print_progress(f"cannot draw the chart: {error}; run pip install -e '.[bench]'")
+    else:
+        picture.draw(medians(rows), _workload_titles(rows), path)
 
 
 def _workload_titles(rows: Sequence[Row]) -> dict[str, str]:
     return {row["workload"]: row["title"] for row in rows if "workload" in row}
-
-
-def _unfinished_pause_note(rows: Sequence[Row], workload: str, peer: str) -> str:
-    """If writes never resumed in some rounds, return a note with the number of such rounds."""
-    count = sum(
-        not row["gap_ended"]
-        for row in measurement_rows(rows)
-        if (row["workload"], row["peer"]) == (workload, peer)
-    )
-    return f" (writes did not resume in {count} of the rounds)" if count else ""
 
 
 def _describe_measurement(row: Row) -> str:
@@ -353,25 +205,30 @@ def _describe_measurement(row: Row) -> str:
     return " " + " ".join(details) if details else ""
 
 
-def _bullet_list(lines: Sequence[str]) -> str:
-    return "\n".join(f"- {line}" for line in lines) if lines else "All measurements were completed."
+def report_of(rows: Sequence[Row]) -> Report:
+    """Return the report of earlier runs, with the headers that they recorded."""
+    headers = [row["machine"] for row in rows if "machine" in row]
+    report = Report(benchmark="peers", method=METHOD)
+    for name in dict.fromkeys(name for header in headers for name in header):
+        values = dict.fromkeys(str(header[name]) for header in headers if name in header)
+        report.header[name] = " and ".join(values)
+    add_results(report, rows)
+    return report
 
 
 def main() -> int:
     """Show the results of earlier runs. Several files are merged into one report."""
     parser = argparse.ArgumentParser(prog="bench.peers.report", description=__doc__)
     parser.add_argument("results", type=Path, nargs="+")
-    parser.add_argument("--markdown", action="store_true")
-    parser.add_argument("--out", type=Path, help="write results.md and results.png here")
+    parser.add_argument("--markdown", action="store_true", help="print Markdown (the default)")
+    parser.add_argument("--out", type=Path, help="write the report and the chart here")
     options = parser.parse_args()
     rows = read(options.results)
+    report = report_of(rows)
+    sys.stdout.write(report.markdown())
     if options.out:
-        options.out.mkdir(parents=True, exist_ok=True)
-        write_all(rows, options.out)
-    elif options.markdown:
-        sys.stdout.write(markdown(rows))
-    else:
-        print_table(rows, Console(width=None if sys.stdout.isatty() else 220))
+        report.write(options.out / "results")
+        draw_chart(rows, options.out / "results.png")
     return 0
 
 

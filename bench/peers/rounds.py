@@ -23,8 +23,9 @@ from attrs import define, field, frozen
 from bench.errors import LoadFailed, PeerMissing
 from bench.measure import Usage, rss_mb, sample_usage, start_sample, usage_between
 from bench.peers.peer import Peer, RunningCluster
-from bench.peers.rows import Row, describe_system, print_progress, problem_row
+from bench.peers.rows import Row, describe_system, problem_row
 from bench.peers.workloads import Workload, e2e_args, send_args
+from bench.report import print_progress
 from toolchain.children import ChildFailed
 
 WARM_UP_S = 10.0

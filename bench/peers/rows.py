@@ -1,9 +1,9 @@
 """The parts of a result row that all workloads share. Each row is one line of results.jsonl."""
 
-import sys
 from typing import Any, Literal
 
 from bench.peers.peer import RunningCluster, System
+from bench.report import print_progress
 
 Row = dict[str, Any]
 
@@ -24,7 +24,3 @@ def problem_row(system: System, outcome: Literal["skipped", "failed"], reason: s
     """Print why a system was not measured, and return a row that records the reason."""
     print_progress(f"{system.name} {outcome}: {reason}")
     return {"peer": system.name, "promise": system.durability, outcome: reason}
-
-
-def print_progress(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)

@@ -11,9 +11,10 @@ from typing import Final
 import trio
 from attrs import define, field
 
+from bench.cluster import Bench
 from bench.errors import LoadFailed
-from bench.load import FIRST_OPAQUE
-from bench.work_queues.harness import Bench, numbered_send
+from bench.load import FIRST_OPAQUE, numbered_send
+from bench.runner import Run
 from dledger_py.client import PopConsumer, connect
 from dledger_py.client.consume.pop_options import OrderBy
 from dledger_py.remoting.wire import properties as props
@@ -99,29 +100,33 @@ class _Handlers:
                 message.nack()
 
 
-async def run(bench: Bench) -> None:
-    """Run the load and print its results."""
-    report, seconds = bench.report, max(MEASURED_S_MIN, MEASURED_S * bench.scale)
-    report.title(f"One queue, {KEYS:,} keys, {HANDLERS} handlers of {HANDLER_S * 1000:g} ms")
+async def measure(run: Run, bench: Bench) -> None:
+    report, seconds = run.report, max(MEASURED_S_MIN, MEASURED_S * run.scale)
+    table = report.table(
+        f"One queue, {KEYS:,} keys, {HANDLERS} handlers of {HANDLER_S * 1000:g} ms",
+        "Order | Rate (messages/s) | Share of the ideal rate (%) | Failures",
+    )
     await bench.create_topic(TOPIC, queues=1, attributes="+message.type=FIFO")
     templates = [numbered_send(TOPIC, {props.SHARDING_KEY: f"key-{key}"}) for key in range(KEYS)]
     await bench.fill(templates, math.ceil(IDEAL_PER_S * (WARM_UP_S + seconds)) + KEYS)
     by_queue, by_key, failing = _Handlers(), _Handlers(), _Handlers(failing_key=0)
 
     per_s = await by_queue.measure(bench, "by-queue", "queue", seconds / 4)
-    report.figure("order per queue", _share(per_s))
+    table.add("per queue", per_s, per_s / IDEAL_PER_S, 0)
     per_s = await by_key.measure(bench, "by-key", "message_group", seconds)
+    table.add("per message group", per_s, per_s / IDEAL_PER_S, 0)
     report.goal(
         "order per message group",
-        _share(per_s),
+        f"{per_s / IDEAL_PER_S:.1%}",
         goal=f"at least {SHARE_MIN:.0%}",
         is_met=per_s >= SHARE_MIN * IDEAL_PER_S,
     )
     others_per_s = await failing.measure(bench, "failing", "message_group", seconds)
+    table.add("one key fails", others_per_s, others_per_s / IDEAL_PER_S, failing.failures)
     change = others_per_s / per_s - 1
     report.goal(
         "other keys, while one key fails",
-        f"{others_per_s:,.0f}/s ({change:+.1%}), {failing.failures} failures",
+        f"{change:+.1%}",
         goal=f"a loss of less than {LOSS_MAX:.0%}",
         is_met=change > -LOSS_MAX and failing.failures > 0,
     )
@@ -133,7 +138,3 @@ async def run(bench: Bench) -> None:
         goal="none",
         is_met=not violations,
     )
-
-
-def _share(per_s: float) -> str:
-    return f"{per_s:,.0f}/s, {per_s / IDEAL_PER_S:.1%} of {IDEAL_PER_S:,.0f}/s"

@@ -14,11 +14,12 @@ from typing import Final
 
 import trio
 
+from bench.cluster import Bench
 from bench.errors import LoadFailed
-from bench.load import FIRST_OPAQUE, Template
+from bench.load import FIRST_OPAQUE, NUMBER, Template, numbered_send, send_request
 from bench.measure import PROC
-from bench.work_queues.harness import NUMBER, Bench, numbered_send, send_request
-from bench.work_queues.stalls import Delays
+from bench.runner import Run
+from bench.work_queues.metrics import Delays, metric, scrape, wait_metric
 from dledger_py.admin import groups
 from dledger_py.broker.pop import lite_cleanup
 from dledger_py.broker.settings.config import LedgerSettings
@@ -49,10 +50,8 @@ PADDING_BYTES: Final = 64 << 10
 """The body size of the ordinary messages that grow the log until a snapshot is due."""
 
 
-async def run(bench: Bench) -> None:
-    """Run the load and print its results."""
-    report, cluster, count = bench.report, bench.cluster, max(2, bench.scaled(LITE_TOPICS))
-    report.title(f"{count:,} lite topics of one message each")
+async def measure(run: Run, bench: Bench) -> None:
+    report, cluster, count = run.report, bench.cluster, max(2, run.scaled(LITE_TOPICS))
     attributes = "+message.type=LITE,+lite.topic.expiration=60"
     await bench.create_topic(PARENT, queues=1, attributes=attributes)
     await groups.create_or_update(
@@ -63,32 +62,33 @@ async def run(bench: Bench) -> None:
     )
     empty_mb = min(_memory_mb(bench, "VmRSS"))
 
-    async with _reporting_stalls(bench, "while loading"):
+    async with _reporting_stalls(run, bench, "while loading"):
         template = numbered_send(PARENT, {props.LITE_TOPIC: f"session-{NUMBER}"})
         seconds = await bench.fill([template], count)
-        report.figure("loading", f"{seconds:.1f} s, {count / seconds:,.0f}/s")
-    _report_memory(bench, "after loading", empty_mb)
-    if bench.scale == 1:
-        async with _reporting_stalls(bench, "in the cleanup scan"):
+        table = report.table("Loading lite topics", "Topics | Time (s) | Rate (messages/s)")
+        table.add(count, seconds, count / seconds)
+    _report_memory(run, bench, "after loading", empty_mb)
+    if run.scale == 1:
+        async with _reporting_stalls(run, bench, "in the cleanup scan"):
             await trio.sleep(lite_cleanup.INTERVAL_S + SCAN_S)
     else:
-        report.figure("longest stall in the cleanup scan", "measured only at full size")
+        report.skipped.append("the cleanup scan of lite topics, which needs the full scale")
 
-    await _restart(bench, "a kill", cluster.kill, number=count - 1)
-    async with _reporting_stalls(bench, "in a snapshot"):
+    await _restart(run, bench, "a kill", cluster.kill, index=count - 1)
+    async with _reporting_stalls(run, bench, "in a snapshot"):
         await _cause_snapshot(bench)
-    _report_memory(bench, "after the snapshot", empty_mb)
-    await _restart(bench, "a graceful stop", cluster.stop, number=0)
-    _report_memory(bench, "after the restart", empty_mb)
+    _report_memory(run, bench, "after the snapshot", empty_mb)
+    await _restart(run, bench, "a graceful stop", cluster.stop, index=0)
+    _report_memory(run, bench, "after the restart", empty_mb)
 
 
 @asynccontextmanager
-async def _reporting_stalls(bench: Bench, period: str) -> AsyncIterator[None]:
-    before = Delays.from_pages(await bench.scrape())
+async def _reporting_stalls(run: Run, bench: Bench, period: str) -> AsyncIterator[None]:
+    before = Delays.from_pages(await scrape(bench))
     yield
-    delays = Delays.from_pages(await bench.scrape()).since(before)
+    delays = Delays.from_pages(await scrape(bench)).since(before)
     count = delays.count_above(STALL_S_MAX)
-    bench.report.goal(
+    run.report.goal(
         f"longest stall {period}",
         f"{delays.longest()} ({count} above the goal)",
         goal=f"at most {STALL_S_MAX * 1000:g} ms",
@@ -96,12 +96,14 @@ async def _reporting_stalls(bench: Bench, period: str) -> AsyncIterator[None]:
     )
 
 
-def _report_memory(bench: Bench, moment: str, empty_mb: float) -> None:
+def _report_memory(run: Run, bench: Bench, moment: str, empty_mb: float) -> None:
     """Report how much more resident memory the largest member uses than an empty one."""
     extra_mb, peak_mb = (max(_memory_mb(bench, key)) - empty_mb for key in ("VmRSS", "VmHWM"))
-    bench.report.goal(
-        f"extra memory {moment}",
-        f"{extra_mb:.0f} MB, peak {peak_mb:.0f} MB",
+    columns = "Moment | Current (MB) | Peak (MB)"
+    run.report.table("Extra memory for lite topics", columns).add(moment, extra_mb, peak_mb)
+    run.report.goal(
+        f"peak of extra memory {moment}",
+        f"{peak_mb:.0f} MB",
         goal=f"under {MEMORY_MB_MAX} MB per member",
         is_met=peak_mb < MEMORY_MB_MAX,
     )
@@ -116,41 +118,43 @@ def _memory_mb(bench: Bench, key: str) -> list[float]:
 
 async def _cause_snapshot(bench: Bench) -> None:
     """Grow the log until every member has a snapshot that contains all lite topics."""
-    applied_index = max(await bench.metric("dledger_raft_applied_index"))
+    applied_index = max(await metric(bench, "dledger_raft_applied_index"))
     await bench.create_topic("Padding", queues=1)
     template = Template(send_request("Padding", {}), bytes(PADDING_BYTES))
     steps = 16
     for _ in range(steps):
-        if min(await bench.metric("dledger_snapshot_index")) >= applied_index:
+        if min(await metric(bench, "dledger_snapshot_index")) >= applied_index:
             return
         count = LedgerSettings().snapshot_every_bytes // steps // PADDING_BYTES
         await bench.fill([template], count, in_flight=1)
-    await bench.wait_metric("dledger_snapshot_index", applied_index)
+    await wait_metric(bench, "dledger_snapshot_index", applied_index)
 
 
 async def _restart(
-    bench: Bench, cause: str, stop: Callable[[str], Awaitable[None]], *, number: int
+    run: Run, bench: Bench, cause: str, stop: Callable[[str], Awaitable[None]], *, index: int
 ) -> None:
-    """Restart all members, and consume the lite topic with the given number."""
-    applied_index = max(await bench.metric("dledger_raft_applied_index"))
+    """Restart all members, and consume the lite topic with the given index."""
+    applied_index = max(await metric(bench, "dledger_raft_applied_index"))
     stop_s = trio.current_time()
     await bench.on_all_members(stop)
     start_s = trio.current_time()
     await bench.on_all_members(bench.cluster.start)
-    await bench.wait_metric("dledger_raft_applied_index", applied_index + 1)
-    await _consume(bench, str(FIRST_OPAQUE + number))
+    await wait_metric(bench, "dledger_raft_applied_index", applied_index + 1)
+    await _consume(bench, str(FIRST_OPAQUE + index))
     seconds = trio.current_time() - start_s
-    bench.report.goal(
+    columns = "After | Stopping (s) | Restart (s)"
+    run.report.table("Restarts with lite topics", columns).add(cause, start_s - stop_s, seconds)
+    run.report.goal(
         f"restart after {cause}",
-        f"{seconds:.1f} s (stopping took {start_s - stop_s:.1f} s)",
+        f"{seconds:.1f} s",
         goal=f"at most {RESTART_S_MAX} s",
         is_met=seconds <= RESTART_S_MAX,
     )
 
 
-async def _consume(bench: Bench, number: str) -> None:
+async def _consume(bench: Bench, suffix: str) -> None:
     """Pop one lite topic. **Raises** LoadFailed unless it contains exactly its own message."""
-    admin, leader, name = bench.cluster.admin(), await bench.leader(), f"session-{number}"
+    admin, leader, name = bench.cluster.admin(), await bench.leader(), f"session-{suffix}"
     change = SubscriptionChange(
         action=SubscriptionAction.PARTIAL_ADD,
         client_id=name,
@@ -169,5 +173,5 @@ async def _consume(bench: Bench, number: str) -> None:
         poll_time=1_000,
     )
     bodies = [record.body for record in decode_records((await admin.ask(leader, request)).body)]
-    if bodies != [number.encode()]:
-        raise LoadFailed(f"lite topic {name!r} delivered {bodies} (expected [b'{number}'])")
+    if bodies != [suffix.encode()]:
+        raise LoadFailed(f"lite topic {name!r} delivered {bodies} (expected [b'{suffix}'])")

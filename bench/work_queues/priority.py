@@ -6,8 +6,9 @@ from typing import Final
 import trio
 from attrs import evolve
 
-from bench.load import Template
-from bench.work_queues.harness import Bench, send_request
+from bench.cluster import Bench
+from bench.load import Template, send_request
+from bench.runner import Run
 from dledger_py.client.transport.connection import open_connection, parse_address
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from dledger_py.remoting.wire import properties as props
@@ -33,16 +34,13 @@ POP: Final = PopMessage(
 )
 
 
-async def run(bench: Bench) -> None:
-    """Run the load and print its results."""
-    report, batches = bench.report, bench.scaled(BACKLOG // BATCH)
+async def measure(run: Run, bench: Bench) -> None:
+    report, batches = run.report, run.scaled(BACKLOG // BATCH)
     backlog = batches * BATCH
-    report.title(f"An urgent message after a backlog of {backlog:,}")
     await bench.create_topic(TOPIC, queues=PRIORITIES, attributes="+message.type=PRIORITY")
     items = encode_batch_body([BatchItem(flag=0, body=b"routine", properties=b"")] * BATCH)
     template = Template(evolve(send_request(TOPIC, {}), batch=True), items)
     seconds = await bench.fill([template], batches, in_flight=8)
-    report.figure("loading", f"{seconds:.1f} s, {backlog / seconds:,.0f}/s")
 
     urgent = send_request(TOPIC, {props.PRIORITY: str(PRIORITIES - 1)})
     delivered, durations_ms = 0, []
@@ -61,7 +59,8 @@ async def run(bench: Bench) -> None:
         goal="all",
         is_met=delivered == ATTEMPTS,
     )
-    report.figure(
-        "duration of that receive",
-        f"p50 {median(durations_ms):.1f} ms, max {max(durations_ms):.1f} ms",
-    )
+    report.table(
+        "An urgent message after a backlog",
+        "Backlog | Loading (s) | Rate (messages/s) | p50 (ms) | Longest (ms)",
+        note="The rate is that of loading, and the latencies are those of the next receive.",
+    ).add(backlog, seconds, backlog / seconds, median(durations_ms), max(durations_ms))

@@ -1,48 +1,36 @@
-"""`python -m bench.worker`: measure how fast one worker process completes empty tasks.
+"""Measure how fast one worker process completes empty tasks.
 
-    python -m bench.worker                     # all systems, in about two minutes
-    python -m bench.worker ours --scale 0.5    # only the plain loop and our worker
-
-Each worker drains a backlog that was stored beforehand. The exit status is 1 if a run fails or the
-worker misses a goal.
-
-See also: the section "Workers" in docs/performance.md describes the configuration.
+Each worker drains a backlog that was stored beforehand on three servers. Our programs take turns,
+and their figures are the medians of the rounds. Celery and Dramatiq run once for each type of queue
+in RabbitMQ. The section "Workers" in docs/performance.md describes the configuration.
 """
 
-import argparse
 import json
 import os
 import signal
 import sys
-import tempfile
 from collections.abc import Sequence
 from contextlib import suppress
 from importlib import metadata
-from pathlib import Path
 from statistics import median
 from typing import Final
 
-import trio
 from attrs import define, field, frozen
 
+from bench.cluster import TIMEOUT_S, open_bench
 from bench.errors import PeerMissing
+from bench.load import numbered_send
 from bench.peers.rabbitmq import RabbitMQ
-from bench.work_queues.harness import TIMEOUT_S, Bench, Report, numbered_send
+from bench.report import ROOT, Report, print_progress
+from bench.runner import Benchmark, Run
 from bench.worker import meter
-from dledger_py.cluster.local import LocalCluster
-from dledger_py.runtime import logs
-from dledger_py.runtime.interpreter import describe_interpreter
-from toolchain.children import ChildFailed, open_children, run_tool, wait_until
+from toolchain.children import open_children, run_tool, wait_until
 
-ROOT: Final = Path(__file__).resolve().parents[2]
 SYSTEMS: Final = ("ours", "celery", "dramatiq")
 
 # These backlogs keep each worker busy for a few seconds.
 OUR_TASKS: Final = 10_000
 PEER_TASKS: Final = 4_000
-
-OUR_ROUNDS: Final = 3
-"""Our runs take turns and are repeated, because their results are close to each other."""
 
 SHARE_OF_LOOP_MIN: Final = 0.8
 
@@ -74,26 +62,21 @@ PEER_ARGUMENTS: Final = {
 class Runs:
     """Runs workers, and keeps their results."""
 
-    scratch: Path
-    scale: float
+    run: Run
     results: dict[Contender, list[dict[str, float]]] = field(factory=dict)
 
     async def run_ours(self) -> None:
-        cluster = LocalCluster(self.scratch / "ours", flush="sync")
-        async with cluster.running():
-            bench = Bench(cluster=cluster, scale=self.scale)
+        async with open_bench(self.run) as bench:
             await bench.create_topic(meter.TOPIC, queues=1)
             await bench.fill([numbered_send(meter.TOPIC, {})], self._scaled(OUR_TASKS))
-            for _ in range(OUR_ROUNDS):
+            for _ in range(self.run.rounds):
                 for contender in (LOOP, *WORKERS):  # Each run is a new consumer group.
-                    env = self._environment(contender, cluster.namesrv_address, OUR_TASKS)
+                    env = self._environment(contender, bench.cluster.namesrv_address, OUR_TASKS)
                     await self._drain(contender, env)
-            await bench.on_all_members(cluster.kill)  # A graceful stop would write a snapshot.
 
     async def run_peers(self, names: Sequence[str]) -> None:
-        (self.scratch / "rabbitmq").mkdir()
-        async with RabbitMQ().running(self.scratch / "rabbitmq") as cluster:
-            print(f"  RabbitMQ {cluster.version} has started", flush=True)
+        async with RabbitMQ().running(self.run.new_directory()) as cluster:
+            self.run.report.header["RabbitMQ"] = cluster.version
             address = await cluster.find_client_address()
             for name in names:
                 for queue_type in ("quorum", "classic"):
@@ -108,7 +91,7 @@ class Runs:
         return median(result[figure] for result in self.results[contender])
 
     def _scaled(self, tasks: int) -> int:
-        return max(2 * meter.PREFETCH, round(tasks * self.scale))
+        return self.run.scaled(tasks, minimum=2 * meter.PREFETCH)
 
     def _environment(self, contender: Contender, address: str, tasks: int) -> dict[str, str]:
         return {
@@ -123,7 +106,7 @@ class Runs:
 
     async def _drain(self, contender: Contender, env: dict[str, str]) -> None:
         """Run a worker until it has completed the whole backlog."""
-        folder = self.scratch / env[meter.NAME]
+        folder = self.run.scratch / env[meter.NAME]
         result_file = folder / meter.RESULT_FILE
         async with open_children() as children:
             command = [sys.executable, "-m", *contender.arguments.split()]
@@ -140,56 +123,40 @@ class Runs:
                     os.killpg(children.pid("worker"), signal.SIGKILL)
         result = json.loads(result_file.read_text())
         self.results.setdefault(contender, []).append(result)
-        print(f"  {contender.title:<34} {result['tasks_per_s']:7,.0f}/s", flush=True)
+        print_progress(f"{contender.title}: {result['tasks_per_s']:,.0f}/s")
 
 
-def main() -> int:
-    """Run the benchmark and return the exit status."""
-    options = _options()
-    logs.configure(level="error")
-    systems = options.systems or SYSTEMS
-    peers = [name for name in PEER_ARGUMENTS if name in systems]
-    print(f"three nodes, one worker process, {os.cpu_count()} cores, {describe_interpreter()}")
-    with tempfile.TemporaryDirectory(prefix="dledger-bench-", dir=options.scratch) as folder:
-        runs = Runs(Path(folder), options.scale)
-        try:
-            if peers:
-                _check_installed(peers)
-            if "ours" in systems:
-                trio.run(runs.run_ours)
-            if peers:
-                trio.run(runs.run_peers, peers)
-        except (PeerMissing, ChildFailed) as error:
-            print(f"bench.worker: {error}", file=sys.stderr)
-            return 1
-    return 1 if summarise(runs).missed else 0
+async def measure(run: Run) -> None:
+    peers, runs = [name for name in PEER_ARGUMENTS if name in run.loads], Runs(run)
+    if peers:
+        await _check_installed(peers)
+    if "ours" in run.loads:
+        await runs.run_ours()
+    if peers:
+        await runs.run_peers(peers)
+    summarise(runs, run.report)
 
 
-def summarise(runs: Runs) -> Report:
-    """Print the median of each contender, and the worker's results beside their goals."""
-    report = Report()
-    report.title("Empty tasks per second, and the worker's CPU time per task")
+def summarise(runs: Runs, report: Report) -> None:
+    """Report the median of each contender, and the worker's results beside their goals."""
+    table = report.table("Empty tasks", "Worker | Rate (tasks/s) | Worker's CPU time (µs/task)")
     for contender in runs.results:
-        rate, cpu_us = runs.median(contender), runs.median(contender, "cpu_us")
-        report.figure(contender.title, f"{rate:7,.0f}/s {cpu_us:6.0f} µs")
+        table.add(contender.title, runs.median(contender), runs.median(contender, "cpu_us"))
     if LOOP not in runs.results:
-        return report
+        return
     peers = [contender for contender in runs.results if contender not in (LOOP, *WORKERS)]
     for worker in WORKERS:
-        report.title(worker.title)
-        share = runs.median(worker) / runs.median(LOOP)
-        goal = f"at least {SHARE_OF_LOOP_MIN:.0%}"
-        is_met = share >= SHARE_OF_LOOP_MIN
-        report.goal("share of the plain loop", f"{share:.0%}", goal=goal, is_met=is_met)
+        ratio = runs.median(worker) / runs.median(LOOP)
+        name, goal = f"{worker.title}, against the loop", f"at least {SHARE_OF_LOOP_MIN:.0%}"
+        report.goal(name, f"{ratio:.0%}", goal=goal, is_met=ratio >= SHARE_OF_LOOP_MIN)
         if peers:
             ratio = runs.median(worker) / max(map(runs.median, peers))
-            name = "against the fastest other system"
-            report.goal(name, f"{ratio:.1f} times", goal="more than 1", is_met=ratio > 1)
-    return report
+            name = f"{worker.title}, against the fastest other"
+            report.goal(name, f"{ratio:.2f} times", goal="more than 1", is_met=ratio > 1)
 
 
-def _check_installed(peers: Sequence[str]) -> None:
-    trio.run(RabbitMQ().prepare)
+async def _check_installed(peers: Sequence[str]) -> None:
+    await RabbitMQ().prepare()
     for name in peers:
         try:
             metadata.version(name)
@@ -197,20 +164,7 @@ def _check_installed(peers: Sequence[str]) -> None:
             raise PeerMissing(f"{name} is not installed: pip install '.[bench-worker]'") from None
 
 
-def _options() -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="bench.worker", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
-    )
-    parser.add_argument("systems", nargs="*", metavar="SYSTEM", help=f"any of {', '.join(SYSTEMS)}")
-    parser.add_argument("--scale", type=float, default=1.0, help="a factor for the backlogs")
-    parser.add_argument("--scratch", type=Path, help="the directory for the servers' data")
-    options = parser.parse_args()
-    if unknown := [name for name in options.systems if name not in SYSTEMS]:
-        parser.error(f"unknown system {unknown[0]!r} (expected any of {', '.join(SYSTEMS)})")
-    if not 0 < options.scale <= 100:
-        parser.error(f"invalid scale {options.scale:g} (expected more than 0, and at most 100)")
-    return options
-
+BENCHMARK = Benchmark("worker", __doc__, measure, flush="sync", rounds=3, loads=SYSTEMS)
 
 if __name__ == "__main__":
-    raise SystemExit(main())
+    BENCHMARK.main()

@@ -1,8 +1,16 @@
 """Example results of `make bench-peers`."""
 
+import re
 from typing import Any
 
+from bench.peers import report
+
 Row = dict[str, Any]
+
+
+def markdown(rows: list[Row]) -> str:
+    """Return the report without the padding of its tables."""
+    return re.sub(r" +", " ", report.report_of(rows).markdown())
 
 
 def row(peer: str, number: int, *, workload: str = "1k-64", **figures: Any) -> Row:

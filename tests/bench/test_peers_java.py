@@ -2,22 +2,21 @@
 
 import json
 from contextlib import contextmanager
-from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock
 
 import pytest
-from rich.console import Console
 
 from bench.errors import LoadFailed
 from bench.peers import report
-from bench.peers.__main__ import parse_options, plans
+from bench.peers.__main__ import BENCHMARK, plans
 from bench.peers.java.bursts import Target
 from bench.peers.java.driver import SOURCES, open_driver
 from bench.peers.java.loads import JAVA_LOADS
 from bench.peers.java.rounds import JavaRounds, is_warm, run_round, schedule
 from tests.bench.report_rows import ROWS as GENERATOR_ROWS
+from tests.bench.report_rows import markdown
 
 # -- selection -------------------------------------------------------------------------------------
 
@@ -34,10 +33,20 @@ from tests.bench.report_rows import ROWS as GENERATOR_ROWS
 def test_the_options_select_the_systems_for_each_kind_of_load(
     arguments, java_peers, generator_peers
 ):
-    java_plan, plan = plans(parse_options(arguments.split()), Path())
+    java_plan, plan = plans(BENCHMARK.parse(arguments.split()), Path())
 
     assert java_peers == [pair.theirs.name for pair in java_plan.pairs]
     assert generator_peers == [peer.name for peer in plan.peers]
+
+
+def test_another_checkout_is_measured_beside_each_of_our_selected_policies():
+    arguments = "--with . --peers ours-sync nats rocketmq-async"
+
+    java_plan, plan = plans(BENCHMARK.parse(arguments.split()), Path())
+
+    assert ["rocketmq-async", "other-sync"] == [pair.theirs.name for pair in java_plan.pairs]
+    assert ["ours-sync", "other-sync", "nats"] == [peer.name for peer in plan.peers]
+    assert "ours-sync" == plan.peers[1].baseline_name
 
 
 def test_every_load_has_a_mode_that_the_java_program_defines():
@@ -60,12 +69,12 @@ def test_the_first_load_of_each_library_may_warm_up_longer():
 
 async def test_a_machine_without_java_gets_a_row_with_the_reason(tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path))
-    java_plan, _ = plans(parse_options(["--peers", "rocketmq-sync"]), tmp_path)
+    java_plan, _ = plans(BENCHMARK.parse(["--peers", "rocketmq-sync"]), tmp_path)
     rows = []
 
     await JavaRounds(java_plan, rows.append).run()
 
-    (line,) = report.skipped_and_failed(rows)
+    (line,) = report.problems(rows, "skipped")
     assert line.startswith("rocketmq-sync skipped: java is not installed")
 
 
@@ -200,32 +209,42 @@ ROWS = [
 
 
 def test_the_first_table_gives_the_ratios_within_rounds_and_both_latencies():
-    first_section = report.markdown([*GENERATOR_ROWS, *ROWS]).split("### ")[1]
+    first_section = markdown([*GENERATOR_ROWS, *ROWS]).split("### ")[1]
 
     assert first_section.startswith("Apache's Java clients, synchronous flush")
-    assert "| Send | 400 | 100 | 2.00 (1.50\N{EN DASH}10.00) | 0.25 | 50 | 3.0 | 8.0 |" in (
-        first_section
-    )
+    assert "| Send | 400 | 100 | 2.00 | 1.50; 10.0 | 0.25 | 50.0 | 3.00 | 8.00 |" in (first_section)
 
 
 def test_a_row_is_marked_if_rocketmq_was_not_warm():
     rows = [row("ours-async", 1, 100), row("rocketmq-async", 1, 100, warm=False)]
 
-    _, sync, in_memory, *_ = report.markdown([*ROWS, *rows]).split("### ")
+    _, sync, in_memory, *_ = markdown([*ROWS, *rows]).split("### ")
 
     assert "\N{DAGGER}" not in sync
     assert "| Send \N{DAGGER} |" in in_memory
     assert "reached its time limit" in in_memory
 
 
+def test_each_system_is_compared_with_our_bursts_that_alternated_with_its_own():
+    rows = [
+        row("ours-sync", 1, 400, against="rocketmq-sync"),
+        row("rocketmq-sync", 1, 100),
+        row("ours-sync", 1, 300, against="other-sync"),
+        row("other-sync", 1, 200),
+    ]
+
+    assert "| Send | 400 | 100 | 4.00 |" in markdown(rows)
+    assert "| Send | 300 | 200 | 1.50 |" in markdown(rows)
+
+
 def test_the_warm_up_is_shown_next_to_the_later_rates():
-    assert "| Send | steady rate | 9 | 5; 90 | 200; 100; 50 | 0% |" in report.markdown(ROWS)
+    assert "| Send | steady rate | 9 | 5; 90 | 200; 100; 50 | 0.00 |" in markdown(ROWS)
 
 
 def test_a_failed_load_is_listed_and_has_no_ratio():
     failure = {"peer": "rocketmq-sync", "workload": "java-pop", "title": "Pop", "load": "java"}
 
-    text = report.markdown([*ROWS, failure | {"failed": "no response"}])
+    text = markdown([*ROWS, failure | {"failed": "no response"}])
 
     assert "- rocketmq-sync failed during “Pop”: no response" in text
     assert "pop consumer" not in text
@@ -235,12 +254,9 @@ def test_two_invocations_give_one_report(tmp_path):
     paths = [tmp_path / "java.jsonl", tmp_path / "generator.jsonl"]
     for path, rows in zip(paths, (ROWS, GENERATOR_ROWS), strict=True):
         path.write_text("".join(json.dumps(result) + "\n" for result in rows))
-    console = Console(file=StringIO(), width=220)
 
-    text = report.markdown(report.read(paths))
-    report.print_table(report.read(paths), console)
+    text = markdown(report.read(paths))
 
-    assert "medians of 3 rounds" in text
+    assert "- Rounds: 3" in text
     assert "| Send | 400 | 100 |" in text
     assert "| the load 1k-64 | rabbitmq | **2.00** |" in text
-    assert all(word in console.file.getvalue() for word in ("Send", "rabbitmq"))

@@ -1,19 +1,21 @@
 """Tests the medians, ratios and Markdown on rows with known results."""
 
 import json
-from io import StringIO
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from bench.peers import report
-from tests.bench.report_rows import ROWS, Row, row
+from tests.bench.report_rows import ROWS, Row, markdown, row
 
 
 def gap(peer: str, number: int, gap_ms: float, *, ended: bool = True) -> Row:
     figures = {"load": "gap", "gap_ms": gap_ms, "gap_ended": ended}
     return row(peer, number, workload="leader-kill", **figures)
+
+
+def section(rows: list[Row], title: str = "At equal durability") -> str:
+    return markdown(rows).partition(f"### {title}")[2].partition("###")[0]
 
 
 def test_medians_are_computed_over_all_rounds() -> None:
@@ -62,9 +64,7 @@ def test_higher_is_better_only_for_throughput() -> None:
         row("nats", 1, per_s=100.0, p50_ms=1.0, p99_ms=3.0, server_us=50.0),
     ]
 
-    assert {("1k-64", "nats"): ["*0.50*", "1.02", "*3.00*", "1.00", "**0.10**", "1.00", ""]} == (
-        report.verdicts(rows)
-    )
+    assert "| nats | *0.50* | 1.02 | *3.00* | 1.00 | **0.10** | 1.00 | |" in section(rows)
 
 
 def test_throughput_is_not_compared_for_fixed_rate_workloads() -> None:
@@ -73,27 +73,27 @@ def test_throughput_is_not_compared_for_fixed_rate_workloads() -> None:
         row("nats", 1, load="e2e", per_s=100.0),
     ]
 
-    assert {("1k-64", "nats"): ["", *["1.00"] * 5, ""]} == report.verdicts(rows)
+    assert "| nats | | 1.00 | 1.00 | 1.00 | 1.00 | 1.00 | |" in section(rows)
 
 
 def test_only_the_gap_is_compared_for_a_leader_kill() -> None:
     rows = [gap("ours-sync", 1, 100.0), gap("rabbitmq", 1, 400.0)]
 
-    assert {("leader-kill", "rabbitmq"): [*[""] * 6, "**0.25**"]} == report.verdicts(rows)
+    assert "| rabbitmq | | | | | | | **0.25** |" in section(rows)
 
 
 def test_markdown_shows_results_durability_and_losses() -> None:
     rows = [*ROWS, gap("ours-sync", 1, 100.0), gap("rabbitmq", 1, 50.0)]
 
-    text = report.markdown(rows)
+    text = markdown(rows)
 
     assert "| rabbitmq | 1.2 | what rabbitmq promises | ours-sync |" in text
     assert "| rabbitmq | 100 | 2.00 | 1.00 | 1.00 |" in text
-    assert "| System | Longest pause | Ratio |\n|---|---:|---:|" in text
-    assert "| rabbitmq | 50 ms | 2.00 |" in text
-    glance = text.partition("### At equal durability")[2].partition("###")[0]
+    assert "| System | Longest pause (ms) | Ratio |" in text
+    assert "| rabbitmq | 50.0 | 2.00 |" in text
+    glance = section(rows)
     assert "| the load 1k-64 | rabbitmq | **2.00** | 1.00 |" in glance
-    assert "| the load leader-kill | rabbitmq |  |  |  |  |  |  | *2.00* |" in glance
+    assert "| the load leader-kill | rabbitmq | | | | | | | *2.00* |" in glance
 
 
 def test_one_table_compares_defaults_and_another_equal_durability() -> None:
@@ -104,7 +104,7 @@ def test_one_table_compares_defaults_and_another_equal_durability() -> None:
         row("kafka-sync", 1, at_defaults=False, like="ours-sync", per_s=25.0, p999_ms=48.0),
     ]
 
-    _, defaults, equal, *_ = report.markdown(rows).split("### ")
+    defaults, equal = section(rows, "Each system at its defaults"), section(rows)
 
     assert "| Throughput | p50 | p99 | p99.9 |" in defaults
     assert "| kafka | *0.50* | 1.00 | 1.00 | *2.00* |" in defaults
@@ -117,13 +117,14 @@ def test_one_table_compares_defaults_and_another_equal_durability() -> None:
 def test_defaults_are_not_compared_if_our_default_was_not_measured() -> None:
     rows = [row("ours-async", 1, at_defaults=False), row("nats", 1, at_defaults=True)]
 
-    assert "did not include the systems" in report.markdown(rows).split("### ")[1]
+    assert "at its defaults" not in markdown(rows)
+    assert "| nats | 1.00 |" in section(rows)
 
 
 def test_the_topic_count_is_shown_next_to_each_system() -> None:
     rows = [row("ours-async", 1, topics=1_000), row("rabbitmq", 1, topics=100)]
 
-    text = report.markdown(rows)
+    text = markdown(rows)
 
     assert "| ours-async (1,000 topics) | 100 |" in text
     assert "| rabbitmq (100 topics) | 100 |" in text
@@ -132,9 +133,7 @@ def test_the_topic_count_is_shown_next_to_each_system() -> None:
 def test_an_unfinished_gap_is_marked() -> None:
     rows = [gap("nats", 1, 15_000.0, ended=False), gap("nats", 2, 100.0), gap("nats", 3, 14_500.0)]
 
-    assert "| nats | 14,500 ms (writes did not resume in 1 of the rounds) |" in report.markdown(
-        rows
-    )
+    assert "| nats (writes did not resume in 1 of the rounds) | 14,500 |" in markdown(rows)
 
 
 def test_skipped_and_failed_measurements_are_listed() -> None:
@@ -144,20 +143,16 @@ def test_skipped_and_failed_measurements_are_listed() -> None:
         row("rocketmq", 2) | {"failed": "busy\nand more"},
     ]
 
-    missing = report.markdown(rows).partition("### Skipped or failed measurements")[2]
+    missing = markdown(rows).partition("### Skipped")[2]
 
     assert "- nats skipped: go is not installed: apt install golang" in missing
     assert "- rocketmq failed in round 2 during “the load 1k-64”: busy\n" in missing
 
 
-def test_the_terminal_table_shows_every_system() -> None:
-    console = Console(file=StringIO(), width=200)
+def test_the_header_of_a_recorded_run_is_shown() -> None:
+    headers = [{"machine": {"Commit": commit, "Python": "3.11"}} for commit in ("abc", "def")]
 
-    report.print_table([*ROWS, gap("ours-sync", 1, 100.0)], console)
-
-    assert isinstance(console.file, StringIO)
-    shown = console.file.getvalue()
-    assert all(word in shown for word in ("rabbitmq", "ours-sync", "100 ms", "the load 1k-64"))
+    assert "- Commit: abc and def\n- Python: 3.11\n- Rounds: 3\n" in markdown([*headers, *ROWS])
 
 
 def test_a_second_file_adds_more_rounds(tmp_path: Path) -> None:

@@ -4,13 +4,15 @@ from pathlib import Path
 
 import pytest
 
+from bench.cluster import open_bench
 from bench.errors import LoadFailed
+from bench.load import numbered_send
 from bench.pop_load import pop_and_ack
+from bench.report import Report
+from bench.runner import Run
 from bench.work_queues import priority
-from bench.work_queues.harness import Bench, Report, numbered_send
 from bench.work_queues.keys import KEYS, OrderCheck
-from bench.work_queues.stalls import Delays
-from dledger_py.cluster.local import LocalCluster
+from bench.work_queues.metrics import Delays
 
 
 @pytest.mark.parametrize(
@@ -59,22 +61,12 @@ def test_only_the_stalls_of_the_period_count_on_any_member(
     assert (longest, above_goal) == (delays.longest(), delays.count_above(0.05))
 
 
-def test_a_missed_goal_is_printed_and_remembered(capsys: pytest.CaptureFixture[str]) -> None:
-    report = Report()
-    report.goal("memory", "90 MB", goal="under 300 MB", is_met=True)
-    report.goal("restart", "12 s", goal="at most 10 s", is_met=False)
-    assert ["restart"] == report.missed
-    assert " ".join(capsys.readouterr().out.split()) == (
-        "memory 90 MB met (goal: under 300 MB) restart 12 s MISSED (goal: at most 10 s)"
-    )
-
-
 @pytest.mark.e2e
 async def test_small_loads_run_against_a_real_broker(tmp_path: Path) -> None:
-    async with LocalCluster(tmp_path, nodes=1, flush="async").running() as cluster:
-        bench = Bench(cluster=cluster, scale=0.001)
-        await priority.run(bench)
-        assert [] == bench.report.missed
+    run = Run(report=Report(benchmark="test"), scratch=tmp_path, scale=0.001)
+    async with open_bench(run, nodes=1, flush="async") as bench:
+        await priority.measure(run, bench)
+        assert [True] == [goal.is_met for goal in run.report.goals]
         leader = await bench.leader()
         assert pop_and_ack(leader, priority.TOPIC, count=64, batch=32, ordered=False)["count"] >= 64
         with pytest.raises(LoadFailed, match="invalid priority 'high'"):

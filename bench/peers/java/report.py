@@ -1,9 +1,10 @@
-"""Presents the results of the Java loads as Markdown tables.
+"""Presents the results of the Java loads as tables.
 
 Values are medians over the rounds, and ratios are computed within a round.
 """
 
 from collections.abc import Iterable, Sequence
+from itertools import product
 from statistics import median
 from typing import Final
 
@@ -11,35 +12,37 @@ from attrs import frozen
 
 from bench.peers.java.loads import JAVA_LOADS
 from bench.peers.rows import Row
+from bench.report import Report
 
 HEADINGS: Final = {"ours-sync": "synchronous flush", "ours-async": "asynchronous flush"}
 
 LEGEND: Final = (
-    "Each ratio is our result divided by RocketMQ's in the same round. The tables give the median, "
-    "and for throughput also the range. Server CPU is the time of all servers per message, without "
-    "JIT compilation, so a ratio below 1 is better. The p99 latencies were measured at the same "
-    "fixed rate for both systems. For delayed messages, they give the time after the delay ended."
+    "Each ratio is our result divided by the other's in the same round. The table gives the "
+    "median, and for throughput also the range. Server CPU is the time of all servers per "
+    "message, without JIT compilation, so a ratio below 1 is better. The p99 latencies were "
+    "measured at the same fixed rate for both systems. For delayed messages, they give the time "
+    "after the delay ended."
 )
 
 NOT_WARM_MARK: Final = "\N{DAGGER}"
 NOT_WARM_NOTE: Final = (
-    f"{NOT_WARM_MARK} RocketMQ's warm-up reached its time limit, so RocketMQ may become faster "
+    f"{NOT_WARM_MARK} The other system's warm-up reached its time limit, so it may become faster "
     "than this row shows."
 )
 
-_DETAILS: Final = (
-    ("Messages/s", "per_s", ",.0f"),
-    ("Server CPU (µs)", "server_us", ",.0f"),
-    ("Client CPU (µs)", "client_us", ",.0f"),
-    ("Idle", "idle_share", ".0%"),
-    ("Background CPU", "foreign_cpu", ".0%"),
-    ("p50 (ms)", "p50_ms", ",.1f"),
-    ("p99 (ms)", "p99_ms", ",.1f"),
-    ("Fixed-rate p50 (ms)", "paced_p50_ms", ",.1f"),
-    ("Fixed-rate p99 (ms)", "paced_p99_ms", ",.1f"),
-    ("Memory (MB)", "anonymous_mb", ",.0f"),
-)
-"""The heading, the field and the format of each column of the detailed table."""
+_DETAILS: Final = {
+    "per_s": "Rate (messages/s)",
+    "server_us": "Server CPU (µs)",
+    "client_us": "Client CPU (µs)",
+    "idle_share": "Idle (%)",
+    "foreign_cpu": "Background CPU (%)",
+    "p50_ms": "p50 (ms)",
+    "p99_ms": "p99 (ms)",
+    "paced_p50_ms": "Fixed-rate p50 (ms)",
+    "paced_p99_ms": "Fixed-rate p99 (ms)",
+    "anonymous_mb": "Memory (MB)",
+}
+"""The field and the column of each figure in the detailed table."""
 
 
 @frozen(kw_only=True)
@@ -69,98 +72,67 @@ def comparisons(rows: Iterable[Row], baseline: str) -> list[Comparison]:
     """Return the loads that were measured for `baseline`, which is one of our configurations."""
     measured = [row for row in rows if is_java(row) and row.get("like") == baseline]
     results = []
-    for load in JAVA_LOADS:
-        load_rows = [row for row in measured if row["workload"] == load.name]
+    others = dict.fromkeys(row["peer"] for row in measured if row["peer"] != baseline)
+    for load, other in product(JAVA_LOADS, others):
+        load_rows = [
+            row
+            for row in measured
+            if row["workload"] == load.name and row.get("against", other) == other
+        ]
         ours = {row["round"]: row for row in load_rows if row["peer"] == baseline}
-        theirs = [row for row in load_rows if row["peer"] != baseline and row["round"] in ours]
+        theirs = [row for row in load_rows if row["peer"] == other and row["round"] in ours]
         if theirs:
             our_rows = [ours[row["round"]] for row in theirs]
             results.append(Comparison(title=load.title, ours=our_rows, theirs=theirs))
     return results
 
 
-def summary(rows: Sequence[Row]) -> list[str]:
-    """Return the paragraphs with one table of ratios for each flush policy."""
-    parts = []
+def add_summary(report: Report, rows: Sequence[Row]) -> None:
+    """Add one table of ratios for each flush policy."""
     for baseline, heading in HEADINGS.items():
-        if loads := comparisons(rows, baseline):
-            parts += [f"### Apache's Java clients, {heading}", _summary_table(loads)]
-            parts += [] if all(load.is_warm for load in loads) else [NOT_WARM_NOTE]
-    return [parts[0], LEGEND, *parts[1:]] if parts else []
-
-
-def details(rows: Sequence[Row]) -> list[str]:
-    """Return the paragraphs with the absolute figures and the record of RocketMQ's warm-up."""
-    parts = []
-    for baseline, heading in HEADINGS.items():
-        if loads := comparisons(rows, baseline):
-            parts += [f"### Details for the Java clients, {heading}", _details_table(loads)]
-            parts += ["The next table shows whether RocketMQ was warm.", _warm_up_table(loads)]
-    return parts
-
-
-def _summary_table(loads: Sequence[Comparison]) -> str:
-    headers = ["Workload", "Our messages/s", "RocketMQ's messages/s", "Throughput ratio"]
-    headers += ["Server CPU ratio", "Fixed rate (messages/s)", "Our p99 (ms)"]
-    lines = []
-    for load in loads:
-        throughput = load.ratios("per_s")
-        lines.append(
-            [
-                load.title if load.is_warm else f"{load.title} {NOT_WARM_MARK}",
-                f"{_median(load.ours, 'per_s'):,.0f}",
-                f"{_median(load.theirs, 'per_s'):,.0f}",
-                f"{median(throughput):.2f} ({min(throughput):.2f}\N{EN DASH}{max(throughput):.2f})",
-                f"{median(load.ratios('server_us')):.2f}",
-                f"{_median(load.ours, 'paced_per_s'):,.0f}",
-                f"{_median(load.ours, 'paced_p99_ms'):,.1f}",
-                f"{_median(load.theirs, 'paced_p99_ms'):,.1f}",
-            ]
+        loads = comparisons(rows, baseline)
+        table = report.table(
+            f"Apache's Java clients, {heading}",
+            "Workload | Ours (messages/s) | Theirs (messages/s) | Throughput ratio | Range"
+            " | Server CPU ratio | Fixed rate (messages/s) | Our p99 (ms) | Their p99 (ms)"
+            " | Other system",
+            note=LEGEND if all(load.is_warm for load in loads) else f"{LEGEND} {NOT_WARM_NOTE}",
         )
-    return _table([*headers, "RocketMQ's p99 (ms)"], lines)
+        for load in loads:
+            rates = load.ratios("per_s")
+            table.add(
+                load.title if load.is_warm else f"{load.title} {NOT_WARM_MARK}",
+                *(_median(load.ours, "per_s"), _median(load.theirs, "per_s")),
+                *(median(rates), (min(rates), max(rates)), median(load.ratios("server_us"))),
+                *(_median(load.ours, "paced_per_s"), _median(load.ours, "paced_p99_ms")),
+                *(_median(load.theirs, "paced_p99_ms"), load.theirs[0]["peer"]),
+            )
 
 
-def _details_table(loads: Sequence[Comparison]) -> str:
-    headers = ["Workload", "System", *(heading for heading, _, _ in _DETAILS), "Failed sends"]
-    lines = [
-        [
-            title,
-            rows[0]["peer"],
-            *(format(_median(rows, metric), spec) for _, metric, spec in _DETAILS),
-            f"{sum(row['failures'] for row in rows):,}",
-        ]
-        for load in loads
-        for title, rows in ((load.title, load.ours), ("", load.theirs))
-    ]
-    return _table(headers, lines, text_columns=2)
-
-
-def _warm_up_table(loads: Sequence[Comparison]) -> str:
-    headers = ["Workload", "Warm-up ended by", "Warm-up (s)", "Messages/s in the warm-up"]
-    headers += ["Messages/s by round", "JIT share of the machine"]
-    lines = [
-        [
-            load.title,
-            "steady rate" if load.is_warm else "time limit",
-            f"{load.theirs[0]['warm_up_s']:.0f}",
-            _series(load.theirs[0]["warm_up_per_s"]),
-            _series(row["per_s"] for row in load.theirs),
-            f"{_median(load.theirs, 'jit_share'):.0%}",
-        ]
-        for load in loads
-    ]
-    return _table(headers, lines, text_columns=2)
-
-
-def _series(rates: Iterable[float]) -> str:
-    return "; ".join(f"{rate:,.0f}" for rate in rates)
+def add_details(report: Report, rows: Sequence[Row]) -> None:
+    """Add the absolute figures, and the record of the other system's warm-up."""
+    for baseline, heading in HEADINGS.items():
+        details = report.table(
+            f"Details for the Java clients, {heading}",
+            " | ".join(("Workload", "System", *_DETAILS.values(), "Failed sends")),
+        )
+        warm_ups = report.table(
+            f"The other system's warm-up, {heading}",
+            "Workload | Ended by | Duration (s) | Warm-up (messages/s) | Rounds (messages/s)"
+            " | JIT share of the machine (%) | System",
+        )
+        for load in comparisons(rows, baseline):
+            for side in (load.ours, load.theirs):
+                figures = (_median(side, metric) for metric in _DETAILS)
+                failures = sum(row["failures"] for row in side)
+                details.add(load.title, side[0]["peer"], *figures, failures)
+            first = load.theirs[0]
+            warm_ups.add(
+                *(load.title, "steady rate" if load.is_warm else "time limit", first["warm_up_s"]),
+                *(first["warm_up_per_s"], [row["per_s"] for row in load.theirs]),
+                *(_median(load.theirs, "jit_share"), first["peer"]),
+            )
 
 
 def _median(rows: Iterable[Row], metric: str) -> float:
     return median(float(row[metric]) for row in rows)
-
-
-def _table(headers: Sequence[str], lines: Iterable[Sequence[str]], text_columns: int = 1) -> str:
-    rule = "|---" * text_columns + "|---:" * (len(headers) - text_columns) + "|"
-    heading, *body = ("| " + " | ".join(cells) + " |" for cells in (headers, *lines))
-    return "\n".join([heading, rule, *body])

@@ -22,7 +22,9 @@ from bench.peers.java.bursts import Target
 from bench.peers.java.driver import build, java_command, open_driver
 from bench.peers.java.loads import GRPC, JavaLoad, Library
 from bench.peers.peer import RunningCluster, System
-from bench.peers.rows import Row, describe_system, print_progress, problem_row
+from bench.peers.rows import Row, describe_system, problem_row
+from bench.report import print_progress
+from bench.runner import describe_errors
 from dledger_py.admin import Admin
 from dledger_py.admin.groups import update as update_group
 from dledger_py.client.errors import ClientError
@@ -90,9 +92,9 @@ class JavaRounds:
                 await self._prepare(pair)
                 await self._run_pair(pair, scratch)
             except* PeerMissing as errors:
-                self.write(problem_row(pair.theirs, "skipped", _first_message(errors)))
+                self.write(problem_row(pair.theirs, "skipped", next(describe_errors(errors))))
             except* (ChildFailed, ClientError) as errors:
-                self.write(problem_row(pair.theirs, "failed", _first_message(errors)))
+                self.write(problem_row(pair.theirs, "failed", next(describe_errors(errors))))
             finally:
                 shutil.rmtree(scratch, ignore_errors=True)
 
@@ -149,7 +151,7 @@ class JavaRounds:
             their_target.pause_others = ours.paused
             fields = {
                 pair.theirs.name: describe_system(pair.theirs, theirs) | warm_up,
-                pair.ours.name: describe_system(pair.ours, ours),
+                pair.ours.name: describe_system(pair.ours, ours) | {"against": pair.theirs.name},
             }
             targets = {pair.theirs.name: their_target, pair.ours.name: our_target}
             for number in range(1, self.plan.rounds + 1):
@@ -250,12 +252,6 @@ async def _address(cluster: RunningCluster, load: JavaLoad) -> str:
 
 def _describe_load(load: JavaLoad) -> Row:
     return {"workload": load.name, "title": load.title, "load": "java"}
-
-
-def _first_message(error: BaseException) -> str:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return str(error)
 
 
 def _summarise(row: Row) -> str:
