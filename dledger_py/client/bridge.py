@@ -10,6 +10,9 @@ from dledger_py.client.client import Client
 from dledger_py.client.messages import Message
 from dledger_py.client.produce.unique_ids import forks
 from dledger_py.client.transport.loop_thread import AnyioPortal, LoopThread
+from dledger_py.client.transport.pending_call import Event, running_backend
+
+__all__ = ["Bridge", "Event", "open_bridge", "running_backend"]
 
 
 class _RunningLoop(LoopThread):

@@ -1,28 +1,23 @@
 """Calls an async function in the event loop, and a plain function in a thread."""
 
 import inspect
-import math
 from collections.abc import Awaitable
 from typing import Any
-
-import anyio
-import anyio.to_thread
 
 from dledger_py.client import Client, Message
 from dledger_py.client.bridge import Bridge
 from dledger_py.worker.signatures import Argument, Signature
+from dledger_py.worker.threads import Threads
 
 
 class Caller:
     """Passes each function the kind of client and message that it can use."""
 
-    def __init__(self, client: Client, bridge: Bridge) -> None:
+    def __init__(self, client: Client, bridge: Bridge, threads: Threads) -> None:
         self.client = client
         self._bridge = bridge
         self._sync_client = bridge.client(client)
-        # Each handler's concurrency limits its threads. The default limiter has only 40 tokens,
-        # which the rest of the application needs.
-        self._threads = anyio.CapacityLimiter(math.inf)
+        self._threads = threads
 
     def call(
         self, signature: Signature, body: object, message: Message | list[Message] | None
@@ -42,13 +37,6 @@ class Caller:
             sync_message = (
                 [*map(convert, message)] if isinstance(message, list) else convert(message)
             )
-        result = await anyio.to_thread.run_sync(
-            signature.call,
-            body,
-            sync_message,
-            self._sync_client,
-            abandon_on_cancel=True,
-            limiter=self._threads,
-        )
+        result = await self._threads.run(signature.call, body, sync_message, self._sync_client)
         if result is not None and inspect.isawaitable(result):
             await result  # A plain decorator wraps an async function, which has not run yet.

@@ -25,6 +25,7 @@ from dledger_py.worker.handlers import Handler
 from dledger_py.worker.hooks import Hook, start_hooks
 from dledger_py.worker.options import checked_seconds
 from dledger_py.worker.statistics import WorkerStatistics
+from dledger_py.worker.threads import open_threads
 from dledger_py.worker.watchdog import Watchdog
 
 logger = logging.getLogger(__name__)
@@ -129,7 +130,9 @@ class RunningWorker:
             with self._scope:
                 async with AsyncExitStack() as stack:
                     self.client = await _connect(connect, connect_wait_s, stack)
-                    caller = Caller(self.client, await stack.enter_async_context(open_bridge()))
+                    bridge = await stack.enter_async_context(open_bridge())
+                    threads = await stack.enter_async_context(open_threads())
+                    caller = Caller(self.client, bridge, threads)
                     await start_hooks(self._hooks, caller, stack)
                     await self._consume(caller)
                     self._drained.set()

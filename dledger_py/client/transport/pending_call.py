@@ -1,4 +1,4 @@
-"""Pending calls and a clock, implemented directly on the running event loop.
+"""Pending calls, events and a clock, implemented directly on the running event loop.
 
 AnyIO's events and clock look up the running loop on every use, which would account for a third of
 the cost of a send. With this module, a connection looks up the loop only once.
@@ -29,13 +29,48 @@ class PendingCall(Protocol):
         """Raise *error* in the waiting task, unless the task was cancelled or already woken."""
 
 
-def for_running_loop() -> tuple[type[PendingCall], Callable[[], float]]:
-    """Return the running loop's `PendingCall` class, and a faster `anyio.current_time`."""
+class Event(Protocol):
+    """The event loop's own event. Waiting for one that is set need not be a checkpoint."""
+
+    def set(self) -> object: ...
+
+    def is_set(self) -> bool: ...
+
+    async def wait(self) -> object: ...
+
+
+class Backend(Protocol):
+    """The module that implements these for one kind of event loop."""
+
+    @property
+    def Call(self) -> type[PendingCall]: ...
+
+    @property
+    def Event(self) -> Callable[[], Event]: ...
+
+    def clock(self) -> Callable[[], float]:
+        """Return a faster `anyio.current_time` for the running loop."""
+
+    def scheduler(self) -> Callable[[Callable[[], object]], object]:
+        """Return a function with which any thread can schedule a callback in the running loop.
+
+        That function **raises** RuntimeError if the loop has ended.
+        """
+
+
+def running_backend() -> Backend:
+    """Return the implementation for the running event loop."""
     trio = sys.modules.get("trio")
     if trio is not None and trio.lowlevel.in_trio_run():
         from dledger_py.client.transport import pending_call_trio
 
-        return pending_call_trio.TrioCall, pending_call_trio.clock()
+        return pending_call_trio
     from dledger_py.client.transport import pending_call_asyncio
 
-    return pending_call_asyncio.AsyncioCall, pending_call_asyncio.clock()
+    return pending_call_asyncio
+
+
+def for_running_loop() -> tuple[type[PendingCall], Callable[[], float]]:
+    """Return the running loop's `PendingCall` class, and a faster `anyio.current_time`."""
+    backend = running_backend()
+    return backend.Call, backend.clock()

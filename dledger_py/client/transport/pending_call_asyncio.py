@@ -5,13 +5,20 @@ from collections.abc import Awaitable, Callable
 
 from dledger_py.remoting.wire.frame import Frame
 
+Event = asyncio.Event
+
 
 def clock() -> Callable[[], float]:
     """Return the running loop's clock function."""
     return asyncio.get_running_loop().time
 
 
-class AsyncioCall:
+def scheduler() -> Callable[[Callable[[], object]], object]:
+    """Return the running loop's function that schedules a callback from any thread."""
+    return asyncio.get_running_loop().call_soon_threadsafe
+
+
+class Call:
     """A `PendingCall` that is based on an asyncio future."""
 
     __slots__ = ("_future", "due", "sent_at")

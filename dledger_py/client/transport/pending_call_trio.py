@@ -9,13 +9,20 @@ from trio.lowlevel import current_task, reschedule, wait_task_rescheduled
 
 from dledger_py.remoting.wire.frame import Frame
 
+Event = trio.Event
+
 
 def clock() -> Callable[[], float]:
     """Return the current run's clock function, which may belong to a mock clock."""
     return trio.lowlevel.current_clock().current_time
 
 
-class TrioCall:
+def scheduler() -> Callable[[Callable[[], object]], object]:
+    """Return the current run's function that schedules a callback from any thread."""
+    return trio.lowlevel.current_trio_token().run_sync_soon
+
+
+class Call:
     """A `PendingCall` that is based on Trio's low-level task scheduling."""
 
     __slots__ = ("_task", "due", "sent_at")
