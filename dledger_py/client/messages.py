@@ -9,7 +9,7 @@ from traceback import format_exception_only
 from types import TracebackType
 from typing import Any, NoReturn, Protocol, TypeVar, overload
 
-from attrs import field, frozen
+from attrs import define, field, frozen
 from msgspec import Struct
 
 from dledger_py.client.bodies import (
@@ -154,7 +154,7 @@ class MessageSource(Protocol):
         """Send a reply to the request *message*."""
 
 
-@frozen
+@define(eq=False)
 class _AckScope:
     """The context manager that `Message.ack_on_success` returns."""
 
@@ -436,7 +436,7 @@ def as_message(record: Record, queue: Queue, source: MessageSource | None = None
         keys=tuple(keys.split()) if keys else (),
         properties=properties,
         born_at=as_datetime(record.born_timestamp_ms),
-        born_host="{}:{}".format(*unpack_host(record.born_host)),
+        born_host=_host_text(record.born_host),
         stored_at=as_datetime(record.store_timestamp_ms),
         reconsume_times=record.reconsume_times,
         delivery_attempt=record.reconsume_times + 1,
@@ -444,6 +444,11 @@ def as_message(record: Record, queue: Queue, source: MessageSource | None = None
         sys_flag=record.sys_flag,
         settlement=source,
     )
+
+
+@lru_cache(maxsize=1024)  # Most messages come from a few producers.
+def _host_text(packed: bytes) -> str:
+    return "{}:{}".format(*unpack_host(packed))
 
 
 @lru_cache(maxsize=1024)  # Every send validates its topic, and topics repeat.
@@ -525,9 +530,10 @@ def as_reason(reason: str | BaseException | None) -> str | None:
 def as_datetime(timestamp_ms: int) -> datetime:
     """Convert a timestamp to a UTC datetime, or to the epoch or `datetime.max` on overflow."""
     try:
-        return _EPOCH + timedelta(milliseconds=timestamp_ms)
+        return _EPOCH + _MILLISECOND * timestamp_ms
     except OverflowError:
         return datetime.max.replace(tzinfo=UTC) if timestamp_ms > 0 else _EPOCH
 
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)

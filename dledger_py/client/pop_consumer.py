@@ -27,10 +27,10 @@ See docs/features/pop.md for the broker's guarantees.
 import logging
 import random
 import uuid
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import anyio
@@ -65,6 +65,7 @@ from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.pending_call import Event, running_backend
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
@@ -205,8 +206,12 @@ class PopConsumer:
         )
         self._stall = StallDetector(group, concurrency)
         self._lateness = LateFinishDetector(group, invisible_s)
-        self._receivers: dict[object, anyio.Event] = {}
-        """The events that wake the tasks waiting for a message, longest wait first."""
+        backend = running_backend()
+        self._new_event, self._now = backend.Event, backend.clock()
+        self._receivers = 0
+        """The number of tasks that are waiting for a message."""
+        self._sleepers: deque[Event] = deque()
+        """The events of those that have not been woken, longest wait first."""
         self._in_progress: dict[int, PoppedMessage] = {}
         self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
@@ -228,21 +233,22 @@ class PopConsumer:
     async def __anext__(self) -> Message:
         if self._probe is not None:
             self._probe.record_receiver(anyio.get_current_task())
-        await anyio.lowlevel.checkpoint()
-        if (message := self._next_message()) is not None:
-            return message
-        receiver = object()
+        if self._prefetch or self._stopping or self._failure:  # Otherwise, this task waits below.
+            await anyio.lowlevel.checkpoint()
+            if (message := self._next_message()) is not None:
+                return message
         if self._prefetch.is_limited:
             self._changed.set()  # Wake the pop loops, which are popping on demand.
+        self._receivers += 1
+        self._sleepers.append(wakeup := self._new_event())
         try:
             while True:
-                wakeup = self._receivers[receiver] = anyio.Event()
                 await self._stall.wait(wakeup, len(self._in_progress))
                 if (message := self._next_message()) is not None:
                     return message
+                self._sleepers.appendleft(wakeup := self._new_event())
         finally:
-            del self._receivers[receiver]
-            self._wake_receivers()  # This task may have been cancelled after it was woken.
+            self._remove_receiver(wakeup)
 
     def receive_nowait(self) -> Message | None:
         """Return the next message if one is ready, and None otherwise or after `stop`."""
@@ -251,17 +257,18 @@ class PopConsumer:
     async def wait_ready(self) -> None:
         """Wait until `receive_nowait` may return a message, or the consumer stops or fails."""
         await anyio.lowlevel.checkpoint()
-        receiver, prefetch = object(), self._prefetch
+        prefetch = self._prefetch
         self._changed.set()  # Wake the pop loops, which may be popping on demand.
+        self._receivers += 1
+        self._sleepers.append(wakeup := self._new_event())
         try:
             while not self._stopping and self._failure is None:
                 if prefetch.ready_count and not prefetch.renewing and self._free_slots() > 0:
                     return
-                wakeup = self._receivers[receiver] = anyio.Event()
                 await wakeup.wait()
+                self._sleepers.appendleft(wakeup := self._new_event())
         finally:
-            self._receivers.pop(receiver, None)
-            self._wake_receivers()
+            self._remove_receiver(wakeup)
 
     def set_concurrency(self, concurrency: int) -> None:
         """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
@@ -273,10 +280,10 @@ class PopConsumer:
             raise self._failure
         if self._stopping:
             raise StopAsyncIteration
-        if not self._prefetch or self._free_slots() <= 0:
+        if not (prefetched_count := len(self._prefetch)) or self._free_slots() <= 0:
             return None
-        prefetched_count = len(self._prefetch)
-        popped = self._prefetch.take(self._probe.watch.advanced_to_ms if self._probe else 0)
+        advanced_to_ms = self._probe.watch.advanced_to_ms if self._probe else 0
+        popped = self._prefetch.take(self._now(), advanced_to_ms)
         if len(self._prefetch) < prefetched_count:
             self._notify()
         if popped is None:
@@ -382,11 +389,18 @@ class PopConsumer:
     def _wake_receivers(self) -> None:
         """Wake one waiting task per deliverable message, because waking all of them is slow.
 
-        The first task is always woken. It detects a stall, and passes on the end of the iteration.
+        One task is always woken. It detects a stall, and passes on the end of the iteration.
         """
-        count = max(1, int(min(self._prefetch.ready_count, self._free_slots())))
-        for wakeup in islice(self._receivers.values(), count):
-            wakeup.set()
+        if sleepers := self._sleepers:
+            count = max(1, min(self._prefetch.ready_count, self._free_slots()))
+            while sleepers and self._receivers - len(sleepers) < count:
+                sleepers.popleft().set()
+
+    def _remove_receiver(self, wakeup: Event) -> None:
+        self._receivers -= 1
+        if not wakeup.is_set():
+            self._sleepers.remove(wakeup)
+        self._wake_receivers()  # This task may have been cancelled after it was woken.
 
     async def _wait(self) -> None:
         if self._changed.is_set():
@@ -401,7 +415,7 @@ class PopConsumer:
             self._metrics.completed(message, self.group, success=False)
         self._stall.completed += 1
         popped = self._in_progress.pop(id(message), None)
-        if popped is not None and popped.expires_at < anyio.current_time():
+        if popped is not None and popped.expires_at < self._now():
             self._lateness.record(message.message_id)
         return None if self._ended else popped
 
@@ -498,7 +512,7 @@ class PopConsumer:
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
-        free_slots, receivers = self._free_slots(), len(self._receivers)
+        free_slots, receivers = self._free_slots(), self._receivers
         if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
             return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))

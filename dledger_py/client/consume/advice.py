@@ -8,6 +8,7 @@ import anyio
 
 from dledger_py.client.consume.tag_filters import FILTER_CHARS_MAX, tag_filter_advice
 from dledger_py.client.logs import escaping_logger
+from dledger_py.client.transport.pending_call import Event
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 
 logger = escaping_logger(__name__)
@@ -49,9 +50,7 @@ class StallDetector:
         self._stalled_since = 0.0
         self._warned = False
 
-    async def wait(
-        self, changed: anyio.Event, unacknowledged: int, *, held_back: bool = False
-    ) -> None:
+    async def wait(self, changed: Event, unacknowledged: int, *, held_back: bool = False) -> None:
         """Wait for *changed*, and warn if the consumer stays blocked for `STALL_WARNING_S`.
 
         *unacknowledged* is the number of unacknowledged messages. *held_back* indicates whether any

@@ -68,21 +68,16 @@ class _PendingAck:
     handle: Handle
     lite_topic: str | None
     on_result: Callable[[ClientError | None], None]
+    row_offset: int | None
+    """The offset at which this message's row of a batch starts, or None if it cannot be in one."""
     error: ClientError | None = None
 
-    @property
-    def row_offset(self) -> int:
-        """The offset at which this message's row of a batch starts."""
-        handle = self.handle
-        if handle.revive_qid != IN_ORDER:
-            return handle.first_offset
-        return handle.offset - (handle.offset - handle.first_offset) % ORDERED_SPAN_MAX
 
-    @property
-    def is_batchable(self) -> bool:
-        if self.lite_topic is not None or self.handle.revive_qid == RENEWABLE:
-            return False
-        return self.handle.offset - self.row_offset < SPAN_MAX
+def _row_offset(handle: Handle) -> int | None:
+    distance = handle.offset - handle.first_offset
+    if handle.revive_qid == IN_ORDER:
+        return handle.offset - distance % ORDERED_SPAN_MAX
+    return handle.first_offset if handle.revive_qid != RENEWABLE and distance < SPAN_MAX else None
 
 
 @define(eq=False)
@@ -118,7 +113,8 @@ class Acknowledger:
             broker = self._brokers[queue.broker] = _BrokerAcks()
         if not broker.pending_acks:
             self.tasks.start_soon(self._send_pending, broker)
-        broker.pending_acks.append(_PendingAck(queue, handle, lite_topic, on_result))
+        row_offset = _row_offset(handle) if lite_topic is None else None
+        broker.pending_acks.append(_PendingAck(queue, handle, lite_topic, on_result, row_offset))
 
     async def acknowledge(
         self, queue: Queue, handle: Handle, lite_topic: str | None = None
@@ -146,8 +142,8 @@ class Acknowledger:
                 broker.pending_acks.popleft()
 
     async def _send(self, broker: _BrokerAcks, batch: Sequence[_PendingAck]) -> None:
-        batchable_acks = [pending for pending in batch if pending.is_batchable]
-        individual_acks = [pending for pending in batch if not pending.is_batchable]
+        batchable_acks = [pending for pending in batch if pending.row_offset is not None]
+        individual_acks = [pending for pending in batch if pending.row_offset is None]
         use_batch = len(batchable_acks) > 1 and broker.supports_batches
         if not use_batch or not await self._send_batch(broker, batchable_acks):
             individual_acks += batchable_acks
@@ -199,6 +195,7 @@ def _rows(group: str, batch: Iterable[_PendingAck]) -> Iterable[BatchAck]:
     for pop_acks in pops.values():
         first = pop_acks[0]
         handle = first.handle
+        assert first.row_offset is not None
         yield BatchAck(
             group=group,
             topic=first.queue.topic,

@@ -130,20 +130,23 @@ def parse_messages(
 
     **Raises** MalformedAnswer if the response is invalid.
     """
+    header, popped_records = reply.header, records(queue, reply.body)
     try:
-        handles = parse_handles(queue, reply)
+        handles = parse_handles(queue, header, popped_records)
     except Malformed as error:
         raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
-    popped_messages = []
-    for record, (handle, count) in zip(records(queue, reply.body), handles, strict=True):
-        if ordered:
+    queue_ids = {record.queue_id for record in popped_records}
+    queues = {queue_id: Queue(queue.topic, queue.broker, queue_id) for queue_id in queue_ids}
+    popped_messages, now = [], anyio.current_time()
+    for record, (handle, count) in zip(popped_records, handles, strict=True):
+        if ordered and record.reconsume_times != count:
             record = evolve(record, reconsume_times=count)
         # A retried message may still carry the retry topic's name.
         if record.topic != queue.topic:
             record = evolve(record, topic=queue.topic)
-        message = as_message(record, Queue(queue.topic, queue.broker, record.queue_id), consumer)
+        message = as_message(record, queues[record.queue_id], consumer)
         key = OrderKey(message.queue, handle.origin, message.group if keyed else None)
-        popped_messages.append(_popped(message, handle, key, reply.header))
+        popped_messages.append(_popped(message, handle, key, header, now))
     return popped_messages
 
 
@@ -157,7 +160,7 @@ def parse_lite_messages(
         positions = [_lite_position(queue.topic, record) for record in lite_records]
     except Malformed as error:
         raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
-    popped_messages = []
+    popped_messages, now = [], anyio.current_time()
     for record, count, (name, offset) in zip(lite_records, counts, positions, strict=True):
         handle = Handle(
             first_offset=0,
@@ -172,7 +175,7 @@ def parse_lite_messages(
         stored_queue = Queue(queue.topic, queue.broker, record.queue_id)
         message = as_message(evolve(record, reconsume_times=count), stored_queue, consumer)
         key = OrderKey(queue, Origin.TOPIC, lite_topic=name)
-        popped_messages.append(_popped(message, handle, key, header))
+        popped_messages.append(_popped(message, handle, key, header, now))
     return popped_messages
 
 
@@ -190,8 +193,9 @@ def _lite_position(parent: str, record: Record) -> tuple[str, int]:
     return name, offset
 
 
-def _popped(message: Message, handle: Handle, key: OrderKey, header: PopReply) -> PoppedMessage:
-    now = anyio.current_time()
+def _popped(
+    message: Message, handle: Handle, key: OrderKey, header: PopReply, now: float
+) -> PoppedMessage:
     return PoppedMessage(
         message=message,
         handle=handle,
@@ -202,18 +206,19 @@ def _popped(message: Message, handle: Handle, key: OrderKey, header: PopReply) -
     )
 
 
-def parse_handles(queue: Queue, reply: Reply[PopReply]) -> list[tuple[Handle, int]]:
+def parse_handles(
+    queue: Queue, header: PopReply, popped_records: list[Record]
+) -> list[tuple[Handle, int]]:
     """Return each message's handle and the number of times it was previously popped.
 
     The count is meaningful only in ordered mode.
 
     **Raises** Malformed if a handle is missing or invalid.
     """
-    header = reply.header
     queue_infos = parse_popped(header)
     indexes: dict[tuple[Origin, int], int] = {}
     handles = []
-    for record in records(queue, reply.body):
+    for record in popped_records:
         if is_inner_batch(record.sys_flag):
             raise ConsumerFailed(
                 f"topic {queue.topic!r} contains inner batches (queue type BatchCQ), whose "

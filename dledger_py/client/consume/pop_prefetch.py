@@ -151,12 +151,11 @@ class Prefetch:
             if was_delayed(popped[0].message) and await is_priority_topic(self.requester, queue):
                 self._has_priorities = True
 
-    def take(self, advanced_to_ms: int) -> PoppedMessage | None:
+    def take(self, now: float, advanced_to_ms: int) -> PoppedMessage | None:
         """Return the next message to deliver, or None if there is none or it is being renewed.
 
         *advanced_to_ms* is the time to which an embedded cluster's clock was last advanced, or 0.
         """
-        now = anyio.current_time()
         while self._ready and not (popped := self._ready[0]).is_renewing:
             age_s = _age_s(popped, now, advanced_to_ms)
             lease_ms = (self.invisible_s + popped.hold_s) * 1000
