@@ -11,6 +11,7 @@ from dledger_py.client.messages import Message
 from dledger_py.client.produce.unique_ids import forks
 from dledger_py.client.transport.loop_thread import AnyioPortal, LoopThread
 from dledger_py.client.transport.pending_call import Event, running_backend
+from dledger_py.client.transport.thread_calls import open_thread_calls
 
 __all__ = ["Bridge", "Event", "open_bridge", "running_backend"]
 
@@ -18,10 +19,10 @@ __all__ = ["Bridge", "Event", "open_bridge", "running_backend"]
 class _RunningLoop(LoopThread):
     """A handle for an event loop that the application runs."""
 
-    def __init__(self, portal: BlockingPortal) -> None:
+    def __init__(self, portal: AnyioPortal) -> None:
         self._forks = forks()
         self.ended = False
-        self._portal = AnyioPortal(portal)
+        self._portal = portal
 
 
 class Bridge:
@@ -43,10 +44,13 @@ class Bridge:
 async def open_bridge() -> AsyncIterator[Bridge]:
     """Yield a bridge to the running event loop. After the block, its views raise ClientClosed."""
     portal = await BlockingPortal().__aenter__()
-    loop = _RunningLoop(portal)
     try:
-        yield Bridge(loop)
+        async with open_thread_calls() as calls:
+            loop = _RunningLoop(AnyioPortal(portal, calls))
+            try:
+                yield Bridge(loop)
+            finally:
+                loop.ended = True
     finally:
-        loop.ended = True
         await portal.stop(cancel_remaining=True)
         await portal.__aexit__(None, None, None)  # The block's exception is not wrapped in a group.

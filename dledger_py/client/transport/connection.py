@@ -201,16 +201,17 @@ class Connection:
         self._on_request = on_request
         self._credentials = credentials
         self._opaque = 0
-        self._make_call, self._now = pending_call.for_running_loop()
+        backend = pending_call.running_backend()
+        self._make_call, self._now, self._new_event = backend.Call, backend.clock(), backend.Event
         self._pending: dict[int, ResponseHandler] = {}
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._on_unsent: Callable[[], None] | None = None  # See `bypass_socket`.
-        self._write_needed = anyio.Event()
+        self._write_needed = self._new_event()
         self._sweep_needed = anyio.Event()
         self._sweep_due = -math.inf  # A call with an earlier deadline must set `_sweep_needed`.
         self._capacity_freed = anyio.Event()
-        self._idle = anyio.Event()
+        self._idle = self._new_event()
         self._ended = anyio.Event()
         self._reason: Callable[[], ClientError] | None = None
         self._received_at = self._now()
@@ -556,9 +557,9 @@ class Connection:
         while True:
             if not self._out:
                 self._idle.set()
-                self._write_needed = anyio.Event()
+                self._write_needed = self._new_event()
                 await self._write_needed.wait()
-                self._idle = anyio.Event()
+                self._idle = self._new_event()
             data = self.take_unsent()
             self._sends += 1
             try:

@@ -23,6 +23,7 @@ from anyio.from_thread import BlockingPortal
 
 from dledger_py.client.errors import ClientClosed, ClientForked
 from dledger_py.client.produce.unique_ids import forks
+from dledger_py.client.transport.thread_calls import ThreadCalls, open_thread_calls
 
 T = TypeVar("T")
 
@@ -120,13 +121,14 @@ def _is_patched_by_gevent() -> bool:
 
 
 class AnyioPortal:
-    """An event loop that is reached through AnyIO's portal."""
+    """An event loop whose context managers are held open by AnyIO's portal."""
 
-    def __init__(self, portal: BlockingPortal) -> None:
+    def __init__(self, portal: BlockingPortal, calls: ThreadCalls) -> None:
         self._portal = portal
+        self._calls = calls
 
     def start(self, function: Callable[[], Any]) -> _Call:
-        return self._portal.start_task_soon(function)
+        return self._calls.start(function)
 
     def wrap(self, manager: AbstractAsyncContextManager[T]) -> AbstractContextManager[T]:
         return self._portal.wrap_async_context_manager(manager)
@@ -143,11 +145,11 @@ class _ThreadPortal(AnyioPortal):
     """
 
     def __init__(self, backend: str) -> None:
-        portal_future: Future[BlockingPortal] = Future()
+        portal_future: Future[tuple[BlockingPortal, ThreadCalls]] = Future()
 
         async def loop() -> None:
-            async with BlockingPortal() as portal:
-                portal_future.set_result(portal)
+            async with BlockingPortal() as portal, open_thread_calls() as calls:
+                portal_future.set_result((portal, calls))
                 await portal.sleep_until_stopped()
 
         def run() -> None:
@@ -160,7 +162,7 @@ class _ThreadPortal(AnyioPortal):
 
         self._thread = Thread(target=run, name="dledger client", daemon=True)
         self._thread.start()
-        super().__init__(portal_future.result())
+        super().__init__(*portal_future.result())
 
     def end(self) -> None:
         super().end()

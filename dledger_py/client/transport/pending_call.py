@@ -1,4 +1,4 @@
-"""Pending calls, events and a clock, implemented directly on the running event loop.
+"""Pending calls and other primitives, implemented directly on the running event loop.
 
 AnyIO's events and clock look up the running loop on every use, which would account for a third of
 the cost of a send. With this module, a connection looks up the loop only once.
@@ -6,7 +6,7 @@ the cost of a send. With this module, a connection looks up the loop only once.
 
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from typing import Any, Protocol
 
 from dledger_py.remoting.wire.frame import Frame
 
@@ -47,6 +47,14 @@ class Backend(Protocol):
 
     @property
     def Event(self) -> Callable[[], Event]: ...
+
+    @property
+    def CancelScope(self) -> Callable[[], Any]:
+        """The cheapest class that works like `anyio.CancelScope`."""
+
+    @property
+    def create_task_group(self) -> Callable[[], Any]:
+        """The cheapest function that works like `anyio.create_task_group`."""
 
     def clock(self) -> Callable[[], float]:
         """Return a faster `anyio.current_time` for the running loop."""

@@ -3,9 +3,13 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 
+import anyio
+
 from dledger_py.remoting.wire.frame import Frame
 
 Event = asyncio.Event
+CancelScope = anyio.CancelScope
+create_task_group = anyio.create_task_group
 
 
 def clock() -> Callable[[], float]:

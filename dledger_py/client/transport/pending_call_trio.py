@@ -10,6 +10,8 @@ from trio.lowlevel import current_task, reschedule, wait_task_rescheduled
 from dledger_py.remoting.wire.frame import Frame
 
 Event = trio.Event
+CancelScope = trio.CancelScope
+create_task_group = trio.open_nursery
 
 
 def clock() -> Callable[[], float]:
