@@ -2,9 +2,9 @@
 
 Sends do not wait for the index. The task reads the log in a worker thread, one range at a time, and
 each range takes less than a millisecond. The task pauses between ranges to limit its load. It runs
-for a quarter of the time when the broker is idle, and for much less while the log is growing. The
-index may therefore fall far behind on a busy broker. Searches compensate by scanning the log from
-`next_index` onward (see `key_search`).
+for a quarter of the time when the broker is idle, and for much less while it stores or delivers
+messages. The index may therefore fall far behind on a busy broker. Searches compensate by scanning
+the log from `next_index` onward (see `key_search`).
 
 Invariants: Only applied entries are indexed. They are indexed in order, exactly once. Memory use is
 bounded by the size of one file. A file is rebuilt if it is corrupt or missing, or if it belongs to
@@ -35,7 +35,7 @@ from dledger_py.storage.formats import entry_crc
 log = structlog.get_logger()
 
 ROUND_INTERVAL_S: Final = 0.05
-"""The length of a round, in which the task measures log growth, indexes entries and sleeps."""
+"""The length of a round, in which the task measures the traffic, indexes entries and sleeps."""
 
 IDLE_INTERVAL_S: Final = 0.25
 """The interval between checks while there is nothing to index."""
@@ -53,7 +53,7 @@ slightly more time on indexing.
 
 LIGHT_LOAD_BYTES_PER_S: Final = 16 * 1024
 BUSY_BYTES_PER_S: Final = 256 * 1024
-"""The log growth rates that define the lightly loaded and busy states, respectively."""
+"""The traffic, in log growth plus deliveries, that defines the lightly loaded and busy states."""
 
 FAR_BEHIND_BYTES: Final = 256 * 1024 * 1024
 
@@ -162,18 +162,12 @@ class KeyIndex(SupervisedTask):
     # --- indexing --------------------------------------------------------------------------------
 
     async def _index_continuously(self) -> None:
-        previous_position, previous_s = (
-            self.broker.applied_index_and_position()[1],
-            trio.current_time(),
-        )
+        previous_bytes, previous_s = self._traffic_bytes(), trio.current_time()
         await trio.sleep(ROUND_INTERVAL_S)
         while True:
-            applied_position, now_s = (
-                self.broker.applied_index_and_position()[1],
-                trio.current_time(),
-            )
-            bytes_per_s = (applied_position - previous_position) / max(now_s - previous_s, 1e-3)
-            previous_position, previous_s = applied_position, now_s
+            traffic_bytes, now_s = self._traffic_bytes(), trio.current_time()
+            bytes_per_s = (traffic_bytes - previous_bytes) / max(now_s - previous_s, 1e-3)
+            previous_bytes, previous_s = traffic_bytes, now_s
             await self._drop_trimmed_files()
             share = indexing_time_share(bytes_per_s=bytes_per_s, behind_bytes=self._backlog_bytes())
             used_s = 0.0
@@ -218,6 +212,10 @@ class KeyIndex(SupervisedTask):
         # A hung disk must not prevent the process from exiting.
         return await self.broker.run_in_thread(fn, *arguments, abandon_on_cancel=True)
 
+    def _traffic_bytes(self) -> int:
+        """Return a counter of the bytes that this member has applied or delivered to consumers."""
+        return self.broker.applied_index_and_position()[1] + self.broker.rates.delivered_bytes.total
+
     def _backlog_bytes(self) -> int:
         return self.broker.applied_index_and_position()[1] - self.next_position
 
@@ -238,7 +236,7 @@ class KeyIndex(SupervisedTask):
 
 
 def indexing_time_share(*, bytes_per_s: float, behind_bytes: int) -> float:
-    """Compute the fraction of time to spend indexing from the log's growth rate and the backlog."""
+    """Compute the fraction of time to spend indexing from the traffic and the backlog."""
     if bytes_per_s < LIGHT_LOAD_BYTES_PER_S:
         return IDLE_TIME_SHARE
     if bytes_per_s < BUSY_BYTES_PER_S:

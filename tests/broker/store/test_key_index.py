@@ -40,6 +40,7 @@ def index_of(log: ListLog, folder, *, applied: int | None = None) -> KeyIndex:
         state=Tables(),
         cold_reads=None,
         limits=ReachedLimits(),
+        rates=SimpleNamespace(delivered_bytes=SimpleNamespace(total=0)),
     )
     return KeyIndex(broker, folder)
 
@@ -174,6 +175,20 @@ def test_indexing_takes_a_small_share_of_a_busy_brokers_time() -> None:
     shares = [indexing_time_share(bytes_per_s=r, behind_bytes=n) for r in rates for n in (0, far)]
 
     assert [0.25, 0.25, 0.05, 0.05, 0.01, 0.04] == shares
+
+
+async def test_deliveries_count_as_load(tmp_path, monkeypatch, autojump_clock) -> None:
+    index, rates = index_of(log_of(1), tmp_path), []
+    monkeypatch.setattr(
+        key_index, "indexing_time_share", lambda bytes_per_s, **_: rates.append(bytes_per_s) or 1
+    )
+    with trio.move_on_after(key_index.ROUND_INTERVAL_S * 1.5):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(index.work)
+            await trio.testing.wait_all_tasks_blocked()
+            index.broker.rates.delivered_bytes.total += 1000
+
+    assert [pytest.approx(1000 / key_index.ROUND_INTERVAL_S)] == rates
 
 
 # --- searching ------------------------------------------------------------------------------------
