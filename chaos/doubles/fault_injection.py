@@ -332,6 +332,9 @@ class FaultyFile:
     def fsync(self) -> None:
         self._sync("fsync")
 
+    def drop_cache(self) -> None:
+        """Do nothing, because `FaultyFiles.cold` decides which reads would block."""
+
     def size(self) -> int:
         self._check("size")
         return len(self._inode.cache)

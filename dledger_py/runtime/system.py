@@ -58,6 +58,13 @@ def sync_data(fd: int) -> None:
     getattr(os, "fdatasync", os.fsync)(fd)
 
 
+def drop_cached(fd: int) -> None:
+    """Remove a file's clean pages from the page cache, if the system supports that."""
+    if hasattr(os, "posix_fadvise"):
+        with suppress(OSError):
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def read_cached(fd: int, buffer: memoryview, offset: int) -> int:
     """Read from the page cache without waiting for the disk.
 

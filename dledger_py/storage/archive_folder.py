@@ -5,7 +5,8 @@ Invariants:
   been verified. The name is durable after the next `sync`.
 - A name always refers to the same bytes, so replacing a file is harmless.
 
-All methods block, and may be called from several threads. They **raise** OSError if I/O fails.
+All methods except `read_cached_piece` block. They may be called from several threads, and **raise**
+OSError if I/O fails.
 
 See also: `chunk_format` defines the files and their names, and `backup` copies the folder.
 """
@@ -111,6 +112,15 @@ class ArchiveFolder:
                 break
         return pieces
 
+    def read_cached_piece(self, name: str, offset: int, size_bytes: int) -> Piece:
+        """Read from a file that was opened a moment ago, without waiting for the disk.
+
+        **Raises** BlockingIOError unless all these bytes are in the page cache.
+        """
+        with closing(self.files.open(self.path(name))) as file:
+            content = bytes(FileSource(file).read(offset, size_bytes, nowait=True))
+            return Piece(name, file.size() if content else 0, offset, content)
+
     def write_pieces(self, pieces: Sequence[Piece], copy_id: int) -> list[str]:
         """Append pieces to temporary files, and return the files that are complete and intact.
 
@@ -169,6 +179,8 @@ class ArchiveFolder:
                 self._verify(path, piece.name, None)
                 with closing(self.files.open(path, write=True)) as file:
                     file.fsync()
+                    if not piece.name.endswith(INDEX_SUFFIX):
+                        file.drop_cache()  # Consumers rarely read a follower's chunks.
                 self.files.rename(path, self.path(piece.name))
                 return True
         self.remove([temporary_name])

@@ -44,6 +44,7 @@ from dledger_py.storage.object_store import ObjectStore
 INDEX_CACHE_BYTES: Final = 4 * 1024 * 1024  # This is enough for about 300 sequential readers.
 SCAN_BYTES: Final = 1024 * 1024  # The size of one read when a whole chunk is scanned.
 SCAN_MESSAGES: Final = 4096
+_VERIFY_BYTES: Final = 512 * 1024  # The allocator would map fresh pages for each larger buffer.
 _ALL_QUEUES: Final = -1
 
 
@@ -527,8 +528,9 @@ class ChunkReader:
         if own_index.summary != summary:
             raise CorruptChunk(self.source.name, f"it does not match {self.index.source.name}")
         own_index.verify()
-        for start in range(0, summary.data_bytes, SCAN_BYTES):
-            self._scan(start, min(SCAN_BYTES, summary.data_bytes - start))
+        step = _VERIFY_BYTES if isinstance(self.source, FileSource) else SCAN_BYTES
+        for start in range(0, summary.data_bytes, step):
+            self._scan(start, min(step, summary.data_bytes - start))
 
     def _scan(self, start: int, size: int) -> bytes:
         """Read for a job that passes through all queues of the chunk in their order."""
@@ -547,7 +549,9 @@ class ChunkReader:
         blocks = _read_verified(
             self.source, start - skipped, read_bytes, BLOCK_BYTES, crcs, nowait, extent
         )
-        return bytes(memoryview(blocks)[skipped : skipped + size])
+        return bytes(
+            blocks if len(blocks) == size else memoryview(blocks)[skipped : skipped + size]
+        )
 
 
 def _read_verified(

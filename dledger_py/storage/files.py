@@ -57,6 +57,10 @@ class File(Protocol):
 
     def fsync(self) -> None: ...
 
+    def drop_cache(self) -> None:
+        """Advise the system that the synced content need not stay in the page cache."""
+        ...
+
     def size(self) -> int: ...
 
     def close(self) -> None: ...
@@ -242,6 +246,9 @@ class RealFile:
 
     def fsync(self) -> None:
         os.fsync(self._fd)
+
+    def drop_cache(self) -> None:
+        system.drop_cached(self._fd)
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size

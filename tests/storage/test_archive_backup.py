@@ -83,6 +83,26 @@ def test_a_backup_reports_the_chunks_that_the_member_lacks():
     assert ((), (chunk_name((2, 2)),)) == (check.damage, check.missing_chunks)
 
 
+def test_a_cached_piece_is_read_only_if_that_needs_no_disk_access():
+    name, content, files = chunk_name((2, 1)), encoded((2, 1)), FaultyFiles(seed=0)
+    folder = add_chunks(files, DIRECTORY)
+    folder.write(name, [content])
+
+    assert Piece(name, len(content), 10, content[10:30]) == folder.read_cached_piece(name, 10, 20)
+    files.cold = True
+    with pytest.raises(BlockingIOError):
+        folder.read_cached_piece(name, 10, 20)
+
+
+def test_a_copy_that_loses_its_source_within_one_write_leaves_no_file():
+    name, content, files = chunk_name((2, 1)), encoded((2, 1)), FaultyFiles(seed=0)
+    folder = add_chunks(files, DIRECTORY)
+    pieces = [Piece(name, len(content), 0, content[:2000]), Piece(name, 0, 2000, b"")]
+
+    assert [] == folder.write_pieces(pieces, 1)
+    assert [] == files.list(folder.directory)
+
+
 @pytest.mark.parametrize("changes", range(7))
 def test_a_power_cut_during_a_copy_leaves_the_whole_chunk_or_nothing(changes):
     name, content = chunk_name((2, 1)), encoded((2, 1))
