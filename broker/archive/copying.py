@@ -34,6 +34,9 @@ COPY_BYTES_PER_S_MIN: Final = 2 << 20
 FILE_TIME_S: Final = 0.1  # The time allowed for syncing each file.
 CLEANUP_TIMEOUT_S: Final = 1.0  # The next startup removes whatever is left.
 
+PIECES_PER_WRITE: Final = 8
+"""How many pieces of a large file share one hand-over to a thread. They are held in memory."""
+
 RESERVE_DIVISOR: Final = 4
 """A copy leaves this fraction of `disk_floor_bytes` free. A failed write to the log is fatal."""
 
@@ -93,6 +96,8 @@ async def copy_from(broker: "BrokerContext", peer: str, names: Sequence[str]) ->
         async with open_peer(broker.ledger, peer) as connection:
             while at < len(names):
                 pieces = await connection.read(names[at : at + NAMES_MAX], offset)
+                while not (last := pieces[-1]).is_last and len(pieces) < PIECES_PER_WRITE:
+                    pieces += await connection.read([last.name], last.end)
                 finished = await archive.run_on_disk(
                     write_pieces, archive.folder, pieces, copy_id, reserved_bytes
                 )
@@ -115,7 +120,8 @@ def write_pieces(
     folder: ArchiveFolder, pieces: Sequence[Piece], copy_id: int, reserved_bytes: int
 ) -> list[str]:
     """Write pieces, and return the files that are now complete and durable. This blocks."""
-    folder.create(sum(max(0, piece.file_bytes - piece.offset) for piece in pieces), reserved_bytes)
+    needed = {piece.name: max(0, piece.file_bytes - piece.offset) for piece in reversed(pieces)}
+    folder.create(sum(needed.values()), reserved_bytes)
     finished = folder.write_pieces(pieces, copy_id)
     if finished:
         folder.sync()

@@ -1,6 +1,7 @@
 """Handles the requests that other members send over the archive channel."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -20,6 +21,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.peer_frames import Hello, PeerFrameError
+from dledger_py.storage.archive_folder import Piece
 from dledger_py.storage.chunk_format import parse_name
 
 IDLE_TIMEOUT_S: Final = 60.0
@@ -57,10 +59,7 @@ class PeerServer:
         await archive.load()
         match request.kind:
             case Kind.READ:
-                read = archive.folder.read_pieces
-                return encode_pieces(
-                    await archive.run_on_disk(read, request.names, request.offset, RESPONSE_BYTES)
-                )
+                return encode_pieces(await self._read(request.names, request.offset))
             case Kind.HOLD:
                 await self._copy(sender, request.names)
                 return b""
@@ -72,6 +71,14 @@ class PeerServer:
                 return b""
             case Kind.WRITERS:
                 return b""
+
+    async def _read(self, names: Sequence[str], offset: int) -> list[Piece]:
+        archive = self.broker.archive
+        if offset and names:  # A new chunk is in the page cache, and a thread would cost more.
+            await trio.lowlevel.checkpoint()
+            with suppress(OSError):
+                return [archive.folder.read_cached_piece(names[0], offset, RESPONSE_BYTES)]
+        return await archive.run_on_disk(archive.folder.read_pieces, names, offset, RESPONSE_BYTES)
 
     async def _copy(self, leader: str, names: Sequence[str]) -> None:
         archive, term = self.broker.archive, self.broker.ledger.view.term

@@ -10,7 +10,7 @@ import trio
 from attrs import define, evolve
 
 from chaos.doubles.memory_store import Fault, MemoryStore
-from dledger_py.broker.archive import channel, garbage, membership, repair
+from dledger_py.broker.archive import channel, copying, garbage, membership, repair
 from dledger_py.broker.archive.bucket import object_name, parse_object_name
 from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.archive.errors import StoreFailed
@@ -144,7 +144,7 @@ async def test_a_store_needs_a_majority_and_a_failed_one_leaves_no_files(tmp_pat
         await group.wait_until(lambda: "archive.store_failed" in events(leader))
 
         group.environments[first.node].files.is_full = False
-        sizes = (10, 3 * channel.RESPONSE_BYTES, 20, 30)
+        sizes = (10, (copying.PIECES_PER_WRITE + 2) * channel.RESPONSE_BYTES, 20, 30)
         chunks = await record(leader, *sizes)
         assert [chunk_name(chunk.id) for chunk in chunks] == files(group, first.node)
         assert [content(size) for size in sizes] == [read(first, chunk) for chunk in chunks]
