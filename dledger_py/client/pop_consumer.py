@@ -27,7 +27,6 @@ See docs/features/pop.md for the broker's guarantees.
 import logging
 import random
 import uuid
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -46,6 +45,7 @@ from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_outcomes import OutcomeReporter, retry_delay_s
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
+from dledger_py.client.consume.pop_receivers import Receivers
 from dledger_py.client.consume.pop_routes import PopRoutes
 from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
@@ -65,7 +65,7 @@ from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import Reply
-from dledger_py.client.transport.pending_call import Event, running_backend
+from dledger_py.client.transport.pending_call import running_backend
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.client.usage import reject_sync_iteration
 from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
@@ -206,12 +206,8 @@ class PopConsumer:
         )
         self._stall = StallDetector(group, concurrency)
         self._lateness = LateFinishDetector(group, invisible_s)
-        backend = running_backend()
-        self._new_event, self._now = backend.Event, backend.clock()
-        self._receivers = 0
-        """The number of tasks that are waiting for a message."""
-        self._sleepers: deque[Event] = deque()
-        """The events of those that have not been woken, longest wait first."""
+        self._now = running_backend().clock()
+        self._receivers = Receivers()
         self._in_progress: dict[int, PoppedMessage] = {}
         self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
@@ -239,16 +235,16 @@ class PopConsumer:
                 return message
         if self._prefetch.is_limited:
             self._changed.set()  # Wake the pop loops, which are popping on demand.
-        self._receivers += 1
-        self._sleepers.append(wakeup := self._new_event())
+        wakeup = self._receivers.add()
         try:
             while True:
                 await self._stall.wait(wakeup, len(self._in_progress))
                 if (message := self._next_message()) is not None:
                     return message
-                self._sleepers.appendleft(wakeup := self._new_event())
+                wakeup = self._receivers.sleep_again()
         finally:
-            self._remove_receiver(wakeup)
+            self._receivers.remove(wakeup)
+            self._wake_receivers()  # This task may have been cancelled after it was woken.
 
     def receive_nowait(self) -> Message | None:
         """Return the next message if one is ready, and None otherwise or after `stop`."""
@@ -257,18 +253,17 @@ class PopConsumer:
     async def wait_ready(self) -> None:
         """Wait until `receive_nowait` may return a message, or the consumer stops or fails."""
         await anyio.lowlevel.checkpoint()
-        prefetch = self._prefetch
         self._changed.set()  # Wake the pop loops, which may be popping on demand.
-        self._receivers += 1
-        self._sleepers.append(wakeup := self._new_event())
+        prefetch, wakeup = self._prefetch, self._receivers.add()
         try:
             while not self._stopping and self._failure is None:
                 if prefetch.ready_count and not prefetch.renewing and self._free_slots() > 0:
                     return
                 await wakeup.wait()
-                self._sleepers.appendleft(wakeup := self._new_event())
+                wakeup = self._receivers.sleep_again()
         finally:
-            self._remove_receiver(wakeup)
+            self._receivers.remove(wakeup)
+            self._wake_receivers()  # This task may have been cancelled after it was woken.
 
     def set_concurrency(self, concurrency: int) -> None:
         """Change the limit on unsettled messages. The prefetch window keeps its initial limit."""
@@ -391,16 +386,8 @@ class PopConsumer:
 
         One task is always woken. It detects a stall, and passes on the end of the iteration.
         """
-        if sleepers := self._sleepers:
-            count = max(1, min(self._prefetch.ready_count, self._free_slots()))
-            while sleepers and self._receivers - len(sleepers) < count:
-                sleepers.popleft().set()
-
-    def _remove_receiver(self, wakeup: Event) -> None:
-        self._receivers -= 1
-        if not wakeup.is_set():
-            self._sleepers.remove(wakeup)
-        self._wake_receivers()  # This task may have been cancelled after it was woken.
+        if self._receivers.asleep:
+            self._receivers.wake(max(1, min(self._prefetch.ready_count, self._free_slots())))
 
     async def _wait(self) -> None:
         if self._changed.is_set():
@@ -512,7 +499,7 @@ class PopConsumer:
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""
-        free_slots, receivers = self._free_slots(), self._receivers
+        free_slots, receivers = self._free_slots(), self._receivers.count
         if not self._keyed:
             demand = self._prefetch.demand(queue.topic, receivers)
             return max(0, min(POP_BATCH_SIZE, free_slots - len(self._prefetch), demand))
