@@ -31,6 +31,7 @@ from dledger_py.remoting.router import Connection, Refused
 from dledger_py.remoting.server import AddressUnavailable
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
 from dledger_py.remoting.wire.frame import Frame
+from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
 
@@ -115,7 +116,7 @@ class ClientListener:
         """
         broker, isolated_s = self.broker, 0
         while True:
-            await trio.sleep(1)
+            await reactor.sleep(1)
             is_isolated = broker.view().leader is None and broker.ledger.alone
             isolated_s = isolated_s + 1 if is_isolated else 0
             if isolated_s in ISOLATION_DRAIN_TIMES_S:

@@ -295,7 +295,7 @@ class BrokerContext:
         """Check whether any long polls, offset commits or throttled requests have a deadline."""
         return (
             self.long_polls.busy
-            or self.held_pops.busy
+            or self.held_pops.polls.busy
             or bool(self.offset_commits.gathered)
             or self.quotas.busy
         )

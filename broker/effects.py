@@ -62,14 +62,13 @@ class EffectPerformer:
             committed = replace(committed, position=committed.position + shift)
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
-        payload, effects = committed.payload, applied.effects
-        is_plain_put = payload[:2] == _PLAIN_PUT
-        if is_plain_put:
+        effects = applied.effects
+        if is_plain_put := committed.payload[:2] == _PLAIN_PUT:
             broker.half_messages.put_applied(committed)
         # A plain put only indexes messages, unless it is the first entry after a loss. When a pop
         # request wakes up, it claims messages from all queues. If any requests are waiting, index
         # the queues one at a time, so that the first request does not take all the messages.
-        if is_plain_put and not broker.held_pops.busy and type(effects[0]) is not LossCovered:
+        if is_plain_put and not broker.held_pops.polls.busy and type(effects[0]) is not LossCovered:
             self._index(effects)
         else:
             for effect in effects:
@@ -79,10 +78,9 @@ class EffectPerformer:
     def _index(self, effects: Sequence[IndexMessages]) -> None:
         broker = self.broker
         broker.queues.index_all(effects)
-        has_waiting_pulls = broker.long_polls.busy
         for effect in effects:
             topic = effect.topic
-            if has_waiting_pulls and broker.long_polls.waits(topic, effect.queue_id):
+            if broker.long_polls.busy and broker.long_polls.waits(topic, effect.queue_id):
                 codes = (code for (code,) in UNIT_TAGS_CODE.iter_unpack(effect.units))
                 broker.long_polls.wake(topic, effect.queue_id, codes)
             if topic in DELAY_TOPICS:
@@ -93,8 +91,10 @@ class EffectPerformer:
         match effect:
             case IndexMessages():
                 self._index([effect])
-                if broker.held_pops.busy:
+                if broker.held_pops.polls.busy:
                     broker.held_pops.arrived(effect.topic, effect.queue_id)
+            case DueTimeAdvanced(group, topic, queue_id):
+                self.redelivery.schedule((group, topic, queue_id))
             case QueueFreed(group, topic, queue_id):
                 if lite_name := split_lite_queue_name(topic):
                     self.lite_clients.add_candidate(*lite_name, group)
@@ -142,7 +142,5 @@ class EffectPerformer:
             case OffsetsReset(_group, topic):
                 broker.long_polls.wake_topics((topic,))
                 broker.held_pops.polls.wake_topics((topic,))
-            case DueTimeAdvanced(group, topic, queue_id):
-                self.redelivery.schedule((group, topic, queue_id))
             case LimitReached(limit, owner) if broker.leadership.leads:
                 broker.limits.record(limit, owner)

@@ -14,6 +14,7 @@ from attrs import define
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
+from dledger_py.runtime import reactor
 from dledger_py.runtime.alarm import Alarm
 
 TICK_S: Final = 0.025  # The maximum delay of an offset commit or a long poll timeout.
@@ -44,7 +45,7 @@ class Ticker(SupervisedTask):
         broker, last_s = self.broker, 0
         while True:
             if broker.has_timed_work():
-                await trio.sleep(TICK_S)
+                await reactor.sleep(TICK_S)
             else:
                 await self._wait_idle(last_s + 1)
             broker.long_polls.expire(broker.monotonic_ms())

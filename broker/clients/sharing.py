@@ -50,6 +50,7 @@ from dledger_py.remoting.commands.shared_clients import (
 from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Decode, request_variants
+from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
 
@@ -231,7 +232,7 @@ class ClientSharing(SupervisedTask):
                         if member not in polled_members:
                             polled_members.add(member)
                             nursery.start_soon(self._poll_while_member, member, polled_members)
-                    await trio.sleep(CHECK_INTERVAL_S)
+                    await reactor.sleep(CHECK_INTERVAL_S)
                     self._expire()
         finally:
             self._running = False
@@ -280,7 +281,7 @@ class ClientSharing(SupervisedTask):
                     for client in changes.clients:
                         self._merge(client, member, link)
                     after, has_responded = changes.position, True
-                    await trio.sleep(POLL_PAUSE_S)
+                    await reactor.sleep(POLL_PAUSE_S)
             except (ClientError, MalformedBody) as error:
                 failure = error
                 # If earlier polls succeeded, a rejection means that the member is shutting down.

@@ -41,6 +41,7 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.commands.statistics import GroupList
 from dledger_py.remoting.router import Refused
+from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
 
@@ -69,7 +70,7 @@ class SubscriptionSync(SupervisedTask):
         broker, due_s = self.broker, 0.0
         changed = broker.new_subscriptions.changed_topics
         while True:
-            await trio.sleep(RETRY_S)
+            await reactor.sleep(RETRY_S)
             topics = sorted(changed)
             changed.clear()
             if not (broker.leadership.leads and broker.state.feature_level.has(SUBSCRIPTIONS)):

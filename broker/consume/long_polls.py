@@ -80,6 +80,8 @@ class HeldPull:
 class LongPolls:
     """Tracks the suspended pulls of this member."""
 
+    busy: bool = field(default=False, init=False)
+    """Whether any pull is suspended."""
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
     """The pulls waiting on each queue, in order of arrival. Postponed pulls are not included."""
     _queue_ids: defaultdict[str, set[int]] = field(factory=lambda: defaultdict(set))
@@ -103,11 +105,6 @@ class LongPolls:
         """Check whether any pull is waiting on this queue."""
         return (topic, queue_id) in self._by_queue
 
-    @property
-    def busy(self) -> bool:
-        """Whether any pull is suspended."""
-        return self._held.total > 0
-
     def count(self, group: str, topic: str, queue_id: int) -> int:
         """Return the number of pops from a consumer group that are waiting on this queue."""
         waiters = self._by_queue.get((topic, queue_id), ())
@@ -121,6 +118,7 @@ class LongPolls:
         self._sequence += 1
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
         self._held.add(pull.charged_to)
+        self.busy = True
         if len(self._by_deadline) > 2 * self._held.total + FINISHED_PULLS_MAX:
             # On a busy queue, pulls finish long before their deadlines, so remove them from the
             # heap early.
@@ -296,6 +294,7 @@ class LongPolls:
     def _forget(self, pull: HeldPull) -> None:
         pull.ended = True
         self._held.add(pull.charged_to, -1)
+        self.busy = self._held.total > 0
         by_group = self._by_owner[pull.owner]
         by_group[pull.group].discard(pull)
         if not by_group[pull.group]:

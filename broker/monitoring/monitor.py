@@ -23,6 +23,7 @@ from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
 from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
 from dledger_py.monitoring.samples import Samples
+from dledger_py.runtime import reactor
 from dledger_py.runtime.certificates import DAY_S, WARNING_DAYS, Expiry
 
 log = structlog.get_logger()
@@ -117,7 +118,7 @@ class BrokerMonitor(SupervisedTask):
         self._running = True
         try:
             for second in count(1):
-                await trio.sleep(CHECK_INTERVAL_S)
+                await reactor.sleep(CHECK_INTERVAL_S)
                 try:
                     await self._check(second)
                 except Exception:

@@ -61,11 +61,6 @@ class HeldPops:
     _wakeups: trio.lowlevel.ParkingLot = field(factory=trio.lowlevel.ParkingLot, init=False)
 
     @property
-    def busy(self) -> bool:
-        """Whether any request is suspended."""
-        return self.polls.busy
-
-    @property
     def waiting(self) -> int:
         """The number of suspended requests. Each request waits on two keys."""
         return self.polls.statistics().held // 2

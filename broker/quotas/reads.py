@@ -36,14 +36,9 @@ class ReadThrottle:
 
     _budgets: Budgets
     _returns: Returns
-    _waiting: dict[tuple[str, str], deque[_WaitingRead]] = field(factory=dict, init=False)
+    waiting: dict[tuple[str, str], deque[_WaitingRead]] = field(factory=dict, init=False)
     """The waiting reads, keyed by consumer group and user. The next to be served comes first."""
     _is_resuming: bool = field(default=False, init=False)
-
-    @property
-    def busy(self) -> bool:
-        """Whether any read is waiting."""
-        return bool(self._waiting)
 
     def allowance(self, group: str, user: str, messages: int) -> int:
         """Return how many of the requested messages may be read. If none may, call `wait`."""
@@ -71,11 +66,11 @@ class ReadThrottle:
         slowest = _slowest(budgets)
         slowest.waiting_reads += 1
         read = _WaitingRead(slowest.refilled_ms + QUOTA_WAIT_MS, deferred, resume, slowest)
-        self._waiting.setdefault((group, user), deque()).append(read)
+        self.waiting.setdefault((group, user), deque()).append(read)
 
     def release_due(self, now_ms: float) -> None:
         """Resume the reads that their budgets allow, and reject those that are overdue."""
-        for key, reads in list(self._waiting.items()):
+        for key, reads in list(self.waiting.items()):
             was_served = False
             for _ in range(len(reads)):
                 may_read = not any(budget.wait_ms() for budget in self._budgets.for_read(*key))
@@ -84,9 +79,9 @@ class ReadThrottle:
                 was_served |= may_read
                 self._end_wait(reads.popleft(), may_read=may_read)
             if was_served or not reads:  # Others that share one of the budgets go first next time.
-                del self._waiting[key]
+                del self.waiting[key]
                 if reads:
-                    self._waiting[key] = reads
+                    self.waiting[key] = reads
 
     def _end_wait(self, read: _WaitingRead, *, may_read: bool) -> None:
         read.budget.waiting_reads -= 1

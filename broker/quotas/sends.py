@@ -100,12 +100,7 @@ class SendThrottle:
     _returns: Returns
     held: dict[tuple[str, str], deque[_HeldSend]] = field(factory=dict, init=False)
     """The sends that wait for their quota, keyed by topic and user. No queue is empty."""
-    _rejections: deque[_Rejections] = field(factory=deque, init=False)
-
-    @property
-    def busy(self) -> bool:
-        """Whether any send is waiting for a deadline."""
-        return bool(self.held or self._rejections)
+    rejections: deque[_Rejections] = field(factory=deque, init=False)
 
     def admit(
         self, request: SendMessage, context: RequestContext, user: str, store: Store
@@ -146,7 +141,7 @@ class SendThrottle:
                 _release(sends.popleft())
             if not sends:
                 self.held.pop(key, None)
-        rejections = self._rejections
+        rejections = self.rejections
         while rejections and rejections[0].due_ms <= now_ms:
             _due_ms, connection, requests, request_bytes, responses = rejections.popleft()
             _delayed(connection).add(-requests, -request_bytes)
@@ -172,7 +167,7 @@ class SendThrottle:
         else:
             _delayed(connection).add(len(sends), request_bytes)
             due_ms = budget.refilled_ms + REJECTION_DELAY_MS
-            self._rejections.append(_Rejections(due_ms, connection, *responses))
+            self.rejections.append(_Rejections(due_ms, connection, *responses))
 
     def _reject_one(self, budget: Budget, context: RequestContext) -> SendResult:
         frame = context.frame

@@ -43,7 +43,7 @@ class Throttles:
     @property
     def busy(self) -> bool:
         """Whether any request is waiting for `release_due`."""
-        return self.sends.busy or self.reads.busy
+        return bool(self.sends.held or self.sends.rejections or self.reads.waiting)
 
     def user_of(self, context: RequestContext) -> str:
         """Return the user that is charged for a request, or "" if there is none.

@@ -14,7 +14,8 @@ from attrs import define
 
 from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.commands.losses import leave_gaps, note_loss
-from dledger_py.broker.state.put_messages import PutMessages
+from dledger_py.broker.state.names import HALF_TOPIC
+from dledger_py.broker.state.put_messages import HEAD, PutMessages
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied, is_loss_command
 
@@ -47,7 +48,9 @@ class ReplicatedState(Tables):
             outcome = self.apply(committed)
             return Applied(outcome.reply, [*gaps, *outcome.effects])
         position = committed.position + losses.shift
-        if (applied := self.try_put_compiled(payload, position)) is not None:
+        if applied := self.queues.try_put_compiled(payload, self.topics, position):
+            if HALF_TOPIC in self.queues.by_topic:
+                self._begin_transactions(applied, HEAD.unpack_from(payload)[2])
             return applied
         if is_loss_command(payload):
             return note_loss(self)

@@ -30,7 +30,7 @@ from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.pops import GroupQueue, Pops
-from dledger_py.broker.state.put_messages import HEAD, PutMessages
+from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.quotas import UserQuotas
 from dledger_py.broker.state.request_modes import RequestModes
@@ -120,17 +120,6 @@ class Tables:
         first = self.queues.extend(names.LITE_INDEX, len(for_lite_topics), command.stamped_ms)
         indexed = self.lite_topics.add(for_lite_topics, applied.reply, first, command.stamped_ms)
         return Applied(applied.reply, [*applied.effects, indexed])
-
-    def try_put_compiled(self, payload: bytes | memoryview, position: int) -> Applied | None:
-        """Store messages like `put_messages`, without decoding the command in Python.
-
-        Return None, without changing any state, if the payload is not a `PutMessages` that the
-        compiled code can apply.
-        """
-        applied = self.queues.try_put_compiled(payload, self.topics, position)
-        if applied is not None and names.HALF_TOPIC in self.queues.by_topic:
-            self._begin_transactions(applied, HEAD.unpack_from(payload)[2])
-        return applied
 
     def _begin_transactions(self, applied: Applied, stamped_ms: int) -> None:
         for effect in applied.effects:  # There is one effect per queue that received messages.

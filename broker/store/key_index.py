@@ -28,7 +28,7 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.key_files import KeyFile, key_files, remove, write_key_file
 from dledger_py.broker.store.key_ranges import RANGE_BYTES, KeyRange, LogEntries, read_range
-from dledger_py.runtime.reactor import poll_until
+from dledger_py.runtime import reactor
 from dledger_py.storage import Corrupt
 from dledger_py.storage.formats import entry_crc
 
@@ -175,9 +175,9 @@ class KeyIndex(SupervisedTask):
                 await self._advance()
                 used_s = trio.current_time() - now_s
             if used_s:
-                await trio.sleep(max(ROUND_INTERVAL_S, used_s / share) - used_s)
+                await reactor.sleep(max(ROUND_INTERVAL_S, used_s / share) - used_s)
             else:
-                await poll_until(self._has_work, IDLE_INTERVAL_S)
+                await reactor.poll_until(self._has_work, IDLE_INTERVAL_S)
 
     def _has_work(self) -> bool:
         """Check whether there is a range to index, or the log has been trimmed."""

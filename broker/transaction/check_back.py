@@ -64,6 +64,7 @@ from dledger_py.remoting.commands.transactions import CheckTransactionState
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, offset_message_id
+from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
 
@@ -177,7 +178,7 @@ class CheckBack(SupervisedTask):
         """
         self._forget()  # If this task was restarted, its schedule may be incomplete.
         while True:
-            await trio.sleep(SCAN_INTERVAL_S)
+            await reactor.sleep(SCAN_INTERVAL_S)
             await self.scan_if_leader()
 
     async def scan_if_leader(self) -> None:

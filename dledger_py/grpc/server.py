@@ -36,11 +36,11 @@ from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
-from dledger_py.runtime import system
+from dledger_py.runtime import reactor, system
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.alarm import Alarm
 from dledger_py.runtime.descriptors import ConnectionShares, ConnectionSlot, connection_budget
-from dledger_py.runtime.host import Socket
+from dledger_py.runtime.host import RealHost, Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
 
@@ -298,9 +298,11 @@ class GrpcServer:
     # --- reading and writing ---------------------------------------------------------------------
 
     async def _read_ready(self) -> None:
-        while True:
-            await trio.lowlevel.wait_readable(self._epoll.fileno())
+        def read() -> bool:
             self.cork(self._read_slice)
+            return True
+
+        await reactor.while_readable(RealHost(), self._epoll.fileno(), read)
 
     def _read_slice(self) -> None:
         until_s = time.monotonic() + READ_SLICE_S

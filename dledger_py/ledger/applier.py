@@ -68,7 +68,7 @@ class Applier(SupervisedTask):
         self._accepts_loss_command = hasattr(machine, "accepts_loss_command")
         self._log = log
         self._tail = tail
-        self._perform = perform
+        self._perform = perform or (lambda _committed, _applied: None)
         self._on_applied = on_applied
         self._on_slice = on_slice
         self._monotonic = host.monotonic_s
@@ -154,7 +154,7 @@ class Applier(SupervisedTask):
         ):
             committed = Committed(entry.index, entry.term, position, payload)
             applied = self._machine.apply(committed)
-            if applied.effects and self._perform is not None:
+            if applied.effects:
                 self._perform(committed, applied)
         self.applied_index = entry.index
         self.applied_term = entry.term

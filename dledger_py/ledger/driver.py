@@ -9,8 +9,7 @@ mailbox.
 Invariants:
 - Events are processed one at a time. If an effect posts an event (for example, when a completion
   callback makes another proposal), that event is queued and processed in the same iteration.
-- Messages and writes are flushed together at the end of an iteration, with one system call per
-  peer.
+- Messages are sent immediately. The writes of all queued events are then submitted together.
 - The new entries from an event are encoded before they are sent in any message.
 - A completion callback is never called from within the `propose` or `read_barrier` call that
   registered it.
@@ -44,7 +43,6 @@ from dledger_py.ledger.machine import Applied, RoleName, RoleView
 from dledger_py.ledger.members import Members
 from dledger_py.ledger.peer_acceptor import GroupAcceptor
 from dledger_py.ledger.peer_frames import Hello, decode_message, encode_head, encode_hello
-from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
 from dledger_py.ledger.ticker import RaftTicker
@@ -135,7 +133,6 @@ class Driver:
         self._tail_first = 0
         self._encoded_entries: tuple[raft.Entry, ...] = ()  # The latest new or read entries.
         self._encoded_data = b""  # Their encoding.
-        self._links_to_flush: deque[PeerLink] = deque()
         self._last_message: raft.Message | None = None
         self._last_message_parts: Sequence[bytes | memoryview] = ()
         self.view = RoleView(role="follower", term=hard_state.term, leader=None, ready=False)
@@ -364,7 +361,7 @@ class Driver:
         self._links.set_members(self._members.others())
         if hello.address:
             self._links.add_non_member(hello.sender, hello.address)
-        link = self._links.get(hello.sender)
+        link = self._links.by_peer.get(hello.sender)
         if link is not None:
             link.dial_now()
         self._update_electability()
@@ -429,10 +426,8 @@ class Driver:
                     event, self._body = events.popleft()
                     for effect in core.step(event):
                         self._effect_handlers[type(effect)](effect)
-                # Messages are sent first, so that the followers write in parallel with this member.
+                # The messages have been sent, so the followers write in parallel with this member.
                 # This order also keeps the writer thread from competing for the GIL during sends.
-                while self._links_to_flush:
-                    self._links_to_flush.popleft().flush()
                 if self._writes:
                     if core.configuration is not self._configuration:
                         self._use_configuration()
@@ -507,9 +502,10 @@ class Driver:
                 self._last_message_parts = (encode_head(message, sum(map(len, body))), *body)
             else:
                 self._last_message_parts = (encode_head(message),)
-        # The link may have been removed in the meantime.
-        if (link := self._links.get(effect.to)) and link.send(self._last_message_parts):
-            self._links_to_flush.append(link)
+        if link := self._links.by_peer.get(
+            effect.to
+        ):  # The link may have been removed in the meantime.
+            link.send(self._last_message_parts)
 
     def _body_of(self, entries: tuple[raft.Entry, ...]) -> Sequence[bytes | memoryview]:
         """Return the encoded entries of an append.

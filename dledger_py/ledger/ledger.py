@@ -510,7 +510,7 @@ class Ledger:
 
     def is_connected_to(self, peer: str) -> bool:
         """Check whether this member's outgoing Raft connection to `peer` is open."""
-        link = self.parts.links.get(peer)
+        link = self.parts.links.by_peer.get(peer)
         return link is not None and link.statistics().connected
 
     # ---- state and notifications

@@ -55,17 +55,14 @@ class Links(SupervisedTask):
         ),
     )
     """The supervisor that runs the links. It must be started before this task."""
-    _links: dict[str, PeerLink] = field(factory=dict, init=False)
+    by_peer: dict[str, PeerLink] = field(factory=dict, init=False)
     _addresses: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _non_members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _members: dict[str, tuple[str, ...]] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
 
-    def get(self, peer: str) -> PeerLink | None:
-        return self._links.get(peer)
-
     def all(self) -> Iterable[PeerLink]:
-        return self._links.values()
+        return self.by_peer.values()
 
     def set_members(self, addresses: Mapping[str, tuple[str, ...]]) -> None:
         """Set the other members and their addresses.
@@ -97,8 +94,10 @@ class Links(SupervisedTask):
 
     def _update_links(self) -> None:
         peer_addresses = self._non_members | self._members
-        for peer in [name for name in self._links if not self._can_keep_link(name, peer_addresses)]:
-            del self._links[peer], self._addresses[peer]
+        for peer in [
+            name for name in self.by_peer if not self._can_keep_link(name, peer_addresses)
+        ]:
+            del self.by_peer[peer], self._addresses[peer]
         for peer, addresses in peer_addresses.items():
             if self._addresses.get(peer) == addresses:
                 continue
@@ -107,10 +106,10 @@ class Links(SupervisedTask):
             except ValueError as error:
                 log.warning("peer.not_answered", peer=peer, reason=str(error))
                 continue
-            if peer in self._links:
-                self._links[peer].use(endpoints)
+            if peer in self.by_peer:
+                self.by_peer[peer].use(endpoints)
             else:
-                self._links[peer] = self._link_to(peer, endpoints)
+                self.by_peer[peer] = self._link_to(peer, endpoints)
             self._addresses[peer] = addresses
         self._changed.set()
 
@@ -141,7 +140,7 @@ class Links(SupervisedTask):
         running_links: dict[str, PeerLink] = {}
         while True:
             self._changed = trio.Event()
-            required_links = dict(self._links)
+            required_links = dict(self.by_peer)
             for peer in [
                 name for name, link in running_links.items() if required_links.get(name) is not link
             ]:

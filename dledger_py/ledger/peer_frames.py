@@ -215,9 +215,10 @@ def decode_message(header: bytes, body: bytes) -> Message:
 
     **Raises** PeerFrameError if the frame is not a valid message.
     """
-    message: Message | None
-    if native.compiled and (message := native.compiled.decode_raft_message(header, body, _NATIVE)):
-        return message
+    if native.compiled:
+        message: Message | None = native.compiled.decode_raft_message(header, body, _NATIVE)
+        if message:
+            return message
     values = decode_array(header)
     if not values or not are_integers(values):
         raise PeerFrameError(f"invalid message header {values!r:.80} (expected a tag and integers)")

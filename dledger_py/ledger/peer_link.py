@@ -7,7 +7,7 @@ independently. A broken connection is reported immediately, so the exit of a pee
 detected without waiting for an election timeout.
 
 Invariants:
-- `PeerLink.flush` never blocks. It sends as much as the socket accepts and buffers the rest. When
+- `PeerLink.send` never blocks. It sends as much as the socket accepts and buffers the rest. When
   the buffer is full, new frames are dropped and counted, because Raft tolerates lost messages
   better than delayed ones.
 - A frame is never partially dropped. Once part of a frame has been sent, the rest follows unless
@@ -116,7 +116,6 @@ class PeerLink(SupervisedTask):
         self._host = host
         self._credentials = credentials
         self._socket: Socket | None = None
-        self._unsent: list[bytes | memoryview] = []
         self._backlog: deque[memoryview] = deque()
         self._backlog_bytes = 0
         self._has_backlog = trio.Event()
@@ -128,24 +127,15 @@ class PeerLink(SupervisedTask):
         self._unreachable_since: float | None = None
         self._unreachable_logged = False
 
-    def send(self, parts: Sequence[bytes | memoryview]) -> bool:
-        """Queue the frame that consists of `parts`. Return True if it is the first to need `flush`.
+    def send(self, parts: Sequence[bytes | memoryview]) -> None:
+        """Send the frame that consists of `parts`, and buffer what the socket does not accept.
 
         The frame is dropped if the link is disconnected or its buffer is full.
         """
         if self._socket is None or self._backlog_bytes > self._buffer_max_bytes:
             self._frames_dropped += 1
-            return False
-        self._frames_sent += 1
-        is_first = not self._unsent
-        self._unsent += parts
-        return is_first
-
-    def flush(self) -> None:
-        """Send the queued frames, and buffer any data that the socket does not accept."""
-        parts, self._unsent = self._unsent, []
-        if not parts or self._socket is None:
             return
+        self._frames_sent += 1
         if len(parts) > PARTS_LIMIT:
             parts = [b"".join(parts)]
         try:
@@ -212,14 +202,12 @@ class PeerLink(SupervisedTask):
         raise OSError(f"could not connect to {host}:{port} within {self._connect_timeout_s:g} s")
 
     async def _serve(self, sock: Socket) -> None:
-        self._unsent.clear()
         self._backlog.clear()
         self._backlog_bytes = 0
         self._has_backlog = trio.Event()
         self._socket = sock
         reason = ""
-        self._unsent.append(self._hello())
-        self.flush()
+        self.send([self._hello()])
         log.info("peer.dialled", peer=self.peer)
         try:
             async with trio.open_nursery() as nursery:

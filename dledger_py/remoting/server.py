@@ -50,10 +50,10 @@ from dledger_py.remoting.rests import rest
 from dledger_py.remoting.router import Refused, Routes, refusal, respond
 from dledger_py.remoting.wire.frame import JSON, Frame, FrameError
 from dledger_py.remoting.wire.schema import Malformed
+from dledger_py.runtime import reactor
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host, RealHost
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
-from dledger_py.runtime.reactor import while_readable
 from dledger_py.runtime.tls import TlsError
 
 __all__ = ["AddressUnavailable", "InboundConnection", "Server", "ServerLimits", "ServerStatistics"]
@@ -240,7 +240,7 @@ class Server(ConnectionTable):
                 self._iterate(ready_sockets)
             return True
 
-        await while_readable(self._host, epoll.fileno(), iterate)
+        await reactor.while_readable(self._host, epoll.fileno(), iterate)
 
     async def _serve_deferred(self) -> None:
         """Serve the fair queue, and send the responses that are completed between iterations."""
@@ -270,7 +270,7 @@ class Server(ConnectionTable):
         tick_s = min(1.0, self.limits.idle_timeout_s / 12)
         ticks_max = round(self.limits.idle_timeout_s / tick_s)
         while True:
-            await trio.sleep(tick_s)
+            await reactor.sleep(tick_s)
             self._tick += 1
             for connection in list(self._connections.values()):
                 is_idle = self._tick - connection.last_active_tick > ticks_max

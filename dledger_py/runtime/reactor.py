@@ -61,6 +61,11 @@ async def repeat(deadline: float, call: Callable[[], float | None]) -> None:
         deadline = next_deadline
 
 
+async def sleep(seconds: float) -> None:
+    """Like `trio.sleep`, at a fraction of its cost. This suits the loops that never stop."""
+    await repeat(trio.current_time() + seconds, lambda: None)
+
+
 async def poll_until(condition: Callable[[], bool], interval_s: float) -> None:
     """Check `condition` after every interval, and return once it is true."""
 
@@ -89,7 +94,7 @@ class _Callback:
 
     def __init__(self, function: Callable[[], bool], remove: Callable[[], object]) -> None:
         self.task = trio.lowlevel.current_task()
-        self.run = partial(self.task.context.run, function)
+        self.run: Callable[[], bool] = partial(self.task.context.run, function)
         self.is_active = True
         self._remove = remove
         self._error: BaseException | None = None

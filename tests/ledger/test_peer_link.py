@@ -35,7 +35,6 @@ async def test_frames_arrive_in_order_after_the_hello(listener):
         await connected(link)
         for number in range(40):
             link.send([FRAME[:-1], bytes([number])])
-        link.flush()
         await wait_until(lambda: len(inbox.frames) == 40)
         assert ["found a"] == inbox.events
 
@@ -52,7 +51,6 @@ async def test_unsent_frames_are_queued_and_frames_over_the_limit_are_dropped(
         head = (len(body) + 5).to_bytes(4, "big") + b"\0\0\0\x01\x80"
         for _ in range(50):  # Nothing reads from the socket yet.
             link.send([head, body])
-            link.flush()
         full = link.statistics()
         inbox = Inbox()
         acceptor = PeerListener(listener, lambda hello: inbox, RealHost())
@@ -86,7 +84,6 @@ async def test_broken_connection_is_reported_immediately_and_redialled(listener)
 async def test_without_a_connection_frames_are_dropped_and_counted(listener):
     link = link_to(listener, [])
     link.send([FRAME])
-    link.flush()
 
     assert 1 == link.statistics().frames_dropped
 

@@ -250,7 +250,9 @@ async def test_long_poll_and_receipt_handle_survive_a_leader_change(tmp_path):
         got = await receive(client, 20, batch_size=1)
         nursery.start_soon(expect, client, [(b"b", 1)])
         contexts = [member.broker.context for member in site.group.members.values()]
-        await site.group.wait_until(lambda: any(context.held_pops.busy for context in contexts))
+        await site.group.wait_until(
+            lambda: any(context.held_pops.polls.busy for context in contexts)
+        )
 
         await site.group.stop((await site.group.wait_leader()).node)
 

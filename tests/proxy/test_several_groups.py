@@ -136,7 +136,7 @@ async def test_waiting_receives_share_one_notification_in_each_group(site, other
         nursery.cancel_scope.cancel()
     await store(other, b"after the cancellation")
     broker = await other.broker()
-    await other.group.wait_until(lambda: not broker.held_pops.busy)
+    await other.group.wait_until(lambda: not broker.held_pops.polls.busy)
 
     assert 1 == network.requests["broker-a", NOTIFICATION]
     assert 5 == await in_flight(other)

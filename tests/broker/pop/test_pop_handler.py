@@ -283,7 +283,7 @@ def test_a_pop_waits_for_the_first_message(harness) -> None:
     harness.send(b"0", queue_id=1)
 
     assert [b"0"] == PopResult(poll()).bodies
-    assert not harness.held_pops.busy
+    assert not harness.held_pops.polls.busy
 
 
 def test_one_message_wakes_one_pop(harness) -> None:
@@ -341,7 +341,7 @@ def test_a_closed_connection_drops_its_held_pops(harness) -> None:
     client = harness.connect()
     harness.ask(pop(poll_time=15_000), by=client)
     client.close()
-    assert not harness.held_pops.busy
+    assert not harness.held_pops.polls.busy
     harness.send(b"0")
 
     assert [b"0"] == harness.pop().bodies
@@ -453,7 +453,7 @@ def test_a_follower_forwards_pops_with_messages_and_holds_the_others(harness) ->
 
     assert poll() is None
     assert [200050] == [frame.code for frame in harness.leadership.relayed]
-    assert not harness.held_pops.busy
+    assert not harness.held_pops.polls.busy
     harness.put(pop(poll_time=15_000))
     assert 2 == len(harness.leadership.relayed)
 

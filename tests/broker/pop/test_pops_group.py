@@ -79,7 +79,7 @@ async def test_a_follower_holds_a_pop_until_a_message_arrives(tmp_path) -> None:
                     found.append(await popped(client, poll_time=60_000))
 
                 nursery.start_soon(wait)
-                await group.wait_until(lambda: follower.broker.context.held_pops.busy)
+                await group.wait_until(lambda: follower.broker.context.held_pops.polls.busy)
                 async with dial(follower) as operator:
                     waiting = (await runtime(operator))["popsWaiting"]
                 await send(producer, "orders", b"x")
