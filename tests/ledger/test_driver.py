@@ -5,6 +5,7 @@ from __future__ import annotations
 import trio
 
 from dledger_py.actors import fail_stop_in
+from dledger_py.ledger.driver import POSTPONED_ENTRIES_MAX
 from dledger_py.ledger.peer_frames import encode_head
 from dledger_py.raft.types import AppendEntries, Entry
 from dledger_py.storage import batch
@@ -109,3 +110,25 @@ async def test_entries_that_do_not_continue_this_log_stop_the_member(open_group)
             await follower.ended.wait()
 
         assert "does not continue" in str(fail_stop_in(follower.error))
+
+
+async def test_follower_applies_in_groups_unless_its_state_is_awaited(open_group):
+    async with open_group(3) as group:
+        follower, waiters, leader = group.make("n0"), [], Leader()
+        follower.ledger.apply_in_groups(unless=lambda: bool(waiters))
+        await group.nursery.start(follower.run)
+        leader.log(POSTPONED_ENTRIES_MAX + 4, term=1)
+
+        async def applied_after(first, last, *, commit):
+            follower.ledger.parts.driver.receive(
+                "n1", [leader.append(first, last, term=1, commit=commit)]
+            )
+            await wait_until(lambda: not follower.ledger.parts.writer.statistics().waiting)
+            return len(follower.machine.commands)
+
+        counts = [await applied_after(n, n, commit=n - 1) for n in range(1, 12)]
+        assert [0] * 8 + [8] * 3 == counts
+        waiters.append("a pull")
+        assert 11 == await applied_after(12, 12, commit=11)
+        waiters.clear()
+        assert 12 == await applied_after(13, 12, commit=12)  # This is a heartbeat.
