@@ -167,12 +167,15 @@ class Broker:
         context.ledger.on_role_change(self._ledger_role_changed)
         context.leadership.on_handover = self._leading_changed
         context.ledger.after_turn(context.flush)
-        context.ledger.apply_in_groups(unless=lambda: context.long_polls.busy)
+        context.ledger.apply_in_groups(unless=self._is_state_awaited)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
         self.archive_garbage = GarbageCollector(context)
         context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context).serve)
         context.ledger.guard_membership(ArchiveGuard(context))
         self.supervisor = self._tree(standalone=peer_acceptor is None)
+
+    def _is_state_awaited(self) -> bool:
+        return self.context.long_polls.busy or self.context.leadership.is_relaying
 
     def _tree(self, *, standalone: bool) -> Supervisor:
         context, config = self.context, self.context.config

@@ -342,7 +342,8 @@ class Driver:
                     if self._first_append is None and message.term >= self._core.term:
                         self._first_append = (message.term, message.commit)
                     self._postpones_applying = (
-                        0 < len(body) <= POSTPONED_APPEND_BYTES_MAX
+                        peer == self.view.leader  # A deposed leader sends no further heartbeat.
+                        and 0 < len(body) <= POSTPONED_APPEND_BYTES_MAX
                         and message.commit - self._applier.target < POSTPONED_ENTRIES_MAX
                         and not self._is_state_awaited()
                     )
@@ -502,9 +503,8 @@ class Driver:
                 self._last_message_parts = (encode_head(message, sum(map(len, body))), *body)
             else:
                 self._last_message_parts = (encode_head(message),)
-        if link := self._links.by_peer.get(
-            effect.to
-        ):  # The link may have been removed in the meantime.
+        # The link may have been removed in the meantime.
+        if link := self._links.by_peer.get(effect.to):
             link.send(self._last_message_parts)
 
     def _body_of(self, entries: tuple[raft.Entry, ...]) -> Sequence[bytes | memoryview]:

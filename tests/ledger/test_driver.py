@@ -132,3 +132,20 @@ async def test_follower_applies_in_groups_unless_its_state_is_awaited(open_group
         assert 11 == await applied_after(12, 12, commit=11)
         waiters.clear()
         assert 12 == await applied_after(13, 12, commit=12)  # This is a heartbeat.
+
+
+async def test_late_append_from_a_deposed_leader_does_not_stop_the_leader_from_applying(open_group):
+    async with open_group(3) as group:
+        members = [group.make(name) for name in ("n0", "n1", "n2")]
+        for member in members:
+            member.ledger.apply_in_groups(unless=lambda: False)
+            await group.nursery.start(member.run)
+        leader, deposed = await group.wait_leader(), Leader()
+        deposed.log(1, term=0)
+        sender = next(member for member in members if member is not leader)
+
+        leader.ledger.parts.driver.receive(sender.name, [deposed.append(1, 1, term=0)])
+
+        with trio.fail_after(20):
+            await leader.ledger.commit(b"after")
+        assert [b"after"] == leader.machine.commands
