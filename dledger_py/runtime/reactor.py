@@ -17,7 +17,6 @@ internals.
 
 from __future__ import annotations
 
-import select
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -27,6 +26,7 @@ from typing import Any, Final
 import trio
 
 from dledger_py.runtime.host import Host, Socket
+from dledger_py.runtime.pollers import READABLE, Poller
 
 EVENTS_MAX: Final = 256  # The number of events that one system call may return.
 
@@ -126,7 +126,7 @@ class _Reactor:
         self._run = run  # Trio's thread-local state.
         self._runnable_tasks = run.runner.runq
         self._next_trio_deadline = run.runner.deadlines.next_deadline
-        epoll: select.epoll = run.runner.io_manager._epoll
+        epoll: Poller = run.runner.io_manager._epoll
         self.register, self.modify, self.unregister = epoll.register, epoll.modify, epoll.unregister
         self.close, self._wait = epoll.close, epoll.poll
         self._clock_offset = trio.current_time() - perf_counter()
@@ -140,9 +140,9 @@ class _Reactor:
             self.unregister(fd)
 
         try:
-            self.register(fd, select.EPOLLIN)
+            self.register(fd, READABLE)
         except FileExistsError:  # Trio leaves a descriptor registered after waiting for it.
-            self.modify(fd, select.EPOLLIN)
+            self.modify(fd, READABLE)
         callback = self._watched[fd] = _Callback(read, remove)
         await callback.wait_finished()
 

@@ -47,6 +47,7 @@ async def test_unsent_frames_are_queued_and_frames_over_the_limit_are_dropped(
     link = link_to(listener, [], buffer_max_bytes=3 << 20)
     async with running(link=link):
         await connected(link)
+        hellos = link.statistics().frames_sent
         body = bytes(1 << 20)
         head = (len(body) + 5).to_bytes(4, "big") + b"\0\0\0\x01\x80"
         for _ in range(50):  # Nothing reads from the socket yet.
@@ -55,11 +56,11 @@ async def test_unsent_frames_are_queued_and_frames_over_the_limit_are_dropped(
         inbox = Inbox()
         acceptor = PeerListener(listener, lambda hello: inbox, RealHost())
         async with running(acceptor=acceptor):
-            await wait_until(lambda: len(inbox.frames) == full.frames_sent)
+            await wait_until(lambda: len(inbox.frames) == full.frames_sent - hellos)
             after = link.statistics()
 
     assert full.frames_dropped > 30
-    assert 50 == full.frames_sent + full.frames_dropped
+    assert 50 == full.frames_sent - hellos + full.frames_dropped
     assert full.buffered_bytes < 5 << 20
     assert 0 == after.buffered_bytes
     assert {(b"\x80", body)} == set(inbox.frames)  # No frame was split.

@@ -110,7 +110,7 @@ def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
 
 
-KEPT = """
+RETURNED = """
 import resource, sys, trio.testing
 from dledger_py.runtime import process
 
@@ -122,22 +122,19 @@ async def for_a_while():
         await process.return_freed_memory()
 
 bytearray(4 << 20)  # one large block that came and went, as a broker's buffers do
+blocks = [bytearray(b"x") * (200 << 10) for _ in range(320)]
 before = resident_bytes()
-blocks, pins = [], []
-for _ in range(160):
-    blocks.append(bytearray(b"x") * (200 << 10))
-    pins.append(bytearray(4096))
-blocks.clear()
+del blocks[::2]  # The remaining blocks keep the heap from shrinking.
 if len(sys.argv) > 1:
     trio.run(for_a_while, clock=trio.testing.MockClock(autojump_threshold=0))
-print(resident_bytes() - before)
+print(before - resident_bytes())
 """
 
 
 def test_large_blocks_go_back_to_the_kernel_when_freed() -> None:
-    def kept_mib(*arguments: str) -> float:
-        command = [sys.executable, "-c", KEPT, *arguments]
+    def returned_mib(*arguments: str) -> float:
+        command = [sys.executable, "-c", RETURNED, *arguments]
         return int(subprocess.run(command, capture_output=True, check=True).stdout) / (1 << 20)
 
-    assert kept_mib("return") < 4
-    assert kept_mib() > 24  # If this fails, the setting has no effect on this system.
+    assert returned_mib("return") > 24
+    assert returned_mib() < 4  # If this fails, the setting has no effect on this system.

@@ -56,6 +56,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/remoting/local_socket.py",
     "dledger_py/remoting/router.py",
     "dledger_py/remoting/server.py",
+    "dledger_py/runtime/reactor.py",  # The waiting task raises the exception.
     "dledger_py/ledger/assembly.py",
     "dledger_py/ledger/driver.py",
     "dledger_py/ledger/log_writer.py",
@@ -240,6 +241,7 @@ def test_every_module_is_used() -> None:
     imported = {"dledger_py.testing.plugin"}  # pytest imports this.
     imported |= {"bench.worker.worker_app", "chaos.workloads.worker_app"}  # `dledger worker` does.
     imported.add("dledger_py.integrations.kombu.transport")  # Kombu imports this.
+    imported.add("bench.tracer.sitecustomize")  # The interpreter imports this.
     for path in sources(*PACKAGES, "tests", "examples"):
         for node in nodes_of(tree_of(path)):
             if isinstance(node, ast.Import):
