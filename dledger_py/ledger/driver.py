@@ -68,7 +68,7 @@ STEP_DOWN_TIMEOUT_S = 2.0
 POSTPONED_ENTRIES_MAX = 8
 POSTPONED_APPEND_BYTES_MAX = 16 << 10
 """While a follower receives small appends and nobody waits for its state, it applies the entries in
-groups of this many, which halves their cost. It applies the rest at the next heartbeat.
+groups of this many, which halves their cost. It applies the rest at the next tick.
 """
 
 _TICK = raft.Tick()
@@ -342,7 +342,7 @@ class Driver:
                     if self._first_append is None and message.term >= self._core.term:
                         self._first_append = (message.term, message.commit)
                     self._postpones_applying = (
-                        peer == self.view.leader  # A deposed leader sends no further heartbeat.
+                        peer == self.view.leader
                         and 0 < len(body) <= POSTPONED_APPEND_BYTES_MAX
                         and message.commit - self._applier.target < POSTPONED_ENTRIES_MAX
                         and not self._is_state_awaited()
@@ -387,6 +387,7 @@ class Driver:
         self.post(raft.PeerUnreachable(peer=raft.NodeId(peer)))
 
     def tick(self) -> None:
+        self._postpones_applying = False
         self.post(_TICK)
 
     def clock_stalled(self) -> None:

@@ -112,12 +112,13 @@ async def test_entries_that_do_not_continue_this_log_stop_the_member(open_group)
         assert "does not continue" in str(fail_stop_in(follower.error))
 
 
-async def test_follower_applies_in_groups_unless_its_state_is_awaited(open_group):
+async def test_follower_applies_in_groups_unless_its_state_is_awaited(open_group, monkeypatch):
     async with open_group(3) as group:
         follower, waiters, leader = group.make("n0"), [], Leader()
         follower.ledger.apply_in_groups(unless=lambda: bool(waiters))
         await group.nursery.start(follower.run)
-        leader.log(POSTPONED_ENTRIES_MAX + 4, term=1)
+        monkeypatch.setattr(follower.ledger.parts.driver._ticker, "_tick", lambda: None)
+        leader.log(POSTPONED_ENTRIES_MAX + 6, term=1)
 
         async def applied_after(first, last, *, commit):
             follower.ledger.parts.driver.receive(
@@ -132,6 +133,9 @@ async def test_follower_applies_in_groups_unless_its_state_is_awaited(open_group
         assert 11 == await applied_after(12, 12, commit=11)
         waiters.clear()
         assert 12 == await applied_after(13, 12, commit=12)  # This is a heartbeat.
+        assert 12 == await applied_after(13, 14, commit=13)
+        follower.ledger.parts.driver.tick()
+        assert 13 == len(follower.machine.commands)
 
 
 async def test_late_append_from_a_deposed_leader_does_not_stop_the_leader_from_applying(open_group):
@@ -144,8 +148,10 @@ async def test_late_append_from_a_deposed_leader_does_not_stop_the_leader_from_a
         deposed.log(1, term=0)
         sender = next(member for member in members if member is not leader)
 
-        leader.ledger.parts.driver.receive(sender.name, [deposed.append(1, 1, term=0)])
+        driver = leader.ledger.parts.driver
+        driver.receive(sender.name, [deposed.append(1, 1, term=0)])
 
+        assert not driver._postpones_applying  # Otherwise, the leader would wait for a tick.
         with trio.fail_after(20):
             await leader.ledger.commit(b"after")
         assert [b"after"] == leader.machine.commands
