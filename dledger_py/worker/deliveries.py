@@ -133,7 +133,8 @@ class HandlerRunner:
         except (Exception, SystemExit) as error:
             return error
         except asyncio.CancelledError as error:
-            if (task := asyncio.current_task()) is None or task.cancelling():
+            is_cancellation = anyio.get_cancelled_exc_class() is asyncio.CancelledError
+            if is_cancellation and ((task := asyncio.current_task()) is None or task.cancelling()):
                 raise
             return error  # The handler awaited another task, which was cancelled.
         return None

@@ -109,7 +109,7 @@ async def test_failures_follow_the_backoff_and_leave_the_last_error(rocketmq, ca
     ]
 
 
-@on_asyncio
+@on_both_loops
 async def test_unusual_exceptions_fail_only_their_message(rocketmq):
     app = Worker()
     errors = {"a": Reject("no stock"), "b": SystemExit(3), "c": asyncio.CancelledError()}
