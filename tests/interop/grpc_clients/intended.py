@@ -140,6 +140,12 @@ LITE_INTENDED = (
         "Apache's accepts the message, although no lite consumer can bind to a PRIORITY topic",
     ),
     Intended(
+        "ReceiveMessage: priority(, second attempt| after a suspension)",
+        r"\.1\.message\.system_properties\.queue_id",
+        "5",
+        "our retry topic has a queue for each priority, so that a retry keeps its level",
+    ),
+    Intended(
         "SendMessage: .* lite topic name|SyncLiteSubscription: add .* name",
         MESSAGE,
         "invalid lite topic name .*",
