@@ -6,7 +6,7 @@ committed depends on the change:
 - Adding a learner is complete as soon as its entry is committed.
 - Changing the voters requires two entries. Once the joint configuration is committed, the leader
   appends the final configuration. The change is complete when that entry is committed.
-- If the final configuration does not include the leader, the leader then steps down.
+- If the final configuration does not include the leader as a voter, the leader then steps down.
 
 Invariants:
 - Only one change is in progress at a time. No change starts while the latest configuration is joint
@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING
 
 from attrs import define
 
-from dledger_py.raft import membership
+from dledger_py.raft import membership, quorum
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import FollowerProgress, ProgressState
 from dledger_py.raft.roles import Leader
@@ -42,6 +42,7 @@ from dledger_py.raft.types import (
     NotLeader,
     Promote,
     Replace,
+    Switch,
     Ticket,
     Transferring,
 )
@@ -79,6 +80,10 @@ def begin(raft: "Raft", event: ChangeMembers) -> None:
             newcomer = configuration.voters[-1]
             if not is_caught_up(raft, leader, newcomer):
                 raise membership.Forbidden(f"{newcomer} has not caught up with the leader yet")
+        elif type(event.change) is Switch:
+            ready = [node for node in configuration.voters if is_caught_up(raft, leader, node)]
+            if not quorum.is_majority(configuration.voters, ready):
+                raise membership.Forbidden("a majority of the new voters has not caught up yet")
     except membership.Forbidden as error:
         raft.emit(Complete(ticket=ticket, outcome=ChangeRefused(reason=str(error))))
         return

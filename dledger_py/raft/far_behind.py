@@ -33,8 +33,8 @@ acknowledged entries. `may_replace` must therefore check the log *at the time of
 not at the time of `FellBehind`.
 
 A follower also replaces its log if the leader has lost one of its committed entries (see
-`LossRisk`). The copy must then end in a later term than the local log. No local entry that is
-missing from such a copy can ever be committed again.
+`LossRisk` and promotion.py). The copy must then end in a later term than the local log. No local
+entry that is missing from such a copy can ever be committed again.
 
 See also: replication.py for ordinary replication, `Raft` and `LogView.trim_before` for trimming,
 and `ledger.log_installer` for copying the log.
@@ -83,7 +83,7 @@ def report_if_diverged(raft: "Raft", leader: NodeId, index: Index) -> bool:
 
     The entry may have been applied, so truncating it is not enough. The driver replaces the log.
     """
-    if index > raft.commit or raft.loss_risk is LossRisk.NONE:
+    if index > raft.commit or (raft.loss_risk is LossRisk.NONE and not raft.is_fenced):
         return False
     if raft.fell_behind_term != raft.term:
         raft.fell_behind_term = raft.term

@@ -35,7 +35,7 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     commit index and send an acknowledgement.
     """
     raft.follow(sender)
-    if not raft.log.matches_or_is_trimmed(message.prev_index, message.prev_term):
+    if not is_consistent(raft, message.prev_index, message.prev_term):
         if not far_behind.report_if_diverged(raft, sender, message.prev_index):
             refuse_append(raft, sender, message.prev_index, message.prev_term, message.round)
         return
@@ -55,6 +55,18 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     acknowledge(raft, sender, verified_index, message.round, message.commit)
 
 
+def is_consistent(raft: "Raft", index: Index, term: Term) -> bool:
+    """Check whether the local log matches the leader's up to its entry with `term` at `index`.
+
+    A trimmed entry is committed, so the leader has it too, unless a promotion has lost it.
+    """
+    if index == raft.log.last_index:
+        return term == raft.log.last_term
+    return raft.log.matches(index, term) or (
+        index < raft.log.first_index - 1 and not raft.is_fenced
+    )
+
+
 def acknowledge(
     raft: "Raft", leader: NodeId, verified_index: Index, round: Round, leader_commit: Index = 0
 ) -> None:
@@ -62,9 +74,10 @@ def acknowledge(
 
     The leader has every entry that this member knows to be committed (§5.4.3), so those entries do
     not have to be sent again. If entries can be lost, only the trimmed ones are assumed to match.
+    After a promotion, none are.
     """
     match = verified_index
-    if match < raft.commit:
+    if match < raft.commit and not raft.is_fenced:
         if raft.loss_risk is LossRisk.NONE:
             match = raft.commit
         elif raft.loss_risk is LossRisk.UNTRACKED:
@@ -114,7 +127,7 @@ def handle_too_far_behind(raft: "Raft", sender: NodeId, message: TooFarBehind) -
     """
     raft.follow(sender)
     previous_index = message.first_index - 1
-    if raft.log.matches_or_is_trimmed(previous_index, message.previous_term):
+    if is_consistent(raft, previous_index, message.previous_term):
         raft.commit_up_to(previous_index)
         acknowledge(raft, sender, previous_index, message.round)
     else:

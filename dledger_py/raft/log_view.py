@@ -143,6 +143,11 @@ class LogView:
         if self._configurations:
             self.configuration_index, self.configuration = self._configurations[-1]
 
+    def terms_from(self, index: Index) -> tuple[tuple[Index, Term], ...]:
+        """Return `index` with its term, followed by the first index of each later term."""
+        starts = (index, *(start for start in self._run_starts if start > index))
+        return tuple((start, self.term_at(start)) for start in starts)
+
     def term_at(self, index: Index) -> Term:
         """Return the term at `index`, which must be between `first_index - 1` and `last_index`."""
         starts = self._run_starts
@@ -165,8 +170,6 @@ class LogView:
         `term` is the term of the leader's entry at `index`. Trimmed entries always match, because
         they were committed.
         """
-        if index == self.last_index:
-            return term == self.last_term
         return index < self.first_index - 1 or self.matches(index, term)
 
     def last_index_up_to_term(self, index: Index, term: Term) -> Index:

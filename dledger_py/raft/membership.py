@@ -1,9 +1,9 @@
 """Cluster configurations, the changes between them, and their encoding (§6; thesis chapter 4).
 
 Adding a learner or updating member metadata (`AddLearner`, `Describe`) requires only one log entry,
-because it does not affect majorities. Changing the voters (`Promote`, `Remove`, `Replace`) requires
-two entries: a joint configuration of the old and the new voters, followed by the new configuration.
-The leader appends the second entry once the first is committed.
+because it does not affect majorities. Changing the voters (`Promote`, `Remove`, `Replace`,
+`Switch`) requires two entries: a joint configuration of the old and the new voters, followed by the
+new configuration. The leader appends the second entry once the first is committed.
 
 Invariants:
 - A configuration takes effect as soon as its entry is in the log, whether or not it is committed.
@@ -35,6 +35,7 @@ from dledger_py.raft.types import (
     Promote,
     Remove,
     Replace,
+    Switch,
 )
 
 MEMBERS_MAX = 64
@@ -68,8 +69,9 @@ class Configuration:
     """The members of a cluster.
 
     In a joint configuration, `voters_old` contains the voters before the change and `voters`
-    contains the voters after it. Otherwise `voters_old` is empty. `details` contains opaque
-    metadata that the driver stores about the members, with at most one item per member.
+    contains the voters after it. Otherwise `voters_old` is empty. An old voter that stays as a
+    learner is also in `learners`. `details` contains opaque metadata that the driver stores about
+    the members, with at most one item per member.
 
     **Raises** ValueError if a name appears twice, if there is no voter, or if `details` refers to a
     node that is not a member.
@@ -83,7 +85,7 @@ class Configuration:
     def __attrs_post_init__(self) -> None:
         if not self.voters:
             raise ValueError("a configuration needs at least one voter")
-        for names in (self.voters + self.learners, self.voters_old + self.learners):
+        for names in (self.voters + self.learners, self.voters_old):
             if len(dict.fromkeys(names)) != len(names):
                 raise ValueError(f"duplicate name in the member list {names}")
         described_nodes = [node for node, _ in self.details]
@@ -106,7 +108,7 @@ class Configuration:
     @property
     def members(self) -> tuple[NodeId, ...]:
         """All members that receive entries, including learners."""
-        return self.all_voters + self.learners
+        return tuple(dict.fromkeys(self.all_voters + self.learners))
 
     def is_majority(self, granted: Container[NodeId]) -> bool:
         """Check whether `granted` is a quorum. A joint configuration needs two majorities (§6)."""
@@ -170,6 +172,13 @@ class Configuration:
                 _require(old in voters, f"{old} is not a voter")
                 _require(new in learners, f"{new} is not a learner")
                 return self._joint((*_without(voters, old), new), _without(learners, new))
+            case Switch(voters=new_voters):
+                _require(
+                    0 < len(new_voters) == len(set(new_voters).intersection(learners)),
+                    f"the new voters {new_voters} must be distinct learners",
+                )
+                staying = tuple(node for node in learners if node not in new_voters)
+                return self._joint(new_voters, staying + voters)
             case Describe(details=details):
                 nodes = tuple(node for node, _ in details)
                 _require(

@@ -19,15 +19,15 @@ Invariants:
 - The core never iterates over a set. It visits members in the order of the configuration.
 
 See also: rules.py (message handling), replication.py (sending entries), reads.py (read barriers),
-writes.py (durability), transfer.py (leadership transfer), changes.py (membership changes) and
-far_behind.py (followers that need trimmed entries).
+writes.py (durability), transfer.py (leadership transfer), changes.py (membership changes),
+far_behind.py (followers that need trimmed entries) and promotion.py (forced promotion).
 """
 
 from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dledger_py.raft import changes, lease, reads, replication, transfer
+from dledger_py.raft import changes, lease, promotion, reads, replication, transfer
 from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView, with_margin
 from dledger_py.raft.membership import Configuration
@@ -48,6 +48,7 @@ from dledger_py.raft.types import (
     EntriesRead,
     Entry,
     Event,
+    Fence,
     HardState,
     Index,
     Kind,
@@ -73,7 +74,10 @@ from dledger_py.raft.types import (
     RoleName,
     Round,
     Send,
+    StandbysChanged,
+    TakeOver,
     Term,
+    TermLearned,
     Tick,
     TransferLeadership,
     Transferring,
@@ -81,6 +85,7 @@ from dledger_py.raft.types import (
     WriteId,
 )
 from dledger_py.raft.writes import HeldMessages, Writes
+from dledger_py.terms import epoch_of
 
 ROUND_MAX: Round = 1 << 62
 """A number higher than any real round, so that the leader counts itself in every round."""
@@ -112,6 +117,7 @@ class Raft:
         "now",
         "peers",
         "role",
+        "standbys",
         "stickiness",
         "term",
         "timer",
@@ -158,6 +164,7 @@ class Raft:
         self.change: changes.PendingChange | None = None
         self.fell_behind_term: Term = 0
         self.loss_risk = loss_risk
+        self.standbys: tuple[NodeId, ...] = ()
         self.now = 0
         self.stickiness = lease.initial_stickiness(config)
         self.timer = ElectionTimer(config, random)
@@ -189,6 +196,10 @@ class Raft:
             LossRiskChanged: self._on_loss_risk_changed,
             TransferLeadership: partial(transfer.start, self),
             ChangeMembers: partial(changes.begin, self),
+            StandbysChanged: self._on_standbys_changed,
+            TermLearned: lambda event: self.learn_term(event.term),
+            Fence: partial(promotion.fence, self),
+            TakeOver: partial(promotion.take_over, self),
         }
         self.timer.start_soon(self._rank())
         self._announce()
@@ -310,7 +321,7 @@ class Raft:
         if type(role) is Leader:
             if peer in role.followers:
                 start = role.match[peer] + 1
-                if start == 1 and self.loss_risk is not LossRisk.NONE:
+                if start == 1 and (self.loss_risk is not LossRisk.NONE or epoch_of(self.term)):
                     start = role.start_index  # The follower will not skip to its commit index.
                 start = max(start, self.log.first_index)
                 role.followers[peer].probe_from(start, role.round)
@@ -341,6 +352,11 @@ class Raft:
 
     def _on_loss_risk_changed(self, event: LossRiskChanged) -> None:
         self.loss_risk = event.risk
+
+    def _on_standbys_changed(self, event: StandbysChanged) -> None:
+        previous, self.standbys = self.standbys, event.standbys
+        if type(self.role) is Leader:
+            replication.send_batches(self, self.role, previous)
 
     # ------------------------------------------------------------------------- sending and writing
 
@@ -471,9 +487,9 @@ class Raft:
 
         The member must be a voter according to its log, its disk must be healthy and responsive,
         and leader stickiness must have expired. The last condition does not apply if the leader
-        requested the election (`leader_requested`).
+        requested the election (`leader_requested`). A fenced member never stands.
         """
-        if self.is_bound_to_other_leader(self.node) and not leader_requested:
+        if self.is_fenced or (self.is_bound_to_other_leader(self.node) and not leader_requested):
             return False
         stalled = self._writes.waiting_ticks(self.now) > self.config.election_timeout_ticks
         return self._electable and not stalled and self.log.may_campaign(self.node, self.commit)
@@ -526,6 +542,14 @@ class Raft:
         """
         if not self.configuration.is_majority(role.granted):
             return
+        is_intact = self.configuration.is_majority(role.intact)
+        if is_intact and not promotion.lacks_loss_command(self.log):
+            self.lead()
+        else:
+            self.lead((Kind.COMMAND, self.config.loss_command))
+
+    def lead(self, *first_entries: tuple[int, bytes]) -> None:
+        """Become the leader, and append entries of these kinds and payloads before the no-op."""
         start = self.log.last_index + 1
         window = self.config.window_messages
         leader = Leader(
@@ -541,12 +565,11 @@ class Raft:
         self._become(leader, self.node)
         if self.transfer is not None:
             transfer.on_leader_elected(self, self.transfer, self.node)
-        entries = []
-        if not self.configuration.is_majority(role.intact):
-            payload = self.config.loss_command
-            entries.append(Entry(index=start, term=self.term, kind=Kind.COMMAND, payload=payload))
-        no_op = Entry(index=start + len(entries), term=self.term, kind=Kind.NOOP, payload=b"")
-        self.append_and_replicate(leader, *entries, no_op)
+        entries = [
+            Entry(index=index, term=self.term, kind=kind, payload=payload)
+            for index, (kind, payload) in enumerate((*first_entries, (Kind.NOOP, b"")), start)
+        ]
+        self.append_and_replicate(leader, *entries)
 
     # -------------------------------------------------------------------------------------- leading
 
@@ -571,6 +594,8 @@ class Raft:
         if lost_quorum or stalled:
             self.step_down()
             return
+        if self.standbys:
+            replication.send_batches(self, leader, self.standbys)
         replication.send_heartbeats(self, leader)
 
     def step_down(self) -> None:
@@ -597,6 +622,16 @@ class Raft:
         self.timer.elapsed = 0
         if self.stickiness is not None:
             self.stickiness.renew(leader, self.now)
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether this member knows of a promotion that its log does not contain."""
+        return epoch_of(self.log.last_term) < epoch_of(self.term)
+
+    def learn_term(self, term: Term) -> None:
+        """Adopt `term` if it is newer than the current one."""
+        if term > self.term:
+            self._adopt_term(term)
 
     def _adopt_term(self, term: Term) -> None:
         """Adopt a newer term and become a follower (§5.1).

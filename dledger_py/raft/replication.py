@@ -6,6 +6,7 @@ Invariants:
 - Each entry is sent once, subject to a limit on the messages and bytes in flight (the window).
   Entries that arrive while the window is full are later sent in one append, so batching needs no
   timer.
+- A standby member receives new entries only at each tick, because no commit waits for it.
 - A response from a follower triggers at most one window of appends, and a duplicate response
   triggers none, so messages cannot multiply.
 
@@ -22,6 +23,7 @@ from dledger_py.raft.types import (
     EntriesRead,
     Entry,
     Index,
+    NodeId,
     ReadEntries,
     Send,
     TooFarBehind,
@@ -45,13 +47,20 @@ def send_new(raft: "Raft", leader: Leader, entries: tuple[Entry, ...]) -> None:
     )
     append: AppendEntries | None = None
     for progress in leader.followers.values():
-        if progress.next != first or not has_room(raft, progress):
+        if progress.next != first or progress.peer in raft.standbys or not has_room(raft, progress):
             continue
         if fit_one_append:
             append = append or new_append(raft, leader, first - 1, entries)
             progress.sent(raft.log.last_index, size)
             send(raft, progress, append)
         else:
+            send_more(raft, leader, progress)
+
+
+def send_batches(raft: "Raft", leader: Leader, standbys: tuple[NodeId, ...]) -> None:
+    """Send these members the entries that have accumulated for them."""
+    for standby in standbys:
+        if (progress := leader.followers.get(standby)) is not None:
             send_more(raft, leader, progress)
 
 

@@ -154,7 +154,7 @@ def advance_match(raft: "Raft", sender: NodeId, message: AppendAccepted) -> None
             return  # A committed membership change has removed this member or the sender.
         if raft.transfer is not None and raft.transfer.to == sender:
             transfer.send_timeout_now(raft, leader, raft.transfer)
-    if progress.next <= raft.log.last_index:
+    if progress.next <= raft.log.last_index and sender not in raft.standbys:
         replication.send_more(raft, leader, progress)
     if leader.reads:
         reads.complete_confirmed(raft, leader)

@@ -417,6 +417,15 @@ class Replace(Struct, frozen=True, kw_only=True):
     new: NodeId
 
 
+class Switch(Struct, frozen=True, kw_only=True):
+    """Makes these learners the voters, and the current voters learners, in one change.
+
+    A majority of the new voters must have caught up.
+    """
+
+    voters: tuple[NodeId, ...]
+
+
 class Describe(Struct, frozen=True, kw_only=True):
     """Stores metadata for some members in the configuration, replacing any previous values.
 
@@ -426,7 +435,7 @@ class Describe(Struct, frozen=True, kw_only=True):
     details: tuple[tuple[NodeId, bytes], ...]
 
 
-Change: TypeAlias = AddLearner | Promote | Remove | Replace | Describe
+Change: TypeAlias = AddLearner | Promote | Remove | Replace | Switch | Describe
 
 
 class ChangeMembers(Struct, frozen=True, kw_only=True):
@@ -439,6 +448,31 @@ class ChangeMembers(Struct, frozen=True, kw_only=True):
 
     ticket: Ticket
     change: Change
+
+
+class StandbysChanged(Struct, frozen=True, kw_only=True):
+    """Names the learners that receive new entries once per tick, which costs the leader less."""
+
+    standbys: tuple[NodeId, ...]
+
+
+class TermLearned(Struct, frozen=True, kw_only=True):
+    """Reports a term that the driver has learned without passing a message to the core."""
+
+    term: Term
+
+
+class Fence(Struct, frozen=True, kw_only=True):
+    """Requests the first step of a forced promotion (see promotion.py)."""
+
+    term: Term
+
+
+class TakeOver(Struct, frozen=True, kw_only=True):
+    """Requests the last step of a forced promotion, with the encoded new `configuration`."""
+
+    term: Term
+    configuration: bytes
 
 
 Event: TypeAlias = (
@@ -456,6 +490,10 @@ Event: TypeAlias = (
     | LossRiskChanged
     | TransferLeadership
     | ChangeMembers
+    | StandbysChanged
+    | TermLearned
+    | Fence
+    | TakeOver
 )
 
 
