@@ -11,6 +11,7 @@ The supervisor starts the tasks in this order:
 - The links maintain the connections to the other members.
 - The membership updater records member metadata in the log when this member is the leader.
 - The loss watcher tells the core whether this member may have lost acknowledged entries.
+- The background copy fetches a new log for a standby member that has fallen behind.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
 
@@ -28,6 +29,7 @@ from attrs import frozen
 from dledger_py.actors import Actor, Child, Inbox, Restart, SupervisedTask, Supervisor
 from dledger_py.ledger.admission import Admission
 from dledger_py.ledger.applier import Applier
+from dledger_py.ledger.background_copy import BackgroundCopy
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.driver import Driver
@@ -47,13 +49,15 @@ from dledger_py.ledger.peer_listener import PeerListener, RequestServer
 from dledger_py.ledger.pending_proposals import PendingProposals
 from dledger_py.ledger.raft_core import initial_hard_state, start_core
 from dledger_py.ledger.scrubber import Scrubber
+from dledger_py.ledger.site_control import SiteControl
+from dledger_py.ledger.sites import StandbyGuard
 from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft.membership import MEMBERS_MAX
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import LossRiskChanged
 from dledger_py.runtime.host import Host, Socket
-from dledger_py.storage import Log, RecoveryResult, Snapshots
+from dledger_py.storage import FileSystem, Log, RecoveryResult, Snapshots
 
 TAIL_SIZE_FACTOR = 5 / 4
 """The size of the ledger's log tail relative to the size of the core's tail.
@@ -85,6 +89,8 @@ class Parts:
     ticker: RaftTicker
     links: Links
     members: Members
+    sites: SiteControl
+    background_copy: BackgroundCopy
     snapshots: Snapshots | None
     snapshotter: Snapshotter | None
     listener: Socket
@@ -105,7 +111,10 @@ def assemble(
     peer_acceptor: PeerAcceptor | None,
     channels: Mapping[str, RequestServer],
     guard: MembershipGuard | None,
+    standby_guard: StandbyGuard | None,
+    on_members: Callable[[], None],
     losses: LossTracker,
+    files: FileSystem,
     host: Host,
 ) -> Parts:
     """Create the components of a ledger and their supervisor, without starting them.
@@ -143,13 +152,15 @@ def assemble(
     membership_updater = MembershipUpdater(members, driver, guard)
     reader = _entry_reader(log, driver, host)
     ticker = _ticker(config, driver, CatchUpMonitor(core))
+    background_copy = BackgroundCopy(core, driver, members, files, host, standby_guard)
     driver.connect(
         writer=writer,
         applier=applier,
         links=links,
         acceptor=acceptor,
         entry_reader=reader.ref,
-        on_members=membership_updater.wake,
+        on_members=(membership_updater.wake, on_members),
+        standby_guard=standby_guard,
         ticker=ticker,
     )
     snapshotter = Snapshotter(restored, applier, log, driver, config, host) if restored else None
@@ -165,6 +176,7 @@ def assemble(
         essential("links to start", links),
         essential("member keeper", membership_updater),
         essential("loss watcher", LossWatcher(losses, driver)),
+        essential("background copy", background_copy),
         *((essential("snapshotter", snapshotter),) if snapshotter is not None else ()),
         *((essential("scrubber", scrubber),) if config.scrub_max_bytes_per_s else ()),
     )
@@ -178,6 +190,8 @@ def assemble(
         ticker=ticker,
         links=links,
         members=members,
+        sites=SiteControl(core, driver, members),
+        background_copy=background_copy,
         snapshots=snapshots,
         snapshotter=snapshotter,
         listener=listener,

@@ -29,6 +29,7 @@ from typing import Any, Never
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from dledger_py.actors import ActorDown, Inbox, Ref
 from dledger_py.ledger import errors
@@ -46,12 +47,14 @@ from dledger_py.ledger.peer_frames import Hello, decode_message, encode_head, en
 from dledger_py.ledger.peer_link import PARTS_LIMIT
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
+from dledger_py.ledger.sites import StandbyGuard, is_promoted_in
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft import types as raft
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
 from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_NOOP, EntryLike
+from dledger_py.terms import epoch_of, first_term_of
 
 log = structlog.get_logger()
 
@@ -89,7 +92,8 @@ class Driver:
     _links: Links
     _acceptor: GroupAcceptor | PeerListener
     _entry_reader: Ref[raft.ReadEntries]
-    _on_members: Callable[[], None]
+    _member_callbacks: Sequence[Callable[[], None]]
+    _standby_guard: StandbyGuard | None
     _ticker: RaftTicker
 
     def __init__(
@@ -142,6 +146,8 @@ class Driver:
         # The term and commit index of the first append that was received since startup.
         self._first_append: tuple[int, int] | None = None
         self._joining = True
+        self._next_epoch_term = 0  # Messages of earlier terms cannot supersede this member.
+        self._fallen_behind = trio.Event()
         self.joined = trio.Event()
         """An event that is set when this member has caught up after startup (see `current`)."""
         # The argument type is Any because each handler accepts a different type of effect.
@@ -164,7 +170,8 @@ class Driver:
         links: Links,
         acceptor: GroupAcceptor | PeerListener,
         entry_reader: Ref[raft.ReadEntries],
-        on_members: Callable[[], None],
+        on_members: Sequence[Callable[[], None]],
+        standby_guard: StandbyGuard | None,
         ticker: RaftTicker,
     ) -> None:
         """Set the components that the driver uses. Call this before posting any event."""
@@ -173,8 +180,10 @@ class Driver:
         self._links = links
         self._acceptor = acceptor
         self._entry_reader = entry_reader
-        self._on_members = on_members
+        self._member_callbacks = on_members
+        self._standby_guard = standby_guard
         self._ticker = ticker
+        self._update_standbys()
 
     async def run(self, inbox: Inbox[Never]) -> None:
         """Wait until the ledger is stopped.
@@ -340,7 +349,11 @@ class Driver:
         try:
             for header, body in frames:
                 message = decode_message(header, body)
+                if message.term >= self._next_epoch_term and self._is_superseding(message.term):
+                    continue
                 if type(message) is raft.AppendEntries:
+                    if self._members.standbys and self._must_wait_for(message.entries):
+                        message, body = replace(message, entries=()), b""
                     if self._first_append is None and message.term >= self._core.term:
                         self._first_append = (message.term, message.commit)
                     self.postpones_applying = (
@@ -357,6 +370,39 @@ class Driver:
                 self._process_events()
             if self._joining:
                 self._check_joined()
+
+    def is_superseded_by(self, term: int) -> bool:
+        """Check whether `term` shows that the other site has taken over from this voter.
+
+        The local log may then hold the only copy of acknowledged entries. The core would discard
+        them, so it receives no messages of that epoch until an operator has decided.
+        """
+        core, members = self._core, self._members
+        return (
+            epoch_of(term) > epoch_of(core.log.last_term)
+            and not is_promoted_in(members.own_site, term)
+            and members.is_recorded
+            and core.log.may_campaign(core.node, core.commit)
+        )
+
+    def _is_superseding(self, term: int) -> bool:
+        """Check whether a message of this term must be dropped. The core still learns the term."""
+        self._next_epoch_term = first_term_of(epoch_of(self._applier.applied_term) + 1)
+        if not self.is_superseded_by(term):
+            return False
+        self._events.append((raft.TermLearned(term=term), b""))
+        return True
+
+    def _must_wait_for(self, entries: Sequence[raft.Entry]) -> bool:
+        if self._standby_guard is None or not self._members.is_standby or self._core.is_fenced:
+            return False
+        return not self._standby_guard.accepts(entries)
+
+    async def wait_fallen_behind(self) -> None:
+        """Wait until a leader reports that this standby member needs a copy of the log."""
+        self._fallen_behind = trio.Event()
+        self._core.fell_behind_term = 0  # Otherwise the core reports it only once per term.
+        await self._fallen_behind.wait()
 
     def found(self, hello: Hello) -> None:
         """Record the metadata of a peer that has just connected, and connect back to that peer."""
@@ -472,7 +518,16 @@ class Driver:
             self._acceptor.close_connection(self._config.group, added_member)
         self._links.set_members(self._members.others())
         self._update_electability()
+        self._update_standbys()
         self._on_members()
+
+    def _on_members(self) -> None:
+        for callback in self._member_callbacks:
+            callback()
+
+    def _update_standbys(self) -> None:
+        if self._members.standbys != self._core.standbys:
+            self._events.append((raft.StandbysChanged(standbys=self._members.standbys), b""))
 
     async def step_down(self) -> None:
         """Step down as leader, and wait up to `STEP_DOWN_TIMEOUT_S` for the role to change."""
@@ -595,6 +650,9 @@ class Driver:
             last_index=self._log.last_index,
             leader_first_index=effect.first_index,
         )
+        if self._members.is_standby and self._members.is_recorded:
+            self._fallen_behind.set()
+            return
         self.fail(
             FellBehind(
                 f"the log of {self._node} ends at entry {self._log.last_index}, but the leader's "

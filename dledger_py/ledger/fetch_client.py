@@ -1,6 +1,6 @@
 """Fetches committed log data and snapshots from another member, to repair or replace a log.
 
-The client sends one request at a time over one connection. It reports every failure as
+The client sends its requests in order over one connection. It reports every failure as
 `FetchFailed`, including timeouts, rejections, malformed responses and mismatched responses. The
 caller can then resume from the same position, either by switching to another member or by retrying
 the same member later.
@@ -12,7 +12,7 @@ side.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager, ExitStack, asynccontextmanager, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 
 import trio
 from attrs import define, field, frozen
@@ -47,6 +47,7 @@ from dledger_py.ledger.peer_link import set_socket_options
 from dledger_py.raft import membership
 from dledger_py.runtime.host import Host, Socket
 from dledger_py.storage import SnapshotPoint, SnapshotSummary
+from dledger_py.terms import epoch_of
 
 DIAL_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 30.0
@@ -54,6 +55,9 @@ RESPONSE_TIMEOUT_S = 30.0
 
 RESPONSE_LIMIT_BYTES = CHUNK_MAX_BYTES + (64 << 10)
 """The maximum size of a response: a header followed by a chunk or a configuration."""
+
+READ_AHEAD_BYTES = 16 * CHUNK_MAX_BYTES
+"""How much of the log is requested in advance. This sustains 50 MB/s at a round trip of 80 ms."""
 
 
 class FetchFailed(Exception):
@@ -66,6 +70,8 @@ class FetchConnection:
 
     peer: str
     _stream: FrameStream
+    _requested_to: int = field(default=0, init=False)
+    """The end of the log range that has been requested in advance, or 0 if none is outstanding."""
 
     async def describe(self) -> DescribeLogResponse:
         """Return a description of the log and the snapshot that the member can send.
@@ -77,12 +83,21 @@ class FetchConnection:
             return response
         raise self._unexpected_response(response)
 
-    async def read_log(self, position: int) -> bytes:
+    async def read_log(self, position: int, *, ahead_to: int = 0) -> bytes:
         """Return at least one byte of the committed log, starting at `position`.
+
+        With `ahead_to`, which must be a committed position, the caller promises to read on up to
+        that position before it makes any other request.
 
         **Raises** FetchFailed if the request fails.
         """
-        response = await self._request(ReadLog(position=position, max_bytes=CHUNK_MAX_BYTES))
+        end = max(position + 1, min(position + READ_AHEAD_BYTES, ahead_to))
+        starts = range(self._requested_to or position, end, CHUNK_MAX_BYTES)
+        requested_to = starts.start + len(starts) * CHUNK_MAX_BYTES
+        self._requested_to = requested_to if requested_to > position + CHUNK_MAX_BYTES else 0
+        response = await self._request(
+            *(ReadLog(position=start, max_bytes=CHUNK_MAX_BYTES) for start in starts)
+        )
         if isinstance(response, ReadLogResponse) and response.position == position:
             return response.raw
         raise self._unexpected_response(response)
@@ -102,10 +117,12 @@ class FetchConnection:
             return response.chunk
         raise self._unexpected_response(response)
 
-    async def _request(self, request: Request) -> FetchResponse:
+    async def _request(self, *requests: Request) -> FetchResponse:
+        """Send the requests, and return the oldest outstanding response."""
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
-                await self._stream.send(encode_request(request))
+                for request in requests:
+                    await self._stream.send(encode_request(request))
                 frame = await self._stream.receive()
             if frame is None:
                 raise FetchFailed(f"{self.peer} closed the connection")
@@ -205,6 +222,8 @@ class FetchSources:
     directory_id: int
     addresses: dict[str, tuple[str, ...]]
     """The addresses of each member. The settings take precedence over the log."""
+    epoch: int = 0
+    """The epoch of the local log. A log of an earlier one may have entries that have been lost."""
     credentials: PeerCredentials | None = field(init=False)
 
     @credentials.default
@@ -213,11 +232,11 @@ class FetchSources:
 
     @classmethod
     def of(
-        cls, config: LedgerConfig, directory_id: int, configuration: bytes | None
+        cls, config: LedgerConfig, directory_id: int, configuration: bytes | None, term: int = 0
     ) -> FetchSources:
         """Create the sources from an encoded `configuration`, or from the settings if it is None.
 
-        `directory_id` is the id of this member's data directory.
+        `directory_id` is the id of this member's data directory, and `term` is its last term.
         """
         names: tuple[str, ...] = tuple(config.peers)
         logged_addresses: dict[str, str] = {}
@@ -234,16 +253,19 @@ class FetchSources:
         addresses = {
             name: known_addresses for name, known_addresses in candidates.items() if known_addresses
         }
-        return cls(config=config, directory_id=directory_id, addresses=addresses)
+        return cls(
+            config=config, directory_id=directory_id, addresses=addresses, epoch=epoch_of(term)
+        )
 
     @property
     def names(self) -> tuple[str, ...]:
         return tuple(self.addresses)
 
-    def connect_to(self, peer: str, host: Host) -> AbstractAsyncContextManager[FetchConnection]:
+    @asynccontextmanager
+    async def connect_to(self, peer: str, host: Host) -> AsyncIterator[FetchConnection]:
         """Connect to the fetch channel of `peer`.
 
-        **Raises** FetchFailed if the member cannot be reached.
+        **Raises** FetchFailed if the member cannot be reached, or its log is of an earlier epoch.
         """
         config = self.config
         hello = Hello(
@@ -256,4 +278,7 @@ class FetchSources:
             directory_id=self.directory_id,
         )
         addresses = [split_address(address, owner=peer) for address in self.addresses[peer]]
-        return open_fetch(hello, addresses, host, self.credentials)
+        async with open_fetch(hello, addresses, host, self.credentials) as fetch:
+            if self.epoch and epoch_of((await fetch.describe()).commit_term) < self.epoch:
+                raise FetchFailed(f"the log of {peer} predates the last promotion")
+            yield fetch

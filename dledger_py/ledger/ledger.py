@@ -51,12 +51,15 @@ from dledger_py.ledger.peer_frames import Hello
 from dledger_py.ledger.peer_link import LinkStatistics
 from dledger_py.ledger.peer_listener import RequestServer, open_listener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
+from dledger_py.ledger.site_control import SiteControl
+from dledger_py.ledger.sites import StandbyGuard, check_site
 from dledger_py.ledger.snapshotter import restore_machine
 from dledger_py.raft import types as raft
 from dledger_py.raft.statistics import RaftStatistics
 from dledger_py.runtime.histogram import Distribution, Histogram
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import (
+    DirectoryInUse,
     FileSystem,
     Log,
     LogStatistics,
@@ -66,6 +69,7 @@ from dledger_py.storage import (
     remove_all_summaries,
     write_refusal_file,
 )
+from dledger_py.terms import state_version
 
 log = structlog.get_logger()
 
@@ -176,6 +180,8 @@ class Ledger:
         self._role_callbacks: list[Callable[[RoleView], None]] = []
         self._channels: dict[str, RequestServer] = {}
         self._guard: MembershipGuard | None = None
+        self._standby_guard: StandbyGuard | None = None
+        self._on_members: Callable[[], None] = lambda: None
         self._is_state_awaited: Callable[[], bool] = lambda: True
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
         self._losses = LossTracker(config, self._files, self._host)
@@ -319,19 +325,24 @@ class Ledger:
         ]
         return max(candidates, key=lambda peer: peer.match).peer if candidates else None
 
-    async def add_member(self, name: str, address: str, *, stays_learner: bool = False) -> None:
+    async def add_member(
+        self, name: str, address: str, *, stays_learner: bool = False, site: str | None = None
+    ) -> None:
         """Add a new member to the group, and wait until the change is committed.
 
         The new member must have an empty data directory and listen for its peers at `address`
         (`host:port`). It joins as a learner and is promoted to a voter once it has caught up,
-        unless `stays_learner` is true.
+        unless `stays_learner` is true or its `site` is not that of the voters. Sites require that
+        all members run release 0.9.0 or later.
 
         **Raises** `NotLeader` if this member is not the leader, `ChangeRefused` if the change is
-        not allowed, and ValueError if the address is invalid. If the outcome is unknown, the method
-        raises `Indefinite`. Check `members` to see whether the member was added.
+        not allowed, and ValueError if the address or the site is invalid. If the outcome is
+        unknown, it raises `Indefinite`. Check `members` to see whether the member was added.
         """
         split_address(address, owner=name)
-        details = Details(address=address, stays_learner=stays_learner)
+        site = self.members.active_site if site is None else site
+        check_site(site, [member.site for member in self.members.views()])
+        details = Details(address=address, stays_learner=stays_learner, site=site)
         node = raft.NodeId(self.config.node)
         if self.members.is_unrecorded_sole_member:
             # Once the log contains any directory id, a member without a recorded id cannot vote.
@@ -392,6 +403,10 @@ class Ledger:
     def guard_membership(self, guard: MembershipGuard) -> None:
         """Consult `guard` before each promotion and removal. Call this before the ledger runs."""
         self._guard = guard
+
+    def guard_standby(self, guard: StandbyGuard) -> None:
+        """Consult `guard` while this is a standby member. Call this before the ledger runs."""
+        self._standby_guard = guard
 
     async def _change(self, change: raft.Change) -> None:
         """Make a membership change, waiting up to `CHANGE_WAIT_S` if another one is in progress."""
@@ -533,6 +548,11 @@ class Ledger:
         return self.parts.members
 
     @property
+    def sites(self) -> SiteControl:
+        """The operations of a group that has a standby site. The ledger must be open."""
+        return self.parts.sites
+
+    @property
     def has_pending_proposals(self) -> bool:
         """Whether any proposal that was made on this member is still waiting for its outcome."""
         return bool(self._pending_proposals.waiting)
@@ -579,6 +599,10 @@ class Ledger:
         """
         self._role_callbacks.append(callback)
 
+    def on_members_change(self, callback: Callable[[], None]) -> None:
+        """Set the callback for possible changes of `members`. Call this before the ledger runs."""
+        self._on_members = callback
+
     def after_turn(self, callback: Callable[[], None]) -> None:
         """Register `callback` to run at the end of an event-loop iteration.
 
@@ -614,6 +638,11 @@ class Ledger:
     def applied_index(self) -> int:
         r"""The index of the last applied entry, or 0 before the ledger opens."""
         return self._parts.applier.applied_index if self._parts is not None else 0
+
+    @property
+    def state_version(self) -> int:
+        """A number that grows with `applied_index`, and also when a promotion lowers that index."""
+        return state_version(self.parts.applier.applied_term, self.applied_index)
 
     @property
     def frozen_until(self) -> float:
@@ -702,7 +731,10 @@ class Ledger:
                 peer_acceptor=self._peer_acceptor,
                 channels=self._channels,
                 guard=self._guard,
+                standby_guard=self._standby_guard,
+                on_members=self._on_members,
                 losses=self._losses,
+                files=self._files,
                 host=self._host,
             )
             self._opened.set()
@@ -731,6 +763,14 @@ class Ledger:
                     if self._parts is None or self._parts.writer.is_synced:
                         await self._losses.close()
                     await self._host.run_in_thread(recovered.close)
+                    await self._install_background_copy()
+
+    async def _install_background_copy(self) -> None:
+        if self._parts is not None and (installer := self._parts.background_copy.complete):
+            try:
+                await installer.install()
+            except (OSError, DirectoryInUse) as error:
+                raise FailStop(f"cannot write to {self.config.data_dir}: {error}") from error
 
     async def _write_before_stopping(self, write: Callable[..., object], *args: str) -> None:
         """Prepare the data directory for the next start. **Raises** FailStop if that fails."""

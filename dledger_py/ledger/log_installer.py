@@ -7,7 +7,8 @@ member. The copy extends from the first retained entry to the last committed ent
 Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
 entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
 defines the condition under which the log may safely be replaced. The condition is checked for each
-source member, and the local log stays unchanged until it is replaced.
+source member, and the local log stays unchanged until it is replaced. A standby member, which never
+votes, keeps running during the copy (see `background_copy`).
 
 That check is impossible if the local log is corrupt. In that case, the copy must extend past the
 furthest position that the corrupt log ever reached. Each old entry then has a committed counterpart
@@ -26,6 +27,8 @@ connection, and `dledger_py.raft` for how a member detects that it has fallen be
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
 from enum import Enum, auto
 
 import structlog
@@ -50,6 +53,7 @@ from dledger_py.storage import (
     open_incoming,
 )
 from dledger_py.storage.recovery import LOCK_NAME
+from dledger_py.terms import epoch_of
 
 log = structlog.get_logger()
 
@@ -63,7 +67,7 @@ WARNING_INTERVAL_S = 5.0
 class Outcome(Enum):
     """The result of an attempt to copy the log from one member."""
 
-    INSTALLED = auto()
+    COPIED = auto()
     NOT_BEHIND = auto()
     """The source member still has all the missing entries, so normal replication is sufficient."""
     TOO_LATE = auto()
@@ -110,6 +114,8 @@ class LogInstaller:
     _reasons: list[str] = field(init=False, factory=list)
     _snapshot_id: tuple[int, int] | None = field(init=False, default=None)
     """The index and CRC of the snapshot whose body is being fetched."""
+    _source: tuple[str, int] = field(init=False, default=("", 0))
+    """The member from which the copy was completed, and the index of the copied snapshot."""
 
     async def run(self) -> None:
         """Copy the log, and return once the copy is installed or turns out to be unnecessary.
@@ -122,37 +128,69 @@ class LogInstaller:
         **Raises** DirectoryInUse if the directory is locked, and Corrupt or OSError if the local
         files cannot be used.
         """
-        directory = self.config.data_dir
-        lock = self.files.lock(f"{directory}/{LOCK_NAME}")
+        with self._locked():
+            if await self.copy():
+                await self._install()
+            else:
+                log.info("log.install_dropped", node=self.config.node)
+                await self.host.run_in_thread(drop_installation, self.files, self.config.data_dir)
+
+    async def install(self) -> None:
+        """Replace the log after `copy` has succeeded. The data directory must be closed."""
+        with self._locked():
+            await self._install()
+
+    async def discard(self) -> None:
+        """Delete the copy."""
+        if self._incoming is not None:
+            await self.host.run_in_thread(self._incoming.discard)
+            self._incoming = None
+
+    def close(self) -> None:
+        """Close the copy, which a later installer can resume."""
+        if self._incoming is not None:
+            self._incoming.close()
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        lock = self.files.lock(f"{self.config.data_dir}/{LOCK_NAME}")
         try:
-            self._incoming = await self.host.run_in_thread(
-                open_incoming,
-                self.files,
-                directory,
-                self.identity,
-                self.config.segment_size_bytes,
-            )
-            await self._try_all_peers()
+            with closing(self):
+                yield
         finally:
-            if self._incoming is not None:
-                self._incoming.close()
             lock.release()
 
-    async def _try_all_peers(self) -> None:
+    async def _install(self) -> None:
+        incoming, (peer, snapshot_index) = self._incoming, self._source
+        assert incoming is not None
+        first, last = incoming.start.index + 1, incoming.last_index
+        await self.host.run_in_thread(incoming.finish, snapshot_index)
+        log.warning(
+            "log.installed",
+            node=self.config.node,
+            first_index=first,
+            last_index=last,
+            snapshot_index=snapshot_index,
+            peer=peer,
+        )
+
+    async def copy(self) -> bool:
+        """Complete the copy without touching the log. Return False if it is unnecessary."""
+        config = self.config
+        self._incoming = await self.host.run_in_thread(
+            open_incoming, self.files, config.data_dir, self.identity, config.segment_size_bytes
+        )
         logged_at = trio.current_time()
         while True:
             self._reasons = []
             outcomes = [Outcome.FAILED]
             for peer in self.others.names:
                 outcomes.append(await self._try_peer(peer))
-                if outcomes[-1] is Outcome.INSTALLED:
-                    self._incoming = None  # The copy has replaced the log.
-                    return
+                if outcomes[-1] is Outcome.COPIED:
+                    return True
             results = set(outcomes) - {Outcome.FAILED}
             if results == {Outcome.NOT_BEHIND}:
-                log.info("log.install_dropped", node=self.config.node)
-                await self.host.run_in_thread(drop_installation, self.files, self.config.data_dir)
-                return
+                return False
             if results == {Outcome.TOO_LATE} and self._incoming is not None:
                 self._incoming.close()
                 self._incoming = None
@@ -174,6 +212,7 @@ class LogInstaller:
         remote_log = await fetch.describe()
         if not self._may_replace(remote_log):
             return Outcome.NOT_BEHIND
+        await self._discard_if_forked(fetch, remote_log)
         if self._incoming is None:
             if remote_log.snapshot_index < remote_log.start_index:
                 raise FetchFailed(
@@ -195,23 +234,37 @@ class LogInstaller:
         total = remote_log.commit_position - first_byte
         progress.begin("copying the log", total, done=incoming.next_position - first_byte)
         while incoming.last_index < target:
-            raw = await fetch.read_log(incoming.next_position)
+            raw = await fetch.read_log(incoming.next_position, ahead_to=remote_log.commit_position)
             await self.host.run_in_thread(incoming.append_bytes, raw)
             progress.update(incoming.next_position - first_byte)
         progress.finish()
         if remote_log.snapshot_index:
             await self._copy_snapshot(fetch, incoming, remote_log)
-        first, last = incoming.start.index + 1, incoming.last_index
-        await self.host.run_in_thread(incoming.finish, remote_log.snapshot_index)
-        log.warning(
-            "log.installed",
-            node=self.config.node,
-            first_index=first,
-            last_index=last,
-            snapshot_index=remote_log.snapshot_index,
-            peer=fetch.peer,
-        )
-        return Outcome.INSTALLED
+        self._source = (fetch.peer, remote_log.snapshot_index)
+        return Outcome.COPIED
+
+    async def _discard_if_forked(
+        self, fetch: FetchConnection, remote_log: DescribeLogResponse
+    ) -> None:
+        """Discard a partial copy that has entries which a promotion has lost.
+
+        **Raises** FetchFailed if it is the remote log that predates the promotion.
+        """
+        incoming = self._incoming
+        if incoming is None or incoming.next_position < remote_log.start_position:
+            return
+        ours, theirs = epoch_of(incoming.last_term), epoch_of(remote_log.commit_term)
+        if ours > theirs:
+            raise FetchFailed("the peer's log predates a promotion that the partial copy contains")
+        if ours < theirs:
+            with suppress(BadBatch):
+                if incoming.next_position < remote_log.commit_position:
+                    last_index = incoming.last_index
+                    while incoming.last_index == last_index:  # An entry verifies its predecessor.
+                        raw = await fetch.read_log(incoming.next_position)
+                        await self.host.run_in_thread(incoming.append_bytes, raw)
+                    return
+            await self.discard()
 
     def _may_replace(self, remote_log: DescribeLogResponse) -> bool:
         """Check whether a copy of the remote log may replace the local log.
@@ -221,6 +274,8 @@ class LogInstaller:
         if isinstance(self.local_log, DamagedLog):
             self.local_log.check_covered_by(remote_log)
             return True
+        if epoch_of(remote_log.commit_term) > epoch_of(self.local_log.last_term):
+            return True  # This member has acknowledged nothing since the promotion.
         if self.config.flush == "async" and remote_log.commit_term > self.local_log.last_term:
             return True  # The logs may have diverged, which the start of a log does not show.
         last, starts = remote_log.commit_index, [remote_log.start]

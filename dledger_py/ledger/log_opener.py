@@ -172,7 +172,12 @@ class LogOpener:
 
     def _others(self, recovered: RecoveryResult) -> FetchSources:
         latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
-        return FetchSources.of(self.config, recovered.directory_id.number, latest_configuration)
+        return FetchSources.of(
+            self.config,
+            recovered.directory_id.number,
+            latest_configuration,
+            recovered.log.last_term,
+        )
 
     def _new_installer(
         self, identity: Identity, others: FetchSources, local_log: LogView | DamagedLog

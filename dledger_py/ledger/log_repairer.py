@@ -42,6 +42,7 @@ from dledger_py.storage import (
     open_repair,
 )
 from dledger_py.storage.formats import ADVICE_UPGRADE
+from dledger_py.storage.hard_state import read_hard_state
 from dledger_py.storage.repair import examine_remains
 
 log = structlog.get_logger()
@@ -98,19 +99,22 @@ class LogRepairer:
         else:
             with closing(repair):
                 if repair.segment_repairs and error.advice != ADVICE_UPGRADE:
-                    self._find_others(repair.directory_id, repair.configuration, error)
+                    await self._find_others(repair.directory_id, repair.configuration, error)
                     await self._fetch_and_write(repair)
                     return
         if error.advice == ADVICE_UPGRADE:
             raise error
         remains = await self.host.run_in_thread(examine_remains, *arguments)
-        self._find_others(remains.directory_id, remains.configuration, error)
+        await self._find_others(remains.directory_id, remains.configuration, error)
         log.warning("log.damaged", node=self.config.node, file=error.file, offset=error.offset)
         damaged_log = DamagedLog(end_position=remains.end_position, term=remains.term)
         raise NeedsCopy(self._others, damaged_log)
 
-    def _find_others(self, directory_id: int, configuration: bytes | None, error: Corrupt) -> None:
-        self._others = FetchSources.of(self.config, directory_id, configuration)
+    async def _find_others(
+        self, directory_id: int, configuration: bytes | None, error: Corrupt
+    ) -> None:
+        record = await self.host.run_in_thread(read_hard_state, self.files, self.config.data_dir)
+        self._others = FetchSources.of(self.config, directory_id, configuration, record.state.term)
         if not self._others.names:
             raise error
 

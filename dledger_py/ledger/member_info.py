@@ -4,10 +4,12 @@ This module does no I/O. Integers are unsigned and big-endian.
 
     offset  size  field
     0       1     version (1)
-    1       1     flags: 1 = the member is a permanent learner
+    1       1     flags: 1 = the member is a permanent learner, 2 = it has a site, 4 = it has a fork
     2       8     data directory id, or 0 if it is not known yet
     10      2     length of the peer address, followed by host:port in UTF-8
     …       2     length of `contact` (a broker's client address), followed by the UTF-8 text
+    …       2     with flag 2: length of the site's name, followed by the UTF-8 text
+    …       24    with flag 4: the fork's commit index, last index and last term
 
 These bytes are stored as the `details` of a configuration entry (see `dledger_py.raft.membership`).
 
@@ -26,9 +28,25 @@ VERSION: Final = 1
 TEXT_BYTES_MAX: Final = 300
 """The maximum size of a peer address or a `contact` string. A host name has at most 253 bytes."""
 
+MAIN_SITE: Final = "main"
+"""The site of a group's initial members."""
+
 _FLAG_LEARNER: Final = 1
+_FLAG_SITE: Final = 2
+_FLAG_FORK: Final = 4
+_FORK: Final = Struct(">QQQ")
 _HEAD: Final = Struct(">BBQ")
 _LENGTH: Final = Struct(">H")
+
+
+@frozen(kw_only=True)
+class Fork:
+    """The end of the log with which a site was promoted. The old site's later entries are lost."""
+
+    commit: int
+    """The last index that was known to be committed."""
+    index: int
+    term: int
 
 
 @frozen(kw_only=True)
@@ -43,6 +61,9 @@ class Details:
     """A string that the application publishes. A broker publishes its client address."""
     stays_learner: bool = False
     """Whether the member is a permanent learner, which receives entries but is never promoted."""
+    site: str = MAIN_SITE
+    fork: Fork | None = None
+    """The fork of the last promotion, if the member belonged to the group at that time."""
 
 
 def encode(details: Details) -> bytes:
@@ -50,8 +71,15 @@ def encode(details: Details) -> bytes:
 
     **Raises** ValueError if `address` or `contact` is longer than `TEXT_BYTES_MAX`.
     """
-    head = _HEAD.pack(VERSION, details.stays_learner * _FLAG_LEARNER, details.directory_id)
-    return head + _encode_text(details.address) + _encode_text(details.contact)
+    flags = details.stays_learner * _FLAG_LEARNER
+    body = _encode_text(details.address) + _encode_text(details.contact)
+    if details.site != MAIN_SITE:
+        flags |= _FLAG_SITE
+        body += _encode_text(details.site)
+    if (fork := details.fork) is not None:
+        flags |= _FLAG_FORK
+        body += _FORK.pack(fork.commit, fork.index, fork.term)
+    return _HEAD.pack(VERSION, flags, details.directory_id) + body
 
 
 def decode(data: bytes) -> Details:
@@ -61,13 +89,19 @@ def decode(data: bytes) -> Details:
     """
     try:
         version, flags, directory_id = _HEAD.unpack_from(data)
-        if version != VERSION or flags & ~_FLAG_LEARNER:
+        if version != VERSION or flags & ~(_FLAG_LEARNER | _FLAG_SITE | _FLAG_FORK):
             raise ValueError(
                 f"unsupported member metadata format (version {version}, flags {flags}); this "
                 f"release supports version {VERSION}"
             )
         address, offset = _decode_text(data, _HEAD.size)
         contact, offset = _decode_text(data, offset)
+        site, fork = MAIN_SITE, None
+        if flags & _FLAG_SITE:
+            site, offset = _decode_text(data, offset)
+        if flags & _FLAG_FORK:
+            commit, index, term = _FORK.unpack_from(data, offset)
+            fork, offset = Fork(commit=commit, index=index, term=term), offset + _FORK.size
     except struct_error:
         raise ValueError(f"the member metadata is truncated after {len(data)} bytes") from None
     if offset != len(data):
@@ -77,6 +111,8 @@ def decode(data: bytes) -> Details:
         directory_id=directory_id,
         contact=contact,
         stays_learner=bool(flags & _FLAG_LEARNER),
+        site=site,
+        fork=fork,
     )
 
 

@@ -48,10 +48,11 @@ from dledger_py.ledger.configured_peers import (
     has_moved,
     other_addresses,
 )
-from dledger_py.ledger.member_info import Details, decode
+from dledger_py.ledger.member_info import MAIN_SITE, Details, Fork, decode, encode
 from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, Hello, PeerFrameError, encode_hello
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import decode as decode_configuration
+from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.raft.types import NodeId
 from dledger_py.runtime.host import Socket
 from dledger_py.storage import DirectoryId
@@ -68,10 +69,11 @@ class MemberView:
 
     name: str
     role: str
-    """One of "voter", "learner", "joining" (becoming a voter) and "leaving" (being removed)."""
+    """One of "voter", "learner", "standby", "joining" and "leaving" (gaining or losing a vote)."""
     address: str
     contact: str
     stays_learner: bool
+    site: str = MAIN_SITE
 
 
 @define(eq=False)
@@ -85,6 +87,8 @@ class Members:
     _configuration: Configuration
     _index: int
     """The log index of the current configuration."""
+    standbys: tuple[NodeId, ...] = field(default=(), init=False)
+    """The members at a site that has no voters (see `sites`)."""
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
@@ -116,6 +120,10 @@ class Members:
         self._configuration = configuration
         self._index = index
         self._details = {node: decode(raw) for node, raw in configuration.details}
+        voting_sites = set(map(self.site_of, configuration.all_voters))
+        self.standbys = tuple(
+            name for name in configuration.learners if self.site_of(name) not in voting_sites
+        )
         own_name = self.config.node
         moved = has_moved(own_name, self._configured_addresses, self._logged_addresses)
         if moved and not self._moved:
@@ -129,7 +137,7 @@ class Members:
                 "the settings are used",
             )
         self._moved = moved
-        if self.directory_id_of(own_name) == self.own.directory_id:
+        if self.is_recorded:
             self._admitted = True
         unrecorded = [
             name for name in self.names if name != own_name and not self.directory_id_of(name)
@@ -253,11 +261,55 @@ class Members:
         details = self._details.get(name)
         return details is not None and details.stays_learner
 
+    def site_of(self, name: str) -> str:
+        details = self._details.get(name)
+        return details.site if details is not None else MAIN_SITE
+
+    @property
+    def own_site(self) -> str:
+        return self.site_of(self.config.node)
+
+    @property
+    def active_site(self) -> str:
+        """The site of the voters. During a switch, this is the new site."""
+        return self.site_of(self.voters[0])
+
+    def voters_at(self, site: str) -> tuple[str, ...]:
+        """Return the members that would be the voters after a switch to `site` or its promotion."""
+        return tuple(
+            name
+            for name in sorted(self.names)
+            if self.site_of(name) == site
+            and self.directory_id_of(name)
+            and not self.stays_learner(name)
+        )
+
+    @property
+    def fork(self) -> Fork | None:
+        """The fork of the last promotion, if there was one."""
+        return next((details.fork for details in self._details.values() if details.fork), None)
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the configuration describes this data directory, and not an earlier one."""
+        return self.directory_id_of(self.config.node) == self.own.directory_id
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether this member's log does not yet reach the entry that admitted its directory."""
+        node = self.config.node
+        if self.directory_id_of(node):
+            return not self.is_recorded
+        return node in self.learners or (self.config.join and node not in self.names)
+
+    @property
+    def is_standby(self) -> bool:
+        return self.config.node in self.standbys
+
     @property
     def is_unrecorded_sole_member(self) -> bool:
         """Whether this is the only member and its directory id is not in the log yet."""
-        own_name = self.config.node
-        return self.names == (own_name,) and self.directory_id_of(own_name) != self.own.directory_id
+        return self.names == (self.config.node,) and not self.is_recorded
 
     def views(self) -> tuple[MemberView, ...]:
         """Return a description of each member, sorted by name."""
@@ -265,7 +317,7 @@ class Members:
 
     def _view(self, name: str) -> MemberView:
         configuration = self._configuration
-        role = "learner"
+        role = "standby" if name in self.standbys else "learner"
         if name in configuration.voters:
             previous_voters = configuration.voters_old or configuration.voters
             role = "voter" if name in previous_voters else "joining"
@@ -277,6 +329,7 @@ class Members:
             address=self._logged_address(name) or self.config.peers.get(name, ""),
             contact=self.contact_of(name) or "",
             stays_learner=self.stays_learner(name),
+            site=self.site_of(name),
         )
 
     # ---- hellos
@@ -304,8 +357,8 @@ class Members:
             configuration_index=index,
             configuration=configuration,
         )
-        if not index and len(encode_hello(hello)) > HELLO_LIMIT_BYTES:
-            return evolve(hello, configuration=b"")
+        if len(encode_hello(hello)) > HELLO_LIMIT_BYTES:
+            return evolve(hello, configuration=_only_ids(configuration) if index else b"")
         return hello
 
     def rejection(self, hello: Hello) -> str | None:
@@ -325,7 +378,7 @@ class Members:
         if hello.sender == config.node:
             return f"another process also claims to be {config.node!r}"
         if hello.receiver_directory_id and hello.receiver_directory_id != self.own.directory_id:
-            if self.directory_id_of(config.node) == self.own.directory_id:
+            if self.is_recorded:
                 return (
                     f"{hello.sender!r} expects an older data directory for {config.node!r}: the "
                     "sender's configuration predates this member's replacement, restore or "
@@ -404,7 +457,7 @@ class Members:
             return False
         if hello.receiver_directory_id != self.own.directory_id:
             return False
-        is_catching_up = self.directory_id_of(self.config.node) != self.own.directory_id
+        is_catching_up = not self.is_recorded
         return is_catching_up or hello.directory_id == self.known_directory_id_of(hello.sender) != 0
 
     def record_hello(self, hello: Hello) -> None:
@@ -447,8 +500,12 @@ class Members:
                 )
             if reported_details is None:
                 continue
-            stays_learner = logged_details is not None and logged_details.stays_learner
-            new_details = evolve(reported_details, stays_learner=stays_learner)
+            new_details = evolve(
+                logged_details or reported_details,
+                address=reported_details.address,
+                directory_id=reported_details.directory_id,
+                contact=reported_details.contact,
+            )
             if new_details != logged_details:
                 outdated.append((name, new_details))
         return tuple(outdated)
@@ -469,6 +526,16 @@ def _location_hash(directory_id: int, contact: str) -> int:
     """Return a hash that identifies a data directory at a particular address."""
     digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") | LOCATION_HASH_BIT
+
+
+def _only_ids(configuration: bytes) -> bytes:
+    """Reduce a configuration's metadata to the directory ids, which are all that a hello needs."""
+    decoded = decode_configuration(configuration)
+    details = tuple(
+        (name, encode(Details(address="", directory_id=decode(raw).directory_id)))
+        for name, raw in decoded.details
+    )
+    return encode_configuration(evolve(decoded, details=details))
 
 
 def _directory_ids(hello: Hello) -> dict[str, int]:

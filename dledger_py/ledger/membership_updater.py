@@ -1,8 +1,8 @@
 """Records member metadata in the log and promotes learners, while this member is the leader.
 
-Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent, it
-is promoted once it has caught up and its data directory id is in the log (see `ledger.members`). An
-application can delay the promotion with a `MembershipGuard`.
+Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent or a
+standby member, it is promoted once it has caught up and its data directory id is in the log (see
+`ledger.members`). An application can delay the promotion with a `MembershipGuard`.
 
 In a new group, the metadata of all initial members is recorded in one entry. If a member does not
 connect within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
@@ -85,7 +85,7 @@ class MembershipUpdater(SupervisedTask):
     def _must_poll(self) -> bool:
         """Check whether the task is waiting for a condition that only polling can detect."""
         members = self.members
-        return bool(members.learners) or bool(members.outdated_details())
+        return members.learners != members.standbys or bool(members.outdated_details())
 
     def _may_record_metadata(self) -> bool:
         members = self.members
@@ -99,9 +99,7 @@ class MembershipUpdater(SupervisedTask):
         if outdated and self._may_record_metadata():
             return Describe(details=tuple((node, encode(details)) for node, details in outdated))
         for name in self.members.learners:
-            may_promote = self.members.directory_id_of(name) and not self.members.stays_learner(
-                name
-            )
+            may_promote = name in self.members.voters_at(self.members.active_site)
             if not (may_promote and self.driver.is_caught_up(name)):
                 continue
             directory_id = self.members.directory_id_of(name)

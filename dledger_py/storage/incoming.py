@@ -84,6 +84,10 @@ class IncomingLog:
         return self._recovered.log.last_index
 
     @property
+    def last_term(self) -> int:
+        return self._recovered.log.last_term
+
+    @property
     def next_position(self) -> int:
         """The position of the next log byte to fetch."""
         return self._recovered.log.end_position + len(self._partial)
@@ -180,6 +184,11 @@ class IncomingLog:
         data_directory = self._directory.removesuffix(f"/{INCOMING_NAME}")
         begin_switch(self._files, data_directory, marker)
         finish_switch(self._files, data_directory)
+        _wipe(self._files, self._directory)
+
+    def discard(self) -> None:
+        """Close the copy and durably remove it."""
+        self.close()
         _wipe(self._files, self._directory)
 
     def close(self) -> None:

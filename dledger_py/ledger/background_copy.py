@@ -1,0 +1,98 @@
+"""Copies another member's log while a standby member keeps running with its old one.
+
+A voter that has fallen behind stops, and copies the log when it reopens. A standby member must stay
+ready for a promotion instead, because the other site may fail during a copy that takes hours. It
+stops only when the copy is complete, and needs no other member to install it.
+
+See also: `log_installer` for the copy and the conditions under which it may replace the log.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+from attrs import define, field
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.ledger.driver import Driver
+from dledger_py.ledger.errors import Reopen
+from dledger_py.ledger.fetch_client import FetchSources
+from dledger_py.ledger.log_installer import LogInstaller
+from dledger_py.ledger.members import Members
+from dledger_py.ledger.sites import StandbyGuard
+from dledger_py.raft.membership import encode
+from dledger_py.raft.raft import Raft
+from dledger_py.runtime.host import Host
+from dledger_py.storage import FileSystem, Identity
+from dledger_py.terms import epoch_of
+
+CHECK_INTERVAL_S: Final = 0.5
+"""How often a copy checks that it is still needed."""
+
+
+@define(eq=False)
+class BackgroundCopy(SupervisedTask):
+    """Copies the log whenever the driver reports that this standby member has fallen behind."""
+
+    _core: Raft
+    _driver: Driver
+    _members: Members
+    _files: FileSystem
+    _host: Host
+    _guard: StandbyGuard | None
+    is_running: bool = field(default=False, init=False)
+    complete: LogInstaller | None = field(default=None, init=False)
+    """The copy to install once the ledger has closed the data directory."""
+
+    async def work(self) -> None:
+        while self.complete is None:
+            await self._driver.wait_fallen_behind()
+            installer, self.is_running = self._new_installer(), True
+            try:
+                await self._copy(installer)
+            finally:
+                self.is_running = False
+                if self.complete is None:
+                    installer.close()
+        await trio.sleep_forever()
+
+    async def _copy(self, installer: LogInstaller) -> None:
+        core, started_at = self._core, self._progress()
+
+        async def cancel_when_obsolete() -> None:
+            while self._progress() == started_at:  # noqa: ASYNC110 - no event on the hot path
+                await trio.sleep(CHECK_INTERVAL_S)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_obsolete)
+            if await installer.copy():
+                if self._guard is not None:
+                    await self._guard.prefetch()
+                if self._progress() == started_at:
+                    self.complete = installer
+                    self._driver.fail(Reopen(f"{core.node} has copied the log and installs it"))
+            nursery.cancel_scope.cancel()
+        if self.complete is None:
+            await installer.discard()
+            await trio.sleep(CHECK_INTERVAL_S)
+
+    def _progress(self) -> tuple[int, int, int]:
+        """Return a value that changes if replication resumes or a promotion starts."""
+        core = self._core
+        return epoch_of(core.term), core.log.last_term, core.log.last_index
+
+    def _new_installer(self) -> LogInstaller:
+        config, core = self._members.config, self._core
+        sources = FetchSources.of(
+            config, self._members.own.directory_id, encode(core.configuration), core.log.last_term
+        )
+        return LogInstaller(
+            config=config,
+            identity=Identity(cluster=config.cluster, group=config.group, member=config.node),
+            files=self._files,
+            host=self._host,
+            others=sources,
+            local_log=core.log,
+        )
