@@ -15,6 +15,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ redelivery           * moves popped messages whose invisible time has expired
     ├─ future pops          * expires invisible times that were set by a wrong clock
     ├─ clock                expires long polls and clients, flushes offsets and samples rates
+    ├─ standby lag          measures what a promotion of this member's site would lose
     ├─ server               listens for clients once the log has been replayed
     ├─ registrar            registers this member with the name servers
     ├─ retention            * trims the log, archives what must stay, and enforces topics' rules
@@ -85,6 +86,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
+from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.ticker import Ticker
 from dledger_py.ledger.credentials import PeerCredentials
@@ -131,6 +133,7 @@ class Broker:
         self.deliveries = components.deliveries(context)
         self.redelivery = components.redelivery(context)
         self.future_pops = FuturePops(context)
+        self.lag_meter = LagMeter(context)
         self.monitor = BrokerMonitor(context, self.deliveries, self.redelivery, peer_credentials)
         losses = UnreadLosses(context, self.monitor.events)
         self.retention = components.retention(context, self.deliveries, self.redelivery, losses)
@@ -161,11 +164,13 @@ class Broker:
                 key_index=self.key_index,
                 events=self.monitor.events,
                 counter=self.monitor.counter,
+                lag_meter=self.lag_meter,
             )
         )
         self._client_listener = ClientListener(context, on_ready or _no_op)
         context.settings.on_change(self._settings_changed)
         context.ledger.on_role_change(self._ledger_role_changed)
+        context.ledger.on_members_change(self._members_changed)
         context.leadership.on_handover = self._leading_changed
         context.ledger.after_turn(context.flush)
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
@@ -195,6 +200,7 @@ class Broker:
             Child("future pops", lambda: self.future_pops),
             Child("held leases", lambda: self.pop_owners),
             Child("clock", lambda: Ticker(context, self.heartbeats)),
+            Child("standby lag", lambda: self.lag_meter),
             Child("server", lambda: self._client_listener),
             Child("registrar", lambda: context.registrar),
             Child("retention", lambda: self.retention),
@@ -277,6 +283,11 @@ class Broker:
         self.context.archive.claims.role_changed(view)
         self.clock_monitor.role_changed()
         self._role_changed()
+
+    def _members_changed(self) -> None:
+        self.lag_meter.members_changed()
+        self._client_listener.check_fence()
+        self.context.registrar.members_changed()
 
     def _check_readiness(self) -> None:
         """Re-evaluate the role when a readiness condition in `BrokerContext.view` is met."""

@@ -15,6 +15,9 @@ steps:
 Without a stable address, clients cannot reconnect elsewhere, so the member does not pause during
 the first two steps. With a stable address, a member also drains its connections in this way when it
 is cut off from its broker group.
+
+A member that knows of a promotion which its log lacks may have messages that the group has lost. It
+serves only the requests with which operators inspect and recover it.
 """
 
 from collections.abc import Callable
@@ -26,7 +29,7 @@ from attrs import define, evolve
 
 from dledger_py.actors import FailStop, Inbox
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import ConnectionClosing
+from dledger_py.broker.errors import ConnectionClosing, NoLeader
 from dledger_py.remoting.router import Connection, Refused
 from dledger_py.remoting.server import AddressUnavailable
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
@@ -70,6 +73,21 @@ _LONG_POLL_CODES: Final = frozenset(
     }
 )
 
+_CODES_WHILE_FENCED: Final = frozenset(
+    {
+        RequestCode.GET_BROKER_CONFIG,
+        RequestCode.GET_BROKER_RUNTIME_INFO,
+        RequestCode.GET_EVENTS,
+        RequestCode.GET_FEATURE_LEVEL,
+        RequestCode.GET_SITE_STATUS,
+        RequestCode.PROMOTE_SITE,
+        RequestCode.FENCE_MEMBER,
+        RequestCode.TAKE_OVER,
+        RequestCode.REJOIN_SITE,
+        RequestCode.UPDATE_BROKER_CONFIG,
+    }
+)
+
 
 @define(eq=False)
 class ClientListener:
@@ -84,6 +102,7 @@ class ClientListener:
     on_ready: Callable[[], None]
     """Called once, when the member first starts serving clients."""
     _ready_reported: bool = False
+    _is_fenced: bool = False
 
     async def run(self, inbox: Inbox[Never]) -> None:
         broker = self.broker
@@ -91,6 +110,7 @@ class ClientListener:
         with trio.move_on_after(broker.config.join_wait_ms / 1000):
             await broker.ledger.wait_current()
         broker.renew_server()
+        self._use_routes()
         async with trio.open_nursery() as nursery:
             try:
                 await nursery.start(broker.server.run)
@@ -109,6 +129,18 @@ class ClientListener:
             await self._drain()
             nursery.cancel_scope.cancel()
 
+    def check_fence(self) -> None:
+        """Stop or resume serving clients if this member has been fenced or has caught up."""
+        if self.broker.ledger.sites.is_fenced != self._is_fenced:
+            self._use_routes()
+            self._end_long_polls()
+
+    def _use_routes(self) -> None:
+        routes, self._is_fenced = self.broker.routes, self.broker.ledger.sites.is_fenced
+        if self._is_fenced:
+            routes = evolve(routes, admit=self._admit, bulk=None)
+        self.broker.server.use_routes(routes)
+
     async def _drain_when_isolated(self) -> None:
         """Drain client connections while this member is cut off from its group.
 
@@ -123,7 +155,7 @@ class ClientListener:
                 log.info("broker.clients_sent_away", reason="no other member is reachable")
                 await self._drain()
                 broker.server.closes_after_responses = False
-                broker.server.use_routes(broker.routes)
+                self._use_routes()
 
     async def _drain(self) -> None:
         broker, server = self.broker, self.broker.server
@@ -148,10 +180,16 @@ class ClientListener:
         self.broker.quotas.release_all()
         self.broker.flush()
 
-    def _admit_while_draining(self, connection: Connection, frame: Frame) -> None:
+    def _admit(self, connection: Connection, frame: Frame) -> None:
         broker = self.broker
         if broker.routes.admit is not None:
             broker.routes.admit(connection, frame)
+        if self._is_fenced and frame.code not in _CODES_WHILE_FENCED:
+            raise NoLeader(f"a site was promoted, and the log of {broker.config.node} is outdated")
+
+    def _admit_while_draining(self, connection: Connection, frame: Frame) -> None:
+        broker = self.broker
+        self._admit(connection, frame)
         remark = f"member {broker.config.node} is closing this connection; try again"
         if broker.config.stable_address and _supports_go_away(frame):
             raise Refused(remark, code=ResponseCode.GO_AWAY)

@@ -262,9 +262,18 @@ class BrokerContext:
         return self.ledger.current
 
     def other_members(self) -> list[str]:
-        """Return the names of the other members of the broker group, including learners."""
-        node = self.config.node
-        return [name for name in self.ledger.members.names if name != node]
+        """Return the names of the other members of the broker group, including learners.
+
+        Members at another site are included only while they are connected, so that nothing waits
+        for a site that is down.
+        """
+        node, members = self.config.node, self.ledger.members
+        return [
+            name
+            for name in members.names
+            if name != node
+            and (members.site_of(name) == members.own_site or self.ledger.is_connected_to(name))
+        ]
 
     def client_address_of(self, node: str) -> str | None:
         """Return a member's client address, as configured or as announced by that member."""

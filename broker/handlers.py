@@ -52,6 +52,8 @@ from dledger_py.broker.produce.send_handler import SendHandler
 from dledger_py.broker.produce.topic_checks import TopicChecks
 from dledger_py.broker.retention.preview import StorageHandler
 from dledger_py.broker.retention.retention import Retention
+from dledger_py.broker.sites.handler import SiteHandler
+from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.transaction.end_handler import EndTransactionHandler
@@ -72,6 +74,7 @@ def request_handlers(
     key_index: KeyIndex,
     events: Events,
     counter: MessageCounter,
+    lag_meter: LagMeter,
 ) -> Routes:
     """Create all handlers, and return their routes by request code."""
     lookups = LookupHandler(broker, KeySearch(broker, key_index))
@@ -114,6 +117,7 @@ def request_handlers(
                 ResetHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),
+                SiteHandler(broker, lag_meter),
                 ReplicationStatusHandler(broker),
                 CleanupHandler(broker, retention),
                 StorageHandler(broker, retention),

@@ -62,7 +62,7 @@ log = structlog.get_logger()
 
 REOPENINGS_MAX: Final = 5
 REOPENING_WINDOW_S: Final = 600
-"""A process may reopen its ledgers at most `REOPENINGS_MAX` times within this period.
+"""A process may reopen its ledgers at most `REOPENINGS_MAX` times per group within this period.
 
 A ledger is reopened as part of a repair. If the limit is exceeded, the process assumes that the
 repair is not working and exits.
@@ -156,7 +156,10 @@ class _Member:
 
 
 async def live(
-    create_node: Callable[[], Node], task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    create_node: Callable[[], Node],
+    task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    *,
+    groups: int = 1,
 ) -> None:
     """Run a node until cancelled, and replace it whenever a ledger must be reopened.
 
@@ -165,14 +168,14 @@ async def live(
 
     **Raises** FailStop on a fatal error.
     """
-    reopened_at: deque[float] = deque(maxlen=REOPENINGS_MAX)
+    reopened_at: deque[float] = deque(maxlen=REOPENINGS_MAX * groups)
     while True:
         try:
             await create_node().run(task_status)
             return
         except Reopen as error:
             if (
-                len(reopened_at) == REOPENINGS_MAX
+                len(reopened_at) == reopened_at.maxlen
                 and reopened_at[0] > trio.current_time() - REOPENING_WINDOW_S
             ):
                 raise
@@ -234,7 +237,7 @@ async def serve(config: BrokerConfig) -> None:
                 shielded_nursery.start_soon(endpoint.serve, listener)
             is_balanced = any(group.stable_address for group in config.by_group())
             await _start_proxy(config, local_servers, shielded_nursery if is_balanced else nursery)
-            await live(create_node)
+            await live(create_node, groups=len(config.by_group()))
         finally:
             shielded_nursery.cancel_scope.cancel()
         nursery.cancel_scope.cancel()

@@ -70,7 +70,7 @@ class NameServer:
         )
         handlers = [
             UserRegistrations(guard, users),
-            RegistrationHandler(self.table, entries, clock),
+            RegistrationHandler(self.table, entries, clock, self._disconnect),
             RouteQueryHandler(
                 self.table,
                 entries,
@@ -117,6 +117,9 @@ class NameServer:
             "scanNotActiveBrokerInterval": config.expiry_scan_ms,
         }
         return PolicySettings(self.table, file, fixed_settings)
+
+    def _disconnect(self, connection_id: int) -> None:
+        self.server.close_by_id(connection_id, "its site was superseded")
 
     def _now_ms(self) -> int:
         return self.clock() if self.clock else self.host.monotonic_ns() // 1_000_000

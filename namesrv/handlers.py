@@ -14,12 +14,14 @@ from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.loopback import for_client
 from dledger_py.namesrv.records import (
+    ConnectionId,
     Registration,
     RegistrationOrigin,
     RegistrationRefused,
     RemovedMember,
 )
 from dledger_py.namesrv.routes import RouteTable
+from dledger_py.namesrv.sites import Standby
 from dledger_py.namesrv.views import in_zone
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
@@ -60,6 +62,7 @@ from dledger_py.remoting.commands.routing import (
     WipePermReply,
     WipeWritePerm,
 )
+from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
@@ -96,6 +99,7 @@ class RegistrationHandler:
     table: RouteTable
     entries: "ConfigEntryHandler"
     clock: Clock
+    disconnect: Callable[[ConnectionId], None] = lambda connection: None
 
     @handles(RegisterBroker)
     def register(self, request: RegisterBroker, context: RequestContext) -> Response[RegisterReply]:
@@ -115,6 +119,9 @@ class RegistrationHandler:
             stable_address=request.ledger_stable_address,
             body=decode_registration(body),
         )
+        term = registration.version.state_version
+        if later := self._compare_epochs(request, term, context.connection):
+            return Response(RegisterReply(ledger_promoted_term=later))
         if registration.is_partial and not self.table.can_update(
             registration, connection=context.connection.id
         ):
@@ -144,6 +151,24 @@ class RegistrationHandler:
             ledger_has_all_topics=True if registration.origin else None,
         )
         return Response(reply, body=self._order_topics())
+
+    @handles(RegisterStandby)
+    def register_standby(
+        self, request: RegisterStandby, context: RequestContext
+    ) -> Response[RegisterReply]:
+        standby = Standby(
+            cluster=request.cluster_name,
+            broker_name=request.broker_name,
+            address=request.broker_addr,
+            expires_ms=self.clock() + request.heartbeat_timeout_millis,
+        )
+        self._remove_when_closed(context.connection)
+        try:
+            self.table.sites.register(context.connection.id, standby)
+        except RegistrationRefused as error:
+            raise Refused(str(error)) from error
+        later = self._compare_epochs(request, request.term, context.connection)
+        return Response(RegisterReply(ledger_promoted_term=later))
 
     @handles(UnregisterBroker)
     def unregister(self, request: UnregisterBroker, context: RequestContext) -> Response[None]:
@@ -185,6 +210,24 @@ class RegistrationHandler:
         except RegistrationRefused as error:
             raise Refused(str(error)) from error
         return Response()
+
+    def _compare_epochs(
+        self, request: RegisterBroker | RegisterStandby, term: int, connection: Connection
+    ) -> int | None:
+        """Return the term of a promotion that the broker has missed, if there is one.
+
+        The other members that have missed one are removed and disconnected, so that they register
+        again immediately and learn of it.
+        """
+        origin = RegistrationOrigin.of(request.ledger_cluster, request.ledger_folders)
+        if origin is None:
+            return None
+        removed = self.table.remove_superseded(request.broker_name, origin, term)
+        log_removed(removed, reason="another site was promoted")
+        for member in removed:
+            if member.connection != connection.id:
+                self.disconnect(member.connection)
+        return self.table.sites.superseding_term(request.broker_name, origin, term)
 
     def _order_topics(self) -> bytes:
         if not self.table.policy.return_order_topic_config_to_broker:
@@ -250,6 +293,7 @@ class RouteQueryHandler:
             broker_addr_table={group.broker_name: group for group in groups},
             cluster_addr_table=clusters,
             lost_groups={group.broker_name: group for group in self.table.lost_groups()} or None,
+            standby_groups=self.table.sites.groups(now_ms=self.clock()) or None,
         )
         return Response(body=encode_body(info))
 

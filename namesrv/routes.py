@@ -47,10 +47,12 @@ from dledger_py.namesrv.records import (
     RoutePolicy,
     RouteStatistics,
 )
+from dledger_py.namesrv.sites import SiteTable
 from dledger_py.namesrv.views import with_acting_master
 from dledger_py.namesrv.write_only_names import SUFFIX
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
+from dledger_py.terms import epoch_of
 
 DEFAULT_EXPIRY_MS = 120_000
 """How long a member stays registered without contact.
@@ -145,6 +147,7 @@ class RouteTable:
     policy: RoutePolicy = RoutePolicy()
     """The optional behaviours. The policy can be replaced at any time."""
     reached: ReachedLimits = field(factory=ReachedLimits, eq=False)
+    sites: SiteTable = field(factory=SiteTable, init=False)
     _groups: dict[str, _Group] = field(factory=dict, init=False)
     _topics: dict[str, dict[str, QueueData]] = field(factory=dict, init=False)
     _members: dict[_MemberKey, _Member] = field(factory=dict, init=False)
@@ -176,6 +179,7 @@ class RouteTable:
             self._members.pop(key, None)
             return RegistrationResult(accepted=False)
         self._check_admission(registration, group)
+        self.sites.unregister(connection)
         self._leave_other_group(key, registration.broker_name)
         if group is None:
             self._lost.pop(registration.broker_name, None)
@@ -242,7 +246,21 @@ class RouteTable:
 
     def remove_connection(self, connection: ConnectionId) -> tuple[RemovedMember, ...]:
         """Remove the members that registered over a connection that has closed."""
+        self.sites.unregister(connection)
         return self._remove(lambda member: member.connection == connection)
+
+    def remove_superseded(
+        self, broker_name: str, origin: RegistrationOrigin, term: int
+    ) -> tuple[RemovedMember, ...]:
+        """Remove the members of a group that registered in an epoch before that of `term`."""
+        return self._remove(
+            lambda member: (
+                member.broker_name == broker_name
+                and epoch_of(member.version.state_version) < epoch_of(term)
+                and member.origin is not None
+                and origin.is_same_group(member.origin)
+            )
+        )
 
     def expire(self, *, now_ms: int) -> tuple[RemovedMember, ...]:
         """Remove the members whose registrations have expired."""

@@ -6,9 +6,10 @@ from typing import Any, Final
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown
-from dledger_py.broker.state.feature_level import HIGHEST
+from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
+from dledger_py.broker.state.feature_level import HIGHEST, SITES
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
+from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     FeatureLevelReply,
@@ -73,10 +74,15 @@ class MemberHandler:
                 "such as n3"
             )
         self._require_leadership()
+        if request.site not in (None, MAIN_SITE) and not self.broker.state.feature_level.has(SITES):
+            raise UpgradeIncomplete("a standby site", SITES)
         try:
             if request.change == "add":
                 await self.broker.ledger.add_member(
-                    request.node, request.address, stays_learner=request.stays_learner
+                    request.node,
+                    request.address,
+                    stays_learner=request.stays_learner,
+                    site=request.site,
                 )
             else:
                 await self.broker.ledger.remove_member(

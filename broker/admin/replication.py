@@ -24,6 +24,9 @@ from dledger_py.remoting.router import RequestContext, Response, handles
 
 SPEED_WINDOW_S: Final = 10
 
+EPOCH_LIMIT: Final = 1 << 31
+"""Apache's tool reads an `int`, which the terms exceed after a few promotions of a site."""
+
 EPOCHS_MAX: Final = 200
 """The maximum number of recent terms to report. Each term requires a disk read."""
 
@@ -72,7 +75,7 @@ class ReplicationStatusHandler:
             await broker.run_in_thread(broker.log_reader.position_of, index) for index, _ in terms
         ]
         epochs = [
-            Epoch(epoch=term, start_offset=start, end_offset=next_start)
+            Epoch(epoch=term % EPOCH_LIMIT, start_offset=start, end_offset=next_start)
             for (_, term), start, next_start in zip(terms, starts, [*starts[1:], end], strict=False)
         ]
         return Response(

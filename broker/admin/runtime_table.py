@@ -141,6 +141,7 @@ class RuntimeTable:
                 "raftMembers": ",".join(member.name for member in members),
                 "raftMembership": ",".join(f"{member.name}:{member.role}" for member in members),
                 "raftAddresses": ",".join(f"{member.name}={member.address}" for member in members),
+                "raftSites": ",".join(f"{member.name}={member.site}" for member in members),
                 "raftClientAddresses": ",".join(
                     f"{member.name}={broker.client_address_of(member.name) or ''}"
                     for member in members

@@ -121,7 +121,7 @@ class UserHandler:
         header = UserTableReply(
             cluster_name=broker.config.cluster_name,
             digest=self._digest,
-            version=broker.ledger.applied_index,
+            version=broker.ledger.state_version,
             leads=broker.leadership.leads,
             enforces=broker.config.access.enforces,
         )

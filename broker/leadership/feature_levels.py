@@ -4,6 +4,7 @@ If this release supports a higher level than the group's current one, the leader
 members which levels they support. A release that predates feature levels rejects the query, and is
 assumed to support only the initial level. The level is not raised while any member is unresponsive.
 That member might be running an old release, and would then stop at the first unknown entry.
+A disconnected standby site is the exception, because the group does not depend on it.
 
 See also: `state.feature_level` lists the features of each level.
 """

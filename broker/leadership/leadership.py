@@ -29,8 +29,8 @@ Invariants:
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import count
 from math import inf
 from typing import Any, Final, Never, Protocol
@@ -230,19 +230,25 @@ class Leadership:
 
         **Raises** the same errors as `Ledger.transfer_leadership`.
         """
+        await self.prepare(successor)
+        async with self.writes_held():
+            await self.broker.ledger.transfer_leadership(successor)
+
+    @asynccontextmanager
+    async def writes_held(self) -> AsyncIterator[None]:
+        """Let the writes in flight complete, and make new ones wait until the block ends."""
         ledger = self.broker.ledger
-        await self._prepare(successor)
         self.broker.flush_now()
         self._adjust_handover_count(+1)
         try:
             with trio.move_on_after(DRAIN_TIMEOUT_S):
                 while ledger.has_pending_proposals:  # noqa: ASYNC110 - no event on the hot path
                     await trio.sleep(DRAIN_POLL_INTERVAL_S)
-            await ledger.transfer_leadership(successor)
+            yield
         finally:
             self._adjust_handover_count(-1)
 
-    async def _prepare(self, successor: str) -> None:
+    async def prepare(self, successor: str) -> None:
         """Ask the successor to prepare for leadership.
 
         Preparation only shortens the pause in writes, so failures are ignored. Earlier releases

@@ -14,6 +14,9 @@ use these ids to detect two different broker groups with the same name. They rej
 while the first is registered. If the group has a stable address, the name servers give clients that
 address instead of the members' addresses.
 
+A standby member registers with a request of its own, so that no name server can put it in a route.
+The response to either request tells a member if it has missed the promotion of another site.
+
 Source: docs/development/protocol/name-servers.md.
 """
 
@@ -41,7 +44,8 @@ from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
-from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply
+from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply, UnregisterBroker
+from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
@@ -109,6 +113,22 @@ class Registrar:
     # The name servers that did not respond in time.
     _slow_servers: set[NameServerAddress] = field(factory=set)
     _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
+    _is_routed: bool | None = None  # None until the ledger is open.
+
+    def members_changed(self) -> None:
+        """Register immediately if this member must enter or leave the routes.
+
+        After a switch, the old site stays until there is a new leader, so the routes have no gap.
+        """
+        ledger = self.broker.ledger
+        state = ledger.sites.state
+        awaits_leader = ledger.view.leader not in ledger.members.voters
+        is_routed = state in ("active", "switching") or (
+            state == "standby" and bool(self._is_routed) and awaits_leader
+        )
+        if is_routed != self._is_routed:
+            self._is_routed = is_routed
+            self.changed()
 
     def changed(self, topics: Collection[str] | None = None) -> None:
         """Register immediately, because the role, the topics or the users have changed.
@@ -174,6 +194,7 @@ class Registrar:
 
     async def run(self, inbox: Inbox[Never]) -> None:
         """Register with all name servers until the actor is stopped."""
+        self.members_changed()
         try:
             async with trio.open_nursery() as nursery:
                 for entry in self.config.namesrv:
@@ -285,13 +306,20 @@ class Registrar:
             changes, changed = self._changes, self._changed
             wait_s: float = self.config.register_period_s
             if len(self.topics) > 1:  # Name servers reject a first registration with one topic.
-                request, body = self._registration(updates)
+                is_routed = bool(self._is_routed)
+                request, body = (
+                    self._registration(updates)
+                    if is_routed
+                    else (self._standby_registration(), b"")
+                )
                 reply = await self._register(name_server, connection, request, body)
                 if reply is None:
                     updates.changed(None)
                     await trio.sleep(RETRY_INTERVAL_S)
                     continue
-                if not updates.responded(has_all_topics=bool(reply.ledger_has_all_topics)):
+                if is_routed and not updates.responded(
+                    has_all_topics=bool(reply.ledger_has_all_topics)
+                ):
                     continue
                 if self.dialer.keys is not None and sent_users != list(self.users):
                     sent_users = list(self.users)
@@ -300,7 +328,7 @@ class Registrar:
                     log.info(
                         "registrar.registered",
                         name_server=str(name_server),
-                        broker_id=request.broker_id,
+                        broker_id=getattr(request, "broker_id", None),
                         term=self.broker.view().term,
                         topics=len(self.topics),
                     )
@@ -309,9 +337,8 @@ class Registrar:
                 self._slow_servers.discard(name_server)
                 self._run_waiters()
                 self._any_registered.set()
-                wait_s = (
-                    self.config.register_period_s if request.ledger_folders else RETRY_INTERVAL_S
-                )
+                if not request.ledger_folders:
+                    wait_s = RETRY_INTERVAL_S
             with trio.move_on_after(wait_s):
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_wait_and_cancel, nursery, connection.wait_closed)
@@ -328,7 +355,7 @@ class Registrar:
         request = RegisterUsers(
             cluster_name=self.config.cluster_name,
             broker_name=self.config.broker_name,
-            version=self.broker.ledger.applied_index,
+            version=self.broker.ledger.state_version,
         )
         accept = (
             ResponseCode.SUCCESS,
@@ -343,7 +370,7 @@ class Registrar:
         self,
         name_server: NameServerAddress,
         connection: Connection,
-        request: RegisterBroker,
+        request: RegisterBroker | RegisterStandby,
         body: bytes,
     ) -> RegisterReply | None:
         """Send a registration and return the response, or None if it is rejected.
@@ -351,6 +378,10 @@ class Registrar:
         Each rejection reason is logged once. **Raises** ClientError if the request fails.
         """
         try:
+            if isinstance(request, RegisterStandby):
+                await self._leave_routes(connection)
+                if connection.software is not None and connection.software.is_apache:
+                    return RegisterReply()
             reply = await connection.call(request, body)
         except ResponseError as error:
             self._accepted_changes.pop(name_server, None)
@@ -361,7 +392,37 @@ class Registrar:
             self._run_waiters()
             return None
         self._rejection_reasons.pop(name_server, None)
+        if reply.header.ledger_promoted_term is not None:
+            self.broker.ledger.sites.learn_of_promotion(reply.header.ledger_promoted_term)
         return reply.header
+
+    async def _leave_routes(self, connection: Connection) -> None:
+        config = self.config
+        await connection.call(
+            UnregisterBroker(
+                broker_name=config.broker_name,
+                broker_addr=config.advertised,
+                cluster_name=config.cluster_name,
+                broker_id=config.broker_id,
+            )
+        )
+
+    def _standby_registration(self) -> RegisterStandby:
+        return RegisterStandby(
+            cluster_name=self.config.cluster_name,
+            broker_name=self.config.broker_name,
+            broker_addr=self.config.advertised,
+            term=self.broker.view().term,
+            heartbeat_timeout_millis=self._expiry_ms(),
+            ledger_cluster=self.config.cluster_id,
+            ledger_folders=self._folders(),
+        )
+
+    def _expiry_ms(self) -> int:
+        return int(self.config.register_period_s * 1000) * EXPIRY_PERIODS
+
+    def _folders(self) -> str:
+        return ",".join(f"{number:x}" for number in self.broker.ledger.members.folders())
 
     def _registration(self, updates: TopicUpdates | None = None) -> tuple[RegisterBroker, bytes]:
         """Build the next registration for a connection, or a full one if `updates` is None."""
@@ -375,13 +436,11 @@ class Registrar:
             cluster_name=self.config.cluster_name,
             broker_id=LEADER_ID if leads else self.config.broker_id,
             ha_server_addr=self.config.advertised,
-            heartbeat_timeout_millis=int(self.config.register_period_s * 1000) * EXPIRY_PERIODS,
+            heartbeat_timeout_millis=self._expiry_ms(),
             body_crc32=registration_crc(body),
             ledger_cluster=self.config.cluster_id,
             ledger_stable_address=self.config.stable_address or None,
-            ledger_folders=",".join(
-                f"{directory_id:x}" for directory_id in self.broker.ledger.members.folders()
-            ),
+            ledger_folders=self._folders(),
         )
         return request, body
 

@@ -86,6 +86,9 @@ WORK_QUEUES: Final = 7
 FAIR_SHARES: Final = 7
 """A full table has a reserve for the owners that did not fill it (see `dledger_py.limits`)."""
 
+SITES: Final = 7
+"""Members can be at a standby site."""
+
 HIGHEST: Final = 7
 """The highest level that this build supports."""
 

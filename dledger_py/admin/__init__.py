@@ -18,9 +18,11 @@ from dledger_py.admin.records import (
     RaftState,
     UnknownName,
 )
+from dledger_py.admin.sites import GroupSites
 from dledger_py.remoting.commands.events import Event
 from dledger_py.remoting.commands.lost_chunks import ChunkLoss, LostMessages, UnreadableChunk
 from dledger_py.remoting.commands.quotas import QuotaStatus
+from dledger_py.remoting.commands.sites import SiteMember, SiteStatus, StandbyLag
 
 __all__ = [
     "Admin",
@@ -30,6 +32,7 @@ __all__ = [
     "Finding",
     "GroupHealth",
     "GroupProgress",
+    "GroupSites",
     "Health",
     "LostMessages",
     "MemberState",
@@ -42,6 +45,9 @@ __all__ = [
     "QuotaStatus",
     "RaftState",
     "Severity",
+    "SiteMember",
+    "SiteStatus",
+    "StandbyLag",
     "UnknownName",
     "UnreadableChunk",
     "User",

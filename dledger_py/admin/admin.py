@@ -45,6 +45,7 @@ from dledger_py.admin.requester import (
     map_concurrently,
     preferred_address,
 )
+from dledger_py.admin.sites import SiteAdmin
 from dledger_py.client.errors import (
     AccessDenied,
     NoRoute,
@@ -83,7 +84,7 @@ ValueT = TypeVar("ValueT")
 
 
 @frozen
-class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin):
+class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
     """Inspects and changes a cluster.
 
     *name_servers* contains the name server addresses, either as a sequence or as a string such as

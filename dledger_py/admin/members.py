@@ -20,6 +20,7 @@ from dledger_py.admin.membership import (
     identify_members,
     leader_among,
     merge_cluster_info,
+    parse_pairs,
     unregistered_members,
 )
 from dledger_py.admin.records import (
@@ -46,6 +47,7 @@ from dledger_py.client.errors import (
     AUTH_ERRORS,
     AccessDenied,
     ClientError,
+    Refused,
 )
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
 from dledger_py.remoting.commands.json_bodies import MalformedBody
@@ -186,21 +188,25 @@ class MemberAdmin(AccessAdmin):
         *,
         broker_name: str | None = None,
         stays_learner: bool = False,
+        site: str | None = None,
     ) -> str:
         """Add the member *node* to a broker group, and return the group's name.
 
         *address* is the address on which the member accepts peer connections. The member receives
         the log as a learner. Unless *stays_learner* is true, it becomes a voter once it has caught
-        up. *broker_name* is required if there are several broker groups.
+        up. If *site* is not the site of the voters, it becomes a standby member instead.
+        *broker_name* is required if there are several broker groups.
 
         **Raises** UnknownName if the group is unknown or has no leader, or ResponseError if the
         member was not added.
         """
         async with self._group(broker_name) as group:
+            if site is not None:  # Earlier releases would ignore the site, and add a voter.
+                await self._check_knows_sites(leader_of(group))
             await self.ask(
                 leader_of(group),
                 ChangeMembers(
-                    change="add", node=node, address=address, stays_learner=stays_learner
+                    change="add", node=node, address=address, stays_learner=stays_learner, site=site
                 ),
             )
         return group.broker_name
@@ -236,19 +242,24 @@ class MemberAdmin(AccessAdmin):
         """
         async with self._group(broker_name) as group:
             leader = leader_of(group)
+            table = (await self._broker_state(leader)).table
+            site = parse_pairs(table.get("raftSites", ""), "=").get(node)
             if address is None:
-                table = (await self.broker_status(broker_address=leader))[0].table
-                address = dict(
-                    pair.split("=", 1) for pair in table.get("raftAddresses", "").split(",") if pair
-                ).get(node)
+                address = parse_pairs(table.get("raftAddresses", ""), "=").get(node)
             if address is None:
                 raise UnknownName(
                     f"the broker group has no peer address for {node!r}; specify the address"
                 )
             removal = ChangeMembers(change="remove", node=node, only_silent=not force)
             await self.ask(leader, removal)
-            await self.ask(leader, ChangeMembers(change="add", node=node, address=address))
+            await self.ask(
+                leader, ChangeMembers(change="add", node=node, address=address, site=site)
+            )
         return group.broker_name
+
+    async def _check_knows_sites(self, leader: str) -> None:
+        if "raftSites" not in (await self._broker_state(leader)).table:
+            raise Refused("a standby site requires release 0.9.0; upgrade all members first")
 
     @asynccontextmanager
     async def _group(self, broker_name: str | None) -> AsyncIterator[BrokerData]:

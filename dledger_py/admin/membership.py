@@ -18,7 +18,7 @@ class ListedMember:
 
     node: str
     membership: str
-    """One of `voter`, `learner`, `joining` and `leaving`."""
+    """One of `voter`, `learner`, `standby`, `joining` and `leaving`."""
     address: str
     """The member's client address, or empty if it is unknown. Older releases do not report it."""
 
@@ -80,8 +80,8 @@ def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
     if not reporters:
         return ()
     source = leader_among(reporters) or max(reporters, key=_progress)
-    addresses = _pairs(source.runtime.get("raftClientAddresses", ""), "=")
-    memberships = _pairs(source.runtime["raftMembership"], ":")
+    addresses = parse_pairs(source.runtime.get("raftClientAddresses", ""), "=")
+    memberships = parse_pairs(source.runtime["raftMembership"], ":")
     return tuple(
         ListedMember(node=node, membership=membership, address=addresses.get(node, ""))
         for node, membership in memberships.items()
@@ -143,7 +143,7 @@ def _progress(member: MemberState) -> tuple[int, int]:
     return member.term or 0, int(last) if last.isdecimal() else 0
 
 
-def _pairs(text: str, separator: str) -> dict[str, str]:
+def parse_pairs(text: str, separator: str) -> dict[str, str]:
     """Parse a list of pairs, such as `n0=a,n1=b`."""
     pairs = (pair.partition(separator) for pair in text.split(",") if pair)
     return {name: value for name, _, value in pairs}

@@ -295,6 +295,7 @@ class Requester:
         body: bytes = b"",
         *,
         accept: Collection[int] = (ResponseCode.SUCCESS,),
+        timeout_s: float | None = None,
     ) -> Reply[HeaderT]:
         """Send one request to one server over a new connection, and return the response.
 
@@ -303,28 +304,34 @@ class Requester:
         A request that needs a higher feature level is repeated for a short time, because a new
         broker group raises its level only after it has elected a leader.
         """
+        timeout_s = timeout_s or self.timeout_s
         for _ in range(FEATURE_LEVEL_RETRIES):
             try:
-                return await self._ask_once(address, request, body, accept)
+                return await self._ask_once(address, request, body, accept, timeout_s)
             except ResponseError as error:
                 if error.code != ResponseCode.VERSION_NOT_SUPPORTED:
                     raise
             await anyio.sleep(FEATURE_LEVEL_PAUSE_S)
-        return await self._ask_once(address, request, body, accept)
+        return await self._ask_once(address, request, body, accept, timeout_s)
 
     async def _ask_once(
-        self, address: str, request: Request[HeaderT], body: bytes, accept: Collection[int]
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes,
+        accept: Collection[int],
+        timeout_s: float,
     ) -> Reply[HeaderT]:
         host, port = parse_address(address)
         async with open_connection(
             host,
             port,
-            connect_timeout_s=self.timeout_s,
+            connect_timeout_s=timeout_s,
             credentials=self._credentials,
             tls=self._context,
         ) as connection:
             try:
-                return await connection.call(request, body, timeout_s=self.timeout_s, accept=accept)
+                return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
             except ResponseError as error:
                 if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
                     error.hint = (

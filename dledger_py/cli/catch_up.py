@@ -27,7 +27,8 @@ async def wait_caught_up(
 
     A member has caught up once it has applied everything that was committed at the previous poll.
     The current commit index is not used, because members might never reach it under load. If
-    *voting* is true, the members must also be voters. Return False if *timeout_s* expires first.
+    *voting* is true, the members must also be voters or standby members.
+    Return False if *timeout_s* expires first.
     """
     previous_commits: dict[str, int] = {}
     lag_max = 0
@@ -48,7 +49,9 @@ async def wait_caught_up(
             if lag_max := max(lag_max, lag):
                 progress.update(lag_max - lag, lag_max)
             have_leaders = all(state.broker_name in current_commits for state in selected_states)
-            are_voters = not voting or all(state.membership == "voter" for state in selected_states)
+            are_voters = not voting or all(
+                state.membership in ("voter", "standby") for state in selected_states
+            )
             if selected_states and have_leaders and are_voters and not lag:
                 return True
             await trio.sleep(POLL_INTERVAL_S)

@@ -33,11 +33,12 @@ from dledger_py.cli.log_commands import log
 from dledger_py.cli.migrate_group import migrate
 from dledger_py.cli.send_command import send
 from dledger_py.cli.server_commands import broker, namesrv, proxy
+from dledger_py.cli.site_commands import site
 from dledger_py.cli.worker_command import worker
 
 COMMANDS = (
     *(dev, cluster, send, consume, worker, use, health, events, console, admin, access, log),
-    *(export_definitions, import_definitions, migrate, broker, namesrv, proxy),
+    *(export_definitions, import_definitions, migrate, site, broker, namesrv, proxy),
 )
 
 for command in (backup, restore, rescue):

@@ -167,6 +167,11 @@ _group_option = click.option(
     is_flag=True,
     help="Keep the member as a learner, which receives the log but never votes.",
 )
+@click.option(
+    "--site",
+    help="The member's site. Unless the voters are there, it becomes a standby member. The initial "
+    "members are at the site `main`.",
+)
 @_group_option
 @_wait
 def add_member(
@@ -175,6 +180,7 @@ def add_member(
     node: str,
     address: str,
     learner: bool,
+    site: str | None,
     broker_name: str | None,
     wait_s: float | None,
 ) -> None:
@@ -187,10 +193,11 @@ def add_member(
     group = run_admin(
         name_servers,
         lambda admin: admin.add_member(
-            node, address, broker_name=broker_name, stays_learner=learner
+            node, address, broker_name=broker_name, stays_learner=learner, site=site
         ),
     )
-    _report_change(as_json, group, node, "added", f"{node} was added to {group} as a learner")
+    role = f"at the site {site}" if site else "as a learner"
+    _report_change(as_json, group, node, "added", f"{node} was added to {group} {role}")
     _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=not learner)
 
 

@@ -46,7 +46,7 @@ TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Getting started": ("dev", "cluster", "send", "consume", "worker"),
     "Cluster administration": (
         *("use", "health", "events", "console"),
-        *("admin", "access", "export", "import", "migrate", "log"),
+        *("admin", "access", "export", "import", "migrate", "site", "log"),
     ),
     "Servers": ("broker", "namesrv", "proxy"),
 }

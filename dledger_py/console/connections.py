@@ -127,8 +127,10 @@ class Reader(Admin):
         body: bytes = b"",
         *,
         accept: Collection[int] = (ResponseCode.SUCCESS,),
+        timeout_s: float | None = None,
     ) -> Reply[HeaderT]:
-        return await self.connections.request(address, request, body, self.timeout_s, accept)
+        timeout_s = timeout_s or self.timeout_s
+        return await self.connections.request(address, request, body, timeout_s, accept)
 
     async def cluster_routes(self) -> ClusterInfo:
         info = await super().cluster_routes()

@@ -168,6 +168,10 @@ class FakeLedger:
     def read(self, first_index: int, max_bytes: int) -> tuple[Any, ...]:
         raise LookupError(first_index)
 
+    @property
+    def state_version(self) -> int:
+        return self.entries
+
     def statistics(self) -> None:
         """Return None, like a ledger that has not started yet."""
 
@@ -184,6 +188,9 @@ class FakeLedger:
         pass
 
     def guard_membership(self, guard: Any) -> None:
+        """Do nothing, because the members never change."""
+
+    def on_members_change(self, callback: Callable[[], None]) -> None:
         """Do nothing, because the members never change."""
 
     def on_role_change(self, callback: Callable[[RoleView], None]) -> None:
@@ -291,10 +298,14 @@ class Members:
     """The broker group, which consists of this member and those listed in `FakeLeadership`."""
 
     leadership: FakeLeadership
+    own_site: str = "main"
 
     @property
     def names(self) -> tuple[str, ...]:
         return ("n0", *self.leadership.others)
+
+    def site_of(self, node: str) -> str:
+        return self.own_site
 
     def contact_of(self, node: str) -> str | None:
         return None

@@ -146,6 +146,7 @@ class ChangeMembers(Request[None]):
     address: str = ""  # For `add`: the host:port on which the member listens for its peers.
     stays_learner: bool = False  # For `add`: never promote the member to a voter.
     only_silent: bool = False  # For `remove`: remove the member only if it is unresponsive.
+    site: str | None = None  # For `add`: the member's site, by default that of the voters.
 
 
 @frozen(kw_only=True)

@@ -66,6 +66,8 @@ class ClusterInfo:
     members' addresses. The members are numbered sequentially instead of by broker id. This field is
     an extension to RocketMQ's protocol, and is omitted if there are no such groups.
     """
+    standby_groups: Mapping[str, BrokerData] | None = None
+    """The registered members that are not in any route, in the same form as `lost_groups`."""
 
 
 @frozen(kw_only=True)

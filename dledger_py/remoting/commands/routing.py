@@ -164,6 +164,7 @@ class RegisterReply(Reply):
     ha_server_addr: str | None = None
     master_addr: str | None = None
     ledger_has_all_topics: bool | None = None  # Extension: the next registration may be partial.
+    ledger_promoted_term: int | None = None  # Extension: the broker has missed a promotion.
 
 
 @frozen(kw_only=True)

@@ -134,6 +134,13 @@ class RequestCode(IntEnum):
     GET_QUOTAS = 59017  # extension: from admin tools to brokers
     GET_UNREADABLE_CHUNKS = 59020  # extension: from admin tools to brokers
     GIVE_UP_CHUNK = 59021  # extension: from admin tools to brokers
+    REGISTER_STANDBY = 59030  # extension: from brokers to name servers
+    GET_SITE_STATUS = 59031  # extension: from admin tools and members to brokers
+    SWITCH_SITE = 59032  # extension: from admin tools to brokers
+    PROMOTE_SITE = 59033  # extension: from admin tools to brokers
+    FENCE_MEMBER = 59034  # extension: between the members of a broker group
+    TAKE_OVER = 59035  # extension: between the members of a broker group
+    REJOIN_SITE = 59036  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

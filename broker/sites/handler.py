@@ -1,0 +1,119 @@
+"""Handles the requests that show, switch and promote the sites of a broker group."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import trio
+from attrs import define, field
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import NoLeader, OutcomeUnknown
+from dledger_py.broker.sites.lag import LagMeter, shared_settings
+from dledger_py.broker.sites.promotion import promote
+from dledger_py.broker.sites.switch import switch
+from dledger_py.ledger import errors
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.sites import (
+    FenceMember,
+    GetSiteStatus,
+    LogPlace,
+    PromoteSite,
+    RejoinSite,
+    SiteMember,
+    SiteStatus,
+    SwitchSite,
+    TakeOver,
+)
+from dledger_py.remoting.router import Refused, RequestContext, Response, handles
+
+
+@define(eq=False)
+class SiteHandler:
+    """Handles requests about sites (codes 59031 to 59036). None of them is forwarded."""
+
+    broker: BrokerContext
+    meter: LagMeter
+    _moving: trio.Lock = field(factory=trio.Lock, init=False)
+
+    @handles(GetSiteStatus)
+    def status(self, request: GetSiteStatus, context: RequestContext) -> Response[None]:
+        """Return this member's view of the sites."""
+        return self._status_response()
+
+    @handles(SwitchSite)
+    async def switch(self, request: SwitchSite, context: RequestContext) -> Response[None]:
+        """Move the broker group to the other site, and respond once that change is committed."""
+        async with self._moving:
+            if not self.broker.leadership.leads:
+                raise NoLeader(f"member {self.broker.config.node} is not the leader")
+            if request.site != self.broker.ledger.members.active_site:
+                with _translated_errors():
+                    await switch(self.broker, request.site)
+        return Response()
+
+    @handles(PromoteSite)
+    async def promote(self, request: PromoteSite, context: RequestContext) -> Response[None]:
+        """Promote this member's site, and respond once one of its members has taken over."""
+        async with self._moving:
+            return Response(body=encode_body(await promote(self.broker, dry_run=request.dry_run)))
+
+    @handles(FenceMember)
+    async def fence(self, request: FenceMember, context: RequestContext) -> Response[None]:
+        """Durably reject the old site, and describe the log, which can then no longer change."""
+        with _translated_errors():
+            await self.broker.ledger.sites.fence(request.term)
+        return self._status_response()
+
+    @handles(TakeOver)
+    def take_over(self, request: TakeOver, context: RequestContext) -> Response[None]:
+        """Become the first leader of the promoted site."""
+        with _translated_errors():
+            self.broker.ledger.sites.take_over(request.term)
+        return self._status_response()
+
+    @handles(RejoinSite)
+    def rejoin(self, request: RejoinSite, context: RequestContext) -> Response[None]:
+        """Give up the local log if this member is superseded. Otherwise, do nothing."""
+        if self.broker.ledger.sites.is_superseded:
+            self.broker.ledger.sites.rejoin()
+        return Response()
+
+    def _status_response(self) -> Response[None]:
+        broker, ledger = self.broker, self.broker.ledger
+        summary, fork = ledger.sites.log_summary(), ledger.members.fork
+        status = SiteStatus(
+            broker_name=broker.config.broker_name,
+            node=broker.config.node,
+            site=ledger.members.own_site,
+            state=ledger.sites.state,
+            leads=broker.leadership.leads,
+            electable=broker.disk.statistics().electable,
+            term=ledger.view.term,
+            commit_index=summary.commit,
+            last_index=summary.last_index,
+            terms=tuple(LogPlace(index=index, term=term) for index, term in summary.terms),
+            messages=broker.state.queues.messages_total,
+            members=tuple(
+                SiteMember(
+                    node=view.name,
+                    site=view.site,
+                    address=broker.client_address_of(view.name) or "",
+                )
+                for view in ledger.members.views()
+            ),
+            settings=shared_settings(broker.config),
+            lag=self.meter.lag(),
+            fork=LogPlace(index=fork.index, term=fork.term) if fork else None,
+            fork_commit_index=fork.commit if fork else 0,
+        )
+        return Response(body=encode_body(status))
+
+
+@contextmanager
+def _translated_errors() -> Iterator[None]:
+    try:
+        yield
+    except errors.Refused as error:
+        raise Refused(str(error)) from error
+    except errors.Indefinite as error:
+        raise OutcomeUnknown from error

@@ -1,0 +1,129 @@
+"""Measures on a standby member what a promotion would lose.
+
+The member asks the leader for its commit index and its count of messages, and compares them with
+its own. The result stays readable when the other site is gone.
+
+Invariants: The lag in time is never understated. It keeps growing while there is no contact,
+because the other site may still be accepting writes.
+"""
+
+from operator import attrgetter
+from typing import Final
+
+import structlog
+import trio
+from attrs import define, field, frozen
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.broker.clock.saved_time import newest_timestamp
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.settings.live import RUNTIME_SETTINGS
+from dledger_py.broker.sites.peers import connect_to_member, request_status
+from dledger_py.client.errors import ClientError
+from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus, StandbyLag
+
+log = structlog.get_logger()
+
+POLL_INTERVAL_S: Final = 0.5
+
+CONTACT_TIMEOUT_S: Final = 3.0
+"""How long a measurement stays valid. This outlasts an election at the active site."""
+
+_SHARED_SETTINGS: Final = (
+    *(name for name in RUNTIME_SETTINGS.values() if name != "disk_floor_bytes"),
+    *("delay_levels", "flush", "access.mode"),
+)
+
+
+def shared_settings(config: BrokerConfig) -> dict[str, str]:
+    """Return the settings that are not in the log, and whose change clients would notice."""
+    return {name: str(attrgetter(name)(config)) for name in _SHARED_SETTINGS}
+
+
+@frozen(kw_only=True)
+class _Measurement:
+    at: float
+    leader: SiteStatus
+    own_messages: int
+
+
+@define(eq=False)
+class LagMeter(SupervisedTask):
+    """Polls the leader while this member's site is not the active one."""
+
+    broker: BrokerContext
+    _complete_at: float | None = field(default=None, init=False)
+    """The Trio time up to which the local log has every acknowledged write."""
+    _last: _Measurement | None = field(default=None, init=False)
+    _changed: trio.Event = field(factory=trio.Event, init=False)
+
+    def members_changed(self) -> None:
+        self._changed.set()
+
+    def lag(self) -> StandbyLag | None:
+        """Return the current lag, or None if the site is active or the log has no command yet."""
+        broker, last, now = self.broker, self._last, trio.current_time()
+        if self._complete_at is None or not self._is_needed():
+            return None
+        own_messages, in_contact = broker.state.queues.messages_total, False
+        if last is not None and now < last.at + CONTACT_TIMEOUT_S:
+            now, own_messages, in_contact = last.at, last.own_messages, True
+        health, theirs = broker.archive.health, last.leader.settings if last else {}
+        return StandbyLag(
+            behind_ms=max(0, round((now - self._complete_at) * 1000)),
+            messages=max(0, last.leader.messages - own_messages) if last else None,
+            missing_chunks=len(health.missing.keys() | health.damaged_objects.keys()),
+            in_contact=in_contact,
+            copying=broker.ledger.parts.background_copy.is_running,
+            different_settings=tuple(
+                name
+                for name, value in shared_settings(broker.config).items()
+                if theirs.get(name, value) != value
+            ),
+        )
+
+    async def work(self) -> None:
+        while True:
+            self._changed = trio.Event()
+            if not self._is_needed():
+                self._last = self._complete_at = None
+                await self._changed.wait()
+                continue
+            await self._read_log_time()
+            if (leader := self.broker.ledger.view.leader) is not None:
+                try:
+                    await self._poll(leader)
+                except ClientError as error:
+                    log.debug("site.lag_not_measured", leader=leader, reason=str(error))
+            await trio.sleep(POLL_INTERVAL_S)
+
+    def _is_needed(self) -> bool:
+        return self.broker.ledger.members.is_standby or self.broker.ledger.sites.is_fenced
+
+    async def _poll(self, leader: str) -> None:
+        async with connect_to_member(self.broker, leader) as connection:
+            while self._is_needed() and self.broker.ledger.view.leader == leader:
+                await self._measure(connection)
+                await trio.sleep(POLL_INTERVAL_S)
+
+    async def _measure(self, connection: Connection) -> None:
+        ledger, requested_at = self.broker.ledger, trio.current_time()
+        ledger.apply_postponed()
+        own_messages = self.broker.state.queues.messages_total
+        status = await request_status(connection, GetSiteStatus())
+        if not status.leads:
+            return
+        if ledger.applied_index >= status.commit_index and not ledger.sites.is_fenced:
+            self._complete_at = requested_at
+        else:
+            await self._read_log_time()
+        self._last = _Measurement(at=trio.current_time(), leader=status, own_messages=own_messages)
+
+    async def _read_log_time(self) -> None:
+        broker = self.broker
+        stamped_ms = await broker.run_in_thread(newest_timestamp, broker.ledger.log)
+        if stamped_ms is not None:
+            written_at = trio.current_time() - max(0, broker.now_ms() - stamped_ms) / 1000
+            self._complete_at = max(written_at, self._complete_at or written_at)

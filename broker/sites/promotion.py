@@ -1,0 +1,86 @@
+"""Coordinates the forced promotion of this member's site.
+
+The coordinator keeps no state, so any member of the site can repeat an interrupted promotion.
+
+See also: `dledger_py.raft.promotion` explains the steps and why they are safe.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from attrs import evolve
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.sites.peers import request_statuses
+from dledger_py.ledger.sites import promotion_term
+from dledger_py.raft.promotion import LogSummary, choose_log
+from dledger_py.remoting.commands.sites import FenceMember, GetSiteStatus, SiteStatus, TakeOver
+from dledger_py.remoting.router import Refused
+from dledger_py.terms import epoch_of
+
+_REPEAT: Final = "the promotion has started but is incomplete, so repeat it"
+
+
+async def promote(broker: BrokerContext, *, dry_run: bool) -> SiteStatus:
+    """Promote the site, and return the status of the member whose log is kept.
+
+    If that status is `active`, no promotion was needed. **Raises** Refused if the other site has a
+    leader, or if a majority of this site does not take part.
+    """
+    members = broker.ledger.members
+    site = members.own_site
+    nodes = (broker.config.node, *broker.other_members())
+    statuses, failures = await request_statuses(broker, nodes, GetSiteStatus())
+    highest_term = max((status.term for status in statuses.values()), default=0)
+    for status in statuses.values():
+        if status.leads and status.site != site and epoch_of(status.term) == epoch_of(highest_term):
+            raise Refused(
+                f"the site {status.site!r} is running, and {status.node} is its leader; use "
+                f"'dledger site switch {site}', which loses nothing"
+            )
+    local = {node: status for node, status in statuses.items() if status.site == site}
+    advice = "start them, or see 'dledger log rescue' if they are lost"
+    chosen = _choose(broker, local, failures, advice)
+    if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
+        return chosen
+    if dry_run:
+        return evolve(chosen, state="standby")
+    term = promotion_term(site, highest_term)
+    fenced, failures = await request_statuses(broker, local, FenceMember(term=term))
+    chosen = _choose(broker, fenced, failures, _REPEAT)
+    _, failures = await request_statuses(broker, (chosen.node,), TakeOver(term=term))
+    if failures:
+        raise Refused(f"{chosen.node} did not take over ({failures[chosen.node]}); {_REPEAT}")
+    return chosen
+
+
+def _choose(
+    broker: BrokerContext,
+    statuses: Mapping[str, SiteStatus],
+    failures: Mapping[str, str],
+    advice: str,
+) -> SiteStatus:
+    """Return the future voter with the best log. **Raises** Refused without a majority of them."""
+    members = broker.ledger.members
+    voters = members.voters_at(members.own_site)
+    usable = {
+        node: status
+        for node, status in statuses.items()
+        if node in voters and status.state != "joining"
+    }
+    if 2 * len(usable) <= len(voters):
+        reasons = "; ".join(
+            f"{node}: {failures.get(node, 'it is not ready')}"
+            for node in voters
+            if node not in usable
+        )
+        raise Refused(
+            f"a promotion needs a majority of the {len(voters)} members at the site "
+            f"{members.own_site!r} ({reasons}); {advice}"
+        )
+    return usable[choose_log({node: _log_of(status) for node, status in usable.items()})]
+
+
+def _log_of(status: SiteStatus) -> LogSummary:
+    terms = tuple((place.index, place.term) for place in status.terms)
+    return LogSummary(commit=status.commit_index, last_index=status.last_index, terms=terms)

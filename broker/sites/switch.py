@@ -1,0 +1,77 @@
+"""Moves a broker group to its standby site without losing or failing a write.
+
+The leader first checks that the standby site is ready, while it still serves clients. It then holds
+new writes, exchanges the voters in one joint configuration, and steps down. The held writes are
+forwarded to the new leader, as are those of clients that still have the old route.
+"""
+
+from typing import Final
+
+import structlog
+import trio
+
+from dledger_py.broker.archive.membership import ArchiveGuard
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.sites.peers import request_statuses
+from dledger_py.remoting.commands.sites import GetSiteStatus
+from dledger_py.remoting.router import Refused
+
+log = structlog.get_logger()
+
+CATCH_UP_TIMEOUT_S: Final = 1.0
+"""The greatest lag at which a switch starts, because writes wait until the lag is zero."""
+
+ARCHIVE_TIMEOUT_S: Final = 10.0
+"""How long a switch waits for a chunk that is being stored."""
+
+
+async def switch(broker: BrokerContext, site: str) -> None:
+    """Switch to `site`. Call this on the leader.
+
+    **Raises** Refused if the site is not ready, and LedgerError if the change fails.
+    """
+    members, writing = broker.ledger.members, broker.archive.writing
+    voters = members.voters_at(site)
+    if not voters:
+        raise Refused(f"{broker.config.broker_name} has no standby members at the site {site!r}")
+    with trio.move_on_after(ARCHIVE_TIMEOUT_S) as waiting:
+        await writing.acquire()  # No chunk may be recorded that only the old voters have.
+    if waiting.cancelled_caught:
+        raise Refused("the leader is still storing a chunk of the archive; try again")
+    try:
+        ready = await _ready_members(broker, voters)
+        await broker.leadership.prepare(ready[0])
+        await _wait_replicated(broker, voters)
+        async with broker.leadership.writes_held():
+            await _wait_replicated(broker, voters)
+            await broker.ledger.sites.switch(tuple(dict.fromkeys((*ready, *voters))))
+    finally:
+        writing.release()
+    log.info("site.switched", site=site, voters=voters)
+
+
+async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list[str]:
+    """Return the members that could lead. **Raises** Refused unless they are a majority."""
+    statuses, objections = await request_statuses(broker, voters, GetSiteStatus())
+    guard = ArchiveGuard(broker)
+    for node, status in statuses.items():
+        if status.state != "standby":
+            objections[node] = f"it is {status.state}"
+        elif not status.electable:
+            objections[node] = "its disk is nearly full"
+        elif objection := await guard.promotion_objection(node):
+            objections[node] = objection
+    if 2 * len(objections) >= len(voters):
+        reasons = "; ".join(f"{node}: {reason}" for node, reason in sorted(objections.items()))
+        raise Refused(f"a majority of the standby members must be ready ({reasons})")
+    return [node for node in voters if node not in objections]
+
+
+async def _wait_replicated(broker: BrokerContext, voters: tuple[str, ...]) -> None:
+    with trio.move_on_after(CATCH_UP_TIMEOUT_S):
+        await broker.ledger.sites.wait_replicated(voters)
+        return
+    raise Refused(
+        f"the standby site is more than {CATCH_UP_TIMEOUT_S:g} s behind; try again when "
+        "'dledger site status' shows that it has caught up"
+    )

@@ -1,0 +1,151 @@
+"""The requests of broker groups that have a standby site. They extend RocketMQ's protocol."""
+
+from collections.abc import Mapping
+
+from attrs import Factory, frozen
+
+from dledger_py.remoting.commands.routing import RegisterReply
+from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.schema import Request
+
+
+@frozen(kw_only=True)
+class RegisterStandby(Request[RegisterReply]):
+    """Register a member that admin tools must find, but that must not be in routes. Code 59030."""
+
+    code = RequestCode.REGISTER_STANDBY
+    cluster_name: str
+    broker_name: str
+    broker_addr: str
+    term: int
+    heartbeat_timeout_millis: int
+    ledger_cluster: str
+    ledger_folders: str = ""
+
+
+@frozen(kw_only=True)
+class GetSiteStatus(Request[None]):
+    """Get a member's view of the sites. The response body is a `SiteStatus`. Code 59031."""
+
+    code = RequestCode.GET_SITE_STATUS
+
+
+@frozen(kw_only=True)
+class SwitchSite(Request[None]):
+    """Ask the leader to move its broker group to the standby site without a loss. Code 59032."""
+
+    code = RequestCode.SWITCH_SITE
+    site: str
+
+
+@frozen(kw_only=True)
+class PromoteSite(Request[None]):
+    """Ask a standby member to coordinate the forced promotion of its site. The response body is
+    the `SiteStatus` of the member whose log is chosen. Code 59033.
+    """
+
+    code = RequestCode.PROMOTE_SITE
+    dry_run: bool = False
+
+
+@frozen(kw_only=True)
+class FenceMember(Request[None]):
+    """Make a member reject the old site. The response body is a `SiteStatus`. Code 59034."""
+
+    code = RequestCode.FENCE_MEMBER
+    term: int
+
+
+@frozen(kw_only=True)
+class TakeOver(Request[None]):
+    """Make a fenced member the first leader of its promoted site. Code 59035."""
+
+    code = RequestCode.TAKE_OVER
+    term: int
+
+
+@frozen(kw_only=True)
+class RejoinSite(Request[None]):
+    """Make a superseded member replace its log with that of the promoted site. Code 59036."""
+
+    code = RequestCode.REJOIN_SITE
+
+
+@frozen(kw_only=True)
+class StandbyLag:
+    """What a promotion with one standby member's data would lose."""
+
+    behind_ms: int
+    """The length of the period whose writes the member may lack."""
+    messages: int | None = None
+    """The number of messages that the member lacks, or None if it has not reached a leader since it
+    started. Without contact, this omits whatever the other site has stored in the meantime.
+    """
+    missing_chunks: int = 0
+    """The number of the archive's chunks that the member cannot read."""
+    in_contact: bool = False
+    """Whether the leader has just responded to the member."""
+    copying: bool = False
+    """Whether the member is copying the whole log. Its old log remains usable until then."""
+    different_settings: tuple[str, ...] = ()
+    """The settings that differed from the leader's at the last contact."""
+
+
+@frozen(kw_only=True)
+class SiteMember:
+    """A member, as recorded in its broker group's log."""
+
+    node: str
+    """The member's name."""
+    site: str
+    """The name of its site."""
+    address: str
+    """Its client address, or empty if it has never connected."""
+
+
+@frozen(kw_only=True)
+class LogPlace:
+    """An entry of the log."""
+
+    index: int
+    term: int
+
+
+@frozen(kw_only=True)
+class SiteStatus:
+    """One member's view of its broker group's sites."""
+
+    broker_name: str
+    """The name of the broker group."""
+    node: str
+    """The member's name."""
+    site: str
+    """The name of the member's site."""
+    state: str
+    """One of `active`, `standby`, `switching`, `joining` (it has no usable log yet), `fenced` (a
+    promotion has not reached its log yet) and `superseded` (it waits to rejoin after a promotion).
+    """
+    leads: bool
+    """Whether the member is the leader and accepts writes."""
+    electable: bool = True
+    """Whether the member has enough disk space to be the leader."""
+    term: int
+    """The member's Raft term."""
+    commit_index: int
+    """The last entry that the member knows to be committed."""
+    last_index: int
+    """The last entry of the member's log."""
+    terms: tuple[LogPlace, ...] = ()
+    """The entry at `commit_index`, and the first entry of each later term."""
+    messages: int = 0
+    """The number of messages that the broker group has ever stored."""
+    members: tuple[SiteMember, ...] = ()
+    """The members at both sites."""
+    settings: Mapping[str, str] = Factory(dict)
+    """The settings that should be the same at both sites."""
+    lag: StandbyLag | None = None
+    """The member's lag, unless its site is active."""
+    fork: LogPlace | None = None
+    """The last entry that was kept in the latest promotion."""
+    fork_commit_index: int = 0
+    """The last entry that was known to be committed at that promotion."""

@@ -1,0 +1,133 @@
+"""A forced promotion, and the return of the old site."""
+
+import pytest
+
+from dledger_py.client.errors import ResponseError
+from dledger_py.remoting.commands.sites import FenceMember, TakeOver
+from dledger_py.terms import epoch_of, first_term_of
+from tests.broker.running_brokers import pull, send
+from tests.polling import wait_until
+from tests.sites.two_sites import TOPIC, two_sites
+
+
+async def lose_main(sites, *, running=()):
+    """Store one message at both sites and two only at `main` and on `running`, and stop those."""
+    stopped = [name for name in sites.west if name not in running]
+    await sites.send(b"shared")
+    await sites.wait_replicated()
+    await sites.stop(*stopped)
+    await sites.send(b"lost 1", b"lost 2")
+    await sites.wait_replicated()
+    await sites.stop(*sites.main, *running)
+    await sites.start(*stopped)
+    await sites.wait_state("standby", *stopped)
+
+
+async def test_a_consumer_that_has_read_lost_messages_skips_no_new_one(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        await lose_main(sites)
+        await sites.promote()
+        new = [b"new %d" % number for number in range(5)]
+        await sites.send(*new)
+        assert await sites.read("n1", offset=3) == new
+        assert await sites.read("n1") == [b"shared", *new]
+
+
+async def test_a_dry_run_changes_nothing_and_a_repetition_does_nothing(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        await lose_main(sites)
+        ledger = sites.context("n1").ledger
+        assert (await sites.admin.promote_site(await sites.status(), "west")).state == "standby"
+        assert epoch_of(ledger.view.term) == 0
+        assert (await sites.promote()).state != "active"
+        assert (await sites.promote()).state == "active"
+        assert ledger.view.term == first_term_of(1)
+
+
+async def test_a_promotion_needs_a_lost_main_site_and_a_majority_of_the_standby(tmp_path):
+    async with two_sites(tmp_path, 1, 3) as sites:
+        with pytest.raises(ResponseError, match="dledger site switch west"):
+            await sites.promote()
+        await sites.stop("n0", "n2", "n3")
+        with pytest.raises(ResponseError, match="needs a majority of the 3 members"):
+            await sites.promote()
+        assert not sites.context("n1").ledger.sites.is_fenced
+
+
+async def test_the_most_complete_log_is_kept_and_the_others_need_no_copy(tmp_path):
+    async with two_sites(tmp_path, 1, 3) as sites:
+        await lose_main(sites, running=["n3"])
+        await sites.start("n3")
+        nodes = dict(sites.nodes)
+        assert (await sites.promote()).node == "n3"
+        await sites.wait_replicated()
+        assert await sites.read("n1") == [b"shared", b"lost 1", b"lost 2"]
+        assert sites.nodes == nodes
+
+
+async def test_a_standby_member_that_missed_the_promotion_gives_up_its_longer_log(tmp_path):
+    async with two_sites(tmp_path, 1, 3) as sites:
+        await lose_main(sites, running=["n3"])
+        await sites.promote()
+        await sites.send(b"new")
+        await sites.start("n3")
+        await sites.wait_state("active", "n3")
+        await sites.wait_replicated()
+        assert await sites.read("n3") == [b"shared", b"new"]
+
+
+@pytest.mark.parametrize("took_over", [False, True])
+async def test_an_interrupted_promotion_is_completed_by_repeating_it(tmp_path, took_over):
+    async with two_sites(tmp_path, 1, 3) as sites:
+        await lose_main(sites, running=["n3"])
+        await sites.start("n3")
+        for name in ("n2", "n3"):
+            async with sites.dial(name) as connection:
+                await connection.call(FenceMember(term=first_term_of(1)))
+        await sites.stop("n1", "n2")
+        if took_over:
+            async with sites.dial("n3") as connection:
+                await connection.call(TakeOver(term=first_term_of(1)))
+        await sites.stop("n3")
+        await sites.start("n1", "n2")
+        await sites.wait_state("fenced", "n2")
+        await sites.promote()
+        await sites.send(b"new")
+        await sites.start("n3")
+        await sites.wait_replicated()
+        await sites.wait_state("active", *sites.west)
+        assert await sites.read("n3") == [b"shared", b"new"]
+
+
+@pytest.mark.parametrize("informant", ["member", "name server"])
+async def test_the_old_site_stops_serving_when_it_learns_of_the_promotion(tmp_path, informant):
+    async with two_sites(tmp_path) as sites:
+        await lose_main(sites)
+        await sites.promote()
+        await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
+        if informant == "name server":
+            await sites.stop("n1")
+        await sites.start("n0", **({"namesrv": ()} if informant == "member" else {}))
+        await wait_until(lambda: sites.context("n0").ledger.sites.is_superseded)
+        assert "n0" not in sites.routed("main").values()
+        await sites.stop("n0", *(["n1"] if informant == "member" else []))
+        await sites.start("n0", namesrv=())
+        async with sites.dial("n0") as connection:
+            for request in (send, pull):
+                with pytest.raises(ResponseError, match="a site was promoted"):
+                    await request(connection, TOPIC)
+
+
+async def test_the_old_site_keeps_its_log_until_it_rejoins_and_can_then_take_over(tmp_path):
+    async with two_sites(tmp_path, 3, 1) as sites:
+        await lose_main(sites)
+        await sites.promote()
+        await sites.send(b"new")
+        await sites.start(*sites.main)
+        group = await sites.wait_state("superseded", *sites.main)
+        assert [group.statuses[name].messages for name in sites.main] == [3, 3, 3]
+        assert await sites.admin.rejoin_site(group, "main") == sites.main
+        group = await sites.wait_state("standby", *sites.main)
+        leader = await sites.admin.switch_site(group, "main")
+        await sites.send(b"back")
+        assert await sites.read(leader.node) == [b"shared", b"new", b"back"]

@@ -1,0 +1,128 @@
+"""Standby members follow the log, stay out of the way, and report their lag."""
+
+import shutil
+
+import pytest
+import trio
+
+from dledger_py.admin import Admin
+from dledger_py.broker.leadership import feature_levels
+from dledger_py.client.errors import ResponseError
+from dledger_py.ledger.fetch_client import FetchConnection
+from tests.polling import wait_until
+from tests.sites.two_sites import two_sites
+
+SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+
+
+async def test_a_standby_member_is_in_no_route_and_cannot_be_made_the_leader(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        await wait_until(lambda: sites.context("n1").registrar.statistics().registered == 2)
+        assert sites.routed("main") == sites.routed("west") == {0: "n0"}
+        with pytest.raises(ResponseError, match="n1 is not a voter"):
+            await sites.admin.transfer_leader("n1")
+
+
+async def test_a_replaced_standby_member_stays_at_its_site(tmp_path):
+    async with two_sites(tmp_path, ledger={"election_timeout_ms": 2000}) as sites:
+        await sites.stop("n1")
+        shutil.rmtree(tmp_path / "n1")
+        await sites.admin.replace_member("n1", force=True)
+        await sites.start("n1")
+        assert (await sites.wait_state("standby", "n1")).statuses["n1"].site == "west"
+
+
+async def test_an_invalid_or_third_site_is_refused(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        for site, reason in (("east", "at most two sites"), ("West", "invalid"), ("", "invalid")):
+            with pytest.raises(ResponseError, match=reason):
+                await sites.admin.add_member("n7", sites.group.peer("n1"), site=site)
+
+
+async def test_the_standby_site_alone_reports_what_it_lacks(tmp_path, monkeypatch):
+    async with two_sites(tmp_path) as sites:
+        west = Admin(sites.addresses["west"])
+
+        async def lag_if(condition):
+            (group,) = await west.site_status()
+            return group.best_standby and condition(lag := group.best_standby.lag) and lag
+
+        await wait_until(lambda: lag_if(lambda lag: lag.in_contact and lag.messages == 0))
+        driver = sites.context("n1").ledger.parts.driver
+        monkeypatch.setattr(driver, "_must_wait_for", lambda entries: True)
+        await sites.send(b"1", b"2", b"3")
+        sent_at = trio.current_time()
+        await wait_until(lambda: lag_if(lambda lag: lag.messages == 3), interval_s=0.05)
+        await sites.stop("n0")
+        await wait_until(lambda: lag_if(lambda lag: not lag.in_contact), interval_s=0.1)
+        elapsed_s = trio.current_time() - sent_at
+        lag = await lag_if(bool)
+        assert lag.messages == 3
+        assert lag.behind_ms >= 1000 * elapsed_s
+
+
+async def test_a_setting_that_changed_while_the_standby_was_down_is_reported(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        await sites.stop("n1")
+        await sites.context("n0").settings.change({"fileReservedTime": "500"})
+        await sites.start("n1")
+        meter = sites.nodes["n1"].brokers[0].lag_meter
+        await wait_until(lambda: meter.lag() and meter.lag().in_contact)
+        assert meter.lag().different_settings == ("retention_hours",)
+
+
+async def test_a_standby_that_is_down_does_not_hold_back_the_feature_level(tmp_path, monkeypatch):
+    async with two_sites(tmp_path) as sites:
+        leader, proposed = sites.nodes["n0"].brokers[0], []
+
+        async def commit(self, command):
+            proposed.append(command.level)
+
+        monkeypatch.setattr(feature_levels, "HIGHEST", feature_levels.HIGHEST + 1)
+        monkeypatch.setattr(type(leader.context.proposer), "commit", commit)
+        await leader.feature_levels.check()
+        assert proposed == []  # The standby member runs, and supports only the current level.
+        await sites.stop("n1")
+        await wait_until(lambda: not leader.context.ledger.is_connected_to("n1"))
+        await leader.feature_levels.check()
+        assert set(proposed) == {feature_levels.HIGHEST}
+
+
+async def outrun_the_standby(sites, monkeypatch):
+    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
+    await sites.send(b"old")
+    await sites.wait_replicated()
+    await sites.stop("n1")
+    end = sites.context("n0").ledger.log.last_index
+    while sites.context("n0").ledger.log.first_index <= end + 1:
+        await sites.send(bytes(1000))
+    await sites.send(b"last")
+
+
+async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path, monkeypatch):
+    async with two_sites(tmp_path, **SMALL_LOG) as sites:
+        await outrun_the_standby(sites, monkeypatch)
+        await sites.start("n1")
+        await sites.wait_replicated()
+        await sites.wait_state("standby", "n1")
+        assert (await sites.read("n1"))[-1] == b"last"
+
+
+async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path, monkeypatch):
+    async with two_sites(tmp_path, **SMALL_LOG) as sites:
+        await outrun_the_standby(sites, monkeypatch)
+        stalled = trio.Event()
+
+        async def stall(*_):
+            stalled.set()
+            await trio.sleep_forever()
+
+        monkeypatch.setattr(FetchConnection, "read_snapshot", stall)
+        await sites.start("n1", retention_bytes=0)
+        await stalled.wait()
+        await sites.stop("n0")
+        await sites.wait_state("standby", "n1")
+        await sites.promote()
+        await sites.send(b"new")
+        assert await sites.read("n1") == [b"old", b"new"]
+        await wait_until(lambda: not list((tmp_path / "n1/incoming").glob("*.log")))

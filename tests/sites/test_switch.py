@@ -1,0 +1,51 @@
+"""A planned switch moves a broker group between its sites without a loss."""
+
+import pytest
+import trio
+
+from dledger_py.admin import UnknownName
+from dledger_py.client.errors import Refused, ResponseError
+from tests.broker.running_brokers import send
+from tests.polling import wait_until
+from tests.sites.two_sites import TOPIC, two_sites
+
+
+async def test_a_switch_and_the_way_back_fail_no_send_and_need_no_copy(tmp_path):
+    async with two_sites(tmp_path, 3, 3) as sites:
+        sent, nodes, done = [], dict(sites.nodes), trio.Event()
+
+        async def produce(member):
+            async with sites.dial(member) as connection:
+                while not done.is_set():
+                    body = b"%d" % len(sent)
+                    assert (await send(connection, TOPIC, body)).header.queue_offset == len(sent)
+                    sent.append(body)
+
+        async def switch(site, voters, standbys):
+            assert (await sites.admin.switch_site(await sites.status(), site)).node in voters
+            await sites.wait_state("standby", *standbys)
+            await wait_until(lambda: set(sites.routed("main").values()) == set(voters))
+            count = len(sent)
+            await wait_until(lambda: len(sent) > count)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(produce, await sites.leader())
+            await switch("west", sites.west, sites.main)
+            await switch("west", sites.west, sites.main)
+            await switch("main", sites.main, sites.west)
+            done.set()
+        assert await sites.read(await sites.leader()) == sent
+        assert sites.nodes == nodes
+
+
+async def test_a_switch_that_cannot_work_is_refused_with_the_reason(tmp_path):
+    async with two_sites(tmp_path, 1, 3) as sites:
+        with pytest.raises(UnknownName, match=r"no site 'east' \(the sites are main, west\)"):
+            await sites.admin.switch_site(await sites.status(), "east")
+        await sites.stop("n2", "n3")
+        with pytest.raises(ResponseError, match=r"a majority of the standby members .*n2.*n3"):
+            await sites.admin.switch_site(await sites.status(), "west")
+        assert await sites.send(b"still here") == [0]
+        await sites.stop("n0")
+        with pytest.raises(Refused, match="dledger site promote west"):
+            await sites.admin.switch_site(await sites.status(), "west")
