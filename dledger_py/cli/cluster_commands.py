@@ -18,6 +18,7 @@ from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.output import columns, print_json, print_table, program, say
 
 if TYPE_CHECKING:
+    from dledger_py.admin import GroupSites
     from dledger_py.admin.records import MemberState
     from dledger_py.cluster.attached import AttachedCluster
 
@@ -54,6 +55,13 @@ def cluster() -> None:
     default=3,
     show_default=True,
     help="Number of broker processes.",
+)
+@click.option(
+    "--standby",
+    type=click.IntRange(0, 8),
+    default=0,
+    help="Number of additional broker processes at the standby site `west`, which has its own "
+    "name server.",
 )
 @click.option(
     "--groups",
@@ -142,8 +150,9 @@ def status(directory: Path, as_json: bool) -> None:
         print_json(_status_document(attached, groups))
     else:
         _show_status(attached, groups)
-        for name, address in attached.state.stable_addresses.items():
-            say(f"Clients connect to {name} at {address}.")
+        for group in groups:
+            if group.stable_address:
+                say(f"Clients connect to {group.name} at {group.stable_address}.")
         if not attached.parent_alive:
             say(
                 f"the cluster is not running; to start it, run: {program()} cluster up --data "
@@ -176,6 +185,7 @@ def _status_document(
         "servers": [
             {
                 "name": server.name,
+                "site": server.site,
                 "address": server.address,
                 "pid": server.pid,
                 "state": server.state,
@@ -189,7 +199,7 @@ def _status_document(
             {
                 "name": group.name,
                 "leader": group.leader,
-                "stable_address": attached.state.stable_addresses.get(group.name),
+                "stable_address": group.stable_address,
                 "members": [
                     {
                         "node": node,
@@ -207,23 +217,26 @@ def _status_document(
 
 def _show_status(attached: "AttachedCluster", groups: Sequence["GroupStatus"]) -> None:
     servers = attached.servers()
+    rows: list[tuple[object, ...]]
     if len(groups) == 1:
         (group,) = groups
-        print_table(
-            columns("Server", "Address", ">Pid", "State", "Role", ">Term"),
-            [
-                (s.name, s.address, s.pid, s.state, group.role(s.name), group.term(s.name))
-                for s in servers
-            ],
-        )
-        return
-    print_table(
-        columns("Server", ">Pid", "State", "Leads"),
-        [
+        header = ["Server", "Address", ">Pid", "State", "Role", ">Term"]
+        rows = [
+            (s.name, s.address, s.pid, s.state, group.role(s.name), group.term(s.name))
+            for s in servers
+        ]
+    else:
+        header = ["Server", ">Pid", "State", "Leads"]
+        rows = [
             (s.name, s.pid, s.state, ", ".join(g.name for g in groups if g.leader == s.name))
             for s in servers
-        ],
-    )
+        ]
+    if len(attached.state.sites) > 1:
+        header.insert(0, "Site")
+        rows = [(server.site, *row) for server, row in zip(servers, rows, strict=True)]
+    print_table(columns(*header), rows)
+    if len(groups) == 1:
+        return
     say()
     print_table(
         columns("Group", "Leader", ">Term", *groups[0].addresses),
@@ -311,10 +324,26 @@ def kill_leader(directory: Path, as_json: bool, group: str | None, wait_s: float
 @cluster.command()
 @_data
 @click.argument("name")
-def start(directory: Path, name: str) -> None:
-    """Restart a server that is down.
+def kill(directory: Path, name: str) -> None:
+    """Kill a server or a whole site with SIGKILL.
 
-    NAME is a broker node (n0, n1, …) or namesrv.
+    NAME is a broker node (n0, n1, …), namesrv, or a site (main or west).
+    """
+    from dledger_py.cluster.attached import AttachedCluster
+
+    attached = AttachedCluster.find(directory)
+    attached.check_running()
+    say(f"killed {', '.join(attached.kill_servers(name))}")
+    say(f"to restart {name}, run: {program()} cluster start {name} --data {directory}")
+
+
+@cluster.command()
+@_data
+@click.argument("name")
+def start(directory: Path, name: str) -> None:
+    """Restart a server or a site that is down.
+
+    NAME is a broker node (n0, n1, …), namesrv, or a site (main or west).
     """
     from dledger_py.cluster import control
     from dledger_py.cluster.attached import AttachedCluster
@@ -344,6 +373,8 @@ class GroupStatus:
     """The leader according to the name server, or None if no running leader is registered."""
     roles: Mapping[str, tuple[str, str]]
     """The role and term that each member reports, keyed by node."""
+    stable_address: str | None
+    """The stable address at the leader's site."""
 
     def role(self, node: str) -> str:
         return self.roles.get(node, ("", ""))[0]
@@ -357,12 +388,16 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
     import trio
 
     from dledger_py.client.errors import ClientError
+    from dledger_py.cluster.state import MAIN
 
     members: Sequence[MemberState] = ()
+    sites: Sequence[GroupSites] = ()
     if attached.parent_alive:
-        admin = attached.state.security.admin(attached.state.namesrv.address, 1.0)
+        admin = attached.state.security.admin(attached.state.name_servers, 1.0)
         with suppress(ClientError):  # Without a response, no leader is known.
             members = trio.run(admin.cluster_list)
+            if len(attached.state.sites) > 1:
+                sites = trio.run(admin.site_status)
     running_nodes = {server.name for server in attached.servers() if server.state == "running"}
     groups = []
     for name in attached.state.broker_names:
@@ -375,8 +410,23 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
             roles[node] = (member.role, "" if member.term is None else str(member.term))
             if member.broker_id == 0 and node in running_nodes:
                 leader = node
+        roles |= {
+            node: (status.state, str(status.term))
+            for group in sites
+            for node, status in group.statuses.items()
+            if group.broker_name == name and status.state != "active"
+        }
+        site = attached.state.broker(leader).site if leader else MAIN
         addresses = {broker.name: broker.groups[name] for broker in attached.state.brokers}
-        groups.append(GroupStatus(name=name, addresses=addresses, leader=leader, roles=roles))
+        groups.append(
+            GroupStatus(
+                name=name,
+                addresses=addresses,
+                leader=leader,
+                roles=roles,
+                stable_address=attached.state.stable_addresses_at(site).get(name),
+            )
+        )
     return groups
 
 
@@ -404,7 +454,7 @@ def _wait_leaders(
         with trio.move_on_after(wait_s):
             while True:
                 routes = await addresses_by_group(
-                    attached.state.namesrv.address, attached.state.security
+                    attached.state.name_servers, attached.state.security
                 )
                 for group in groups:
                     node = attached.node_at(routes.get(group, {}).get(0, ""))
@@ -428,6 +478,7 @@ def _detach(options: dict[str, Any]) -> None:
     arguments = ["--data", str(directory), "--ready-fd", str(write_end)]
     for name in ("nodes", "groups", "ports", "namesrv_port", "base_port", "host", "flush"):
         arguments += [f"--{name.replace('_', '-')}", str(options[name])]
+    arguments += ["--standby", str(options["standby"])]
     if not options["stable_address"]:
         arguments.append("--no-stable-address")
     for setting in options["settings"]:

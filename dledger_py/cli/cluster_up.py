@@ -1,6 +1,7 @@
 """The `dledger cluster up` command, which starts a cluster, reports its state and stops it."""
 
 import os
+import shlex
 import socket
 import time
 from collections.abc import Mapping
@@ -20,6 +21,7 @@ from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.local import FixedPorts, FreePorts, LocalCluster
 from dledger_py.cluster.security import SecurityFiles
 from dledger_py.cluster.servers import describe_exit
+from dledger_py.cluster.state import MAIN
 from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
 from dledger_py.runtime.signals import Signals, open_signals
@@ -66,7 +68,8 @@ class _Report:
     def headline(self) -> str:
         count = len(self.cluster.members)
         brokers = "1 broker" if count == 1 else f"{count} brokers"
-        startup_text = f"and a name server started in {self.took_s:.1f} s"
+        name_servers = "2 name servers" if self.cluster.standby else "a name server"
+        startup_text = f"and {name_servers} started in {self.took_s:.1f} s"
         if len(self.leaders) == 1:
             return f"{brokers} {startup_text}; {self.leader} is the leader."
         leaders = ", ".join(
@@ -75,30 +78,40 @@ class _Report:
         return f"{brokers} ({len(self.leaders)} broker groups) {startup_text};\n{leaders}."
 
     def header(self) -> tuple[str, ...]:
+        site = ("Site",) if self.cluster.standby else ()
         if len(self.leaders) == 1:
-            return "Server", "Address", "Role"
-        return "Server", *(f"Address in {group}" for group in self.leaders)
+            return "Server", "Address", "Role", *site
+        return "Server", *(f"Address in {group}" for group in self.leaders), *site
 
     def rows(self) -> list[tuple[str, ...]]:
         """Return a row for each server, with its client address in each broker group."""
-        members = self.cluster.layout.members
+        if not self.cluster.standby:
+            return self._rows_at(MAIN)
+        return [(*row, site) for site in self.cluster.layout.sites for row in self._rows_at(site)]
+
+    def _rows_at(self, site: str) -> list[tuple[str, ...]]:
+        layout = self.cluster.layout
+        members = layout.members_at(site)
         if len(self.leaders) > 1:
             padding = ("",) * (len(self.leaders) - 1)
             return [
-                ("name server", self.cluster.namesrv_address, *padding),
+                ("name server", layout.namesrv_at(site), *padding),
                 *((member.node, *member.addresses) for member in members),
             ]
-        rows = [("name server", self.cluster.namesrv_address, "")]
+        rows = [("name server", layout.namesrv_at(site), "")]
+        other_role = "follower" if site == layout.site_of(self.leader) else ""
         for member in members:
-            role = "leader" if member.node == self.leader else "follower"
+            role = "leader" if member.node == self.leader else other_role
             rows.append((member.node, member.address, role))
         return [*rows]
 
     def other_addresses(self) -> str:
         """Return the lines that list the remaining addresses and the data directory."""
+        layout = self.cluster.layout
         rows = [
             (group, f"{address}, the stable address that clients get from the name server")
-            for group, address in self.cluster.layout.stable_addresses.items()
+            for group, leader in self.leaders.items()
+            if (address := layout.stable_addresses_at(layout.site_of(leader)).get(group))
         ]
         rows += [("gRPC", self.cluster.grpc_endpoints), ("console", self.console)]
         for number, (name, address) in enumerate(self.cluster.layout.metrics.items()):
@@ -123,12 +136,14 @@ class _Report:
         data = short_path(self.cluster.directory)
         data_option = "" if data == DATA else f" --data {data}"
         address = self.cluster.namesrv_address
-        namesrv_option = "" if address == NAMESRV else f" -n {address}"
+        namesrv_option = "" if address == NAMESRV else f" -n {shlex.quote(address)}"
+        site_commands = [f"{program()} site status{namesrv_option}"] if self.cluster.standby else []
         return [
             f"{program()} cluster status{data_option}",
             f"{program()} cluster kill-leader{data_option}",
             f"{program()} cluster start {self.leader}{data_option}",
             f"{program()} admin clusterList{namesrv_option}",
+            *site_commands,
         ]
 
     def plain(self) -> str:
@@ -152,6 +167,7 @@ def run(
     settings: tuple[str, ...],
     ready_fd: int | None,
     stable_address: bool = True,
+    standby: int = 0,
 ) -> int:
     """Run the cluster until SIGINT or SIGTERM arrives, and return the exit code.
 
@@ -160,6 +176,7 @@ def run(
     cluster = LocalCluster(
         directory,
         nodes=nodes,
+        standby=standby,
         groups=groups,
         ports=FreePorts()
         if ports == "free"

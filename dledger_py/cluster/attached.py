@@ -27,6 +27,7 @@ class ServerStatus:
     """The current state of one server."""
 
     name: str
+    site: str
     address: str
     pid: int | None
     state: Literal["running", "paused", "down"]
@@ -70,12 +71,21 @@ class AttachedCluster:
 
         **Raises** NotRunning if the broker is not running.
         """
-        process = self.state.broker(node).process
-        if process is None or not process.signal(signal.SIGKILL):
-            raise NotRunning(f"{node} is not running")
-        if not process.wait_ended(KILL_TIMEOUT_S):
-            raise ClusterError(f"{node} (pid {process.pid}) was killed but has not exited")
-        return process.pid
+        return self.kill_servers(self.state.broker(node).name)[node]
+
+    def kill_servers(self, name: str) -> dict[str, int]:
+        """Kill a server or a whole site like `kill`, and return the pids by server name."""
+        killed = {
+            server.name: server.process
+            for server in self.state.named(name)
+            if server.process is not None and server.process.signal(signal.SIGKILL)
+        }
+        if not killed:
+            raise NotRunning(f"{name} is not running")
+        for server, process in killed.items():
+            if not process.wait_ended(KILL_TIMEOUT_S):
+                raise ClusterError(f"{server} (pid {process.pid}) was killed but has not exited")
+        return {server: process.pid for server, process in killed.items()}
 
     def node_at(self, address: str) -> str | None:
         """Return the name of the node that has this client address, or None."""
@@ -112,6 +122,7 @@ def _status(server: ServerState) -> ServerStatus:
         state = "running"
     return ServerStatus(
         name=server.name,
+        site=server.site,
         address=server.address,
         pid=process.pid if process is not None and state != "down" else None,
         state=state,

@@ -21,7 +21,7 @@ from attrs import evolve, field, frozen
 
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.ports import VIP_PORT_OFFSET, PortReservations
-from dledger_py.cluster.state import PreviousPorts
+from dledger_py.cluster.state import MAIN, WEST, PreviousPorts
 
 NAMESRV_PORT = 9876
 BROKER_BASE_PORT = 10911
@@ -50,6 +50,10 @@ to lead several of them.
 """
 
 NAMESRV = "namesrv"
+NAMESRV_OF_SITE = {MAIN: NAMESRV, WEST: f"{NAMESRV}-{WEST}"}
+
+STABLE_PORT_DISTANCE = {MAIN: PORT_STEP, WEST: 6}
+"""How far each site's stable port is below the first member's port, leaving room for VIP ports."""
 
 
 @frozen(kw_only=True)
@@ -124,10 +128,32 @@ class Layout:
     """The metrics addresses, keyed by server name."""
     stable_addresses: Mapping[str, str] = field(factory=dict)
     """The stable addresses, keyed by broker group. This is empty if the cluster has none."""
+    west_nodes: tuple[str, ...] = ()
+    """The members at the second site, if there is one."""
+    west_namesrv_port: int = 0
+    west_stable_addresses: Mapping[str, str] = field(factory=dict)
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        return (MAIN, WEST) if self.west_nodes else (MAIN,)
 
     @property
     def namesrv_address(self) -> str:
-        return f"{self.host}:{self.namesrv_port}"
+        """The addresses of all sites' name servers, separated by semicolons."""
+        return ";".join(map(self.namesrv_at, self.sites))
+
+    def namesrv_at(self, site: str) -> str:
+        return f"{self.host}:{self.namesrv_port if site == MAIN else self.west_namesrv_port}"
+
+    def stable_addresses_at(self, site: str) -> Mapping[str, str]:
+        return self.stable_addresses if site == MAIN else self.west_stable_addresses
+
+    def site_of(self, name: str) -> str:
+        """Return the site of a broker or a name server."""
+        return WEST if name in (*self.west_nodes, NAMESRV_OF_SITE[WEST]) else MAIN
+
+    def members_at(self, site: str) -> tuple[MemberPorts, ...]:
+        return tuple(member for member in self.members if self.site_of(member.node) == site)
 
     def member(self, node: str) -> MemberPorts:
         for member in self.members:
@@ -148,30 +174,32 @@ class Layout:
     def write_files(self) -> None:
         """Create the directories and write every configuration file."""
         (self.directory / "logs").mkdir(parents=True, exist_ok=True)
-        self.config_path(NAMESRV).write_text(self.namesrv_toml())
+        for site in self.sites:
+            self.config_path(NAMESRV_OF_SITE[site]).write_text(self.namesrv_toml(site))
         for member in self.members:
             self.config_path(member.node).write_text(self.broker_toml(member))
 
-    def namesrv_toml(self) -> str:
+    def namesrv_toml(self, site: str = MAIN) -> str:
         return _toml(
             {
-                "listen": self.namesrv_address,
-                "data_dir": str(self.data_path(NAMESRV)),
-                "metrics": self._metrics_of(NAMESRV),
+                "listen": self.namesrv_at(site),
+                "data_dir": str(self.data_path(NAMESRV_OF_SITE[site])),
+                "metrics": self._metrics_of(NAMESRV_OF_SITE[site]),
             },
         )
 
     def _metrics_of(self, name: str) -> dict[str, object]:
         return {"listen": self.metrics[name]} if name in self.metrics else {"enabled": False}
 
-    def preferred(self, broker_name: str) -> str | None:
+    def preferred(self, broker_name: str, site: str = MAIN) -> str | None:
         """Return the node that should lead a broker group, or None if there is only one group.
 
-        Groups are assigned to nodes round-robin, so that leadership is spread evenly.
+        Groups are assigned to each site's nodes round-robin, so that leadership is spread evenly.
         """
         if len(self.broker_names) == 1:
             return None
-        return self.members[self.broker_names.index(broker_name) % len(self.members)].node
+        members = self.members_at(site)
+        return members[self.broker_names.index(broker_name) % len(members)].node
 
     def group_addresses(self, broker_name: str) -> dict[str, str]:
         """Return the client addresses of a broker group's members, keyed by node."""
@@ -186,13 +214,13 @@ class Layout:
         ledger: dict[str, object] = {
             "peers": self._addresses_seen_by(member, lambda peer: peer.peer_address)
         }
-        if member.node in self.joined:
+        if member.node in (*self.joined, *self.west_nodes):
             ledger["join"] = True
         common_settings = {
             "cluster_name": self.cluster_name,
             "node": member.node,
             "data_dir": str(self.data_path(member.node)),
-            "namesrv": [self.namesrv_address],
+            "namesrv": [self.namesrv_at(site) for site in self.sites],
             "flush": self.flush,
             **({"drain_ms": 0} if self.stable_addresses else {}),  # There is no load balancer.
             "ledger": ledger,
@@ -206,16 +234,16 @@ class Layout:
         return _toml({**common_settings, "cluster_id": self.cluster_name, "groups": groups})
 
     def _group_of(self, member: MemberPorts, number: int) -> dict[str, object]:
-        broker_name = self.broker_names[number]
+        broker_name, site = self.broker_names[number], self.site_of(member.node)
         group: dict[str, object] = {
             "broker_name": broker_name,
             "listen": member.addresses[number],
             "members": self._addresses_seen_by(member, lambda peer: peer.addresses[number]),
         }
-        if (preferred_node := self.preferred(broker_name)) is not None:
+        if (preferred_node := self.preferred(broker_name, site)) is not None:
             group["preferred_leader"] = preferred_node
         if broker_name in self.stable_addresses:
-            group["stable_address"] = self.stable_addresses[broker_name]
+            group["stable_address"] = self.stable_addresses_at(site)[broker_name]
         return group
 
     def _addresses_seen_by(
@@ -224,22 +252,29 @@ class Layout:
         """Return the addresses for one member's configuration.
 
         The result contains the member's own listening address, and the addresses at which it
-        reaches the other members.
+        reaches the other members. The initial members find the second site in the log, because
+        listing its members would make them initial voters.
         """
+        peers = self.members if member.node in self.west_nodes else self.members_at(MAIN)
         return {
             peer.node: address_of(peer)
             if peer is member
             else self.dialled(member.node, peer.node, address_of(peer))
-            for peer in self.members
+            for peer in peers
         }
 
 
-def node_names(count: int) -> tuple[str, ...]:
+def node_names(count: int, standby: int = 0) -> tuple[str, ...]:
     if not 1 <= count <= NODES_MAX:
         raise ClusterError(
             f"the number of nodes must be between 1 and {NODES_MAX}, got {count}; 3 is typical"
         )
-    return tuple(f"n{number}" for number in range(count))
+    if not 0 <= standby <= NODES_MAX - count:
+        raise ClusterError(
+            f"the number of standby nodes must be between 0 and {NODES_MAX - count}, got "
+            f"{standby}; both sites together have at most {NODES_MAX} nodes"
+        )
+    return tuple(f"n{number}" for number in range(count + standby))
 
 
 def group_names(first_name: str, count: int) -> tuple[str, ...]:
@@ -292,16 +327,17 @@ def reserve_free(
     *previous_ports* is keyed by server name. Message ids contain addresses, so reusing the ports
     keeps old ids valid.
     """
-    previous = previous_ports.get(NAMESRV)
-    if previous is not None and reservations.reserve_if_free(previous.ports):
-        (namesrv_port,) = previous.ports
-    else:
-        namesrv_port = reservations.reserve_any()
+    namesrv_port = reserve_free_namesrv(reservations, previous_ports.get(NAMESRV))
     members = [
         reserve_free_member(reservations, node, previous_ports.get(node), groups=groups)
         for node in nodes
     ]
     return namesrv_port, tuple(members)
+
+
+def reserve_free_namesrv(reservations: PortReservations, previous: PreviousPorts | None) -> int:
+    """Reserve a name server's port, reusing its previous port if that is free."""
+    return reservations.reserve_preferred_or_any(previous.ports[0] if previous else 0)
 
 
 def reserve_free_member(
@@ -348,14 +384,16 @@ def reserve_grpc(
 
 
 def reserve_metrics(
-    reservations: PortReservations, members: tuple[MemberPorts, ...]
+    reservations: PortReservations, members: tuple[MemberPorts, ...], sites: tuple[str, ...]
 ) -> dict[str, str]:
     """Reserve the metrics addresses, and return them keyed by server name.
 
-    With the default broker ports, the preferred ports are 5558 for the name server and 5557, 5567
-    and so on for the brokers.
+    With the default broker ports, the preferred ports are 5558 and 5559 for the name servers, and
+    5557, 5567 and so on for the brokers.
     """
-    preferred_ports = {NAMESRV: NAMESRV_METRICS_PORT}
+    preferred_ports = {
+        NAMESRV_OF_SITE[site]: NAMESRV_METRICS_PORT + n for n, site in enumerate(sites)
+    }
     preferred_ports |= {
         member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)
     }
@@ -379,12 +417,12 @@ def listen_at_stable_addresses(
     }
 
 
-def fixed_stable_ports(broker_names: tuple[str, ...], first: MemberPorts) -> dict[str, int]:
-    """Return the port of each group's stable address, such as 10901 and 11001.
-
-    Each port is `PORT_STEP` below the port of the group's first member.
-    """
-    return {name: port - PORT_STEP for name, port in zip(broker_names, first.ports, strict=True)}
+def fixed_stable_ports(
+    broker_names: tuple[str, ...], first: MemberPorts, site: str
+) -> dict[str, int]:
+    """Return the port of each group's stable address at a site, such as 10901 and 11001."""
+    distance = STABLE_PORT_DISTANCE[site]
+    return {name: port - distance for name, port in zip(broker_names, first.ports, strict=True)}
 
 
 def reachable_host(host: str) -> str:

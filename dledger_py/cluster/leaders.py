@@ -1,4 +1,4 @@
-"""Queries a name server for registered members. A local cluster makes no other requests."""
+"""Queries a name server for registered members."""
 
 from collections.abc import Mapping
 

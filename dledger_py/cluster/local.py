@@ -10,6 +10,8 @@ With `groups=3`, there are three broker groups, and each node runs one member of
 nodes are running, each group is led by a different node. A node is a single process, so its members
 are started, killed and paused together.
 
+With `standby=3`, a second site named `west` has three more nodes and its own name server.
+
 Invariants:
 - No server outlives the `async with` block. If this process is killed, the servers die too.
 - Only one cluster runs in a directory at a time. The kernel releases the directory's lock when the
@@ -22,7 +24,15 @@ The data is kept after the cluster stops, and is reused by the next cluster in t
 
 import fcntl
 import os
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+)
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import Literal
@@ -35,7 +45,7 @@ from dledger_py.admin.requester import TIMEOUT_S
 from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader, NotRunning
 from dledger_py.cluster.layout import (
     BROKER_BASE_PORT,
-    NAMESRV,
+    NAMESRV_OF_SITE,
     NAMESRV_PORT,
     AddressMapper,
     Layout,
@@ -50,6 +60,7 @@ from dledger_py.cluster.layout import (
     reserve_fixed,
     reserve_free,
     reserve_free_member,
+    reserve_free_namesrv,
     reserve_grpc,
     reserve_metrics,
 )
@@ -58,8 +69,11 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.processes import ProcessId, check_system
 from dledger_py.cluster.security import SecurityFiles, shared_settings
 from dledger_py.cluster.servers import ServerProcess
+from dledger_py.cluster.standby import add_standby_members
 from dledger_py.cluster.state import (
     LOCK_FILE,
+    MAIN,
+    WEST,
     ClusterState,
     ServerState,
     known_ports,
@@ -83,7 +97,7 @@ class FixedPorts:
     """
 
     namesrv: int = NAMESRV_PORT
-    """The port of the name server."""
+    """The port of the name server. The name server of a standby site uses the next port."""
     brokers: int = BROKER_BASE_PORT
     """The client port of the first broker. The port increases by 10 per node and by 100 per group.
     """
@@ -124,6 +138,11 @@ class LocalCluster:
     """The directory for data, configuration files and logs. It is created if necessary."""
     nodes: int = field(default=3, kw_only=True)
     """The number of broker processes, from 1 to 9. They are named `n0`, `n1` and so on."""
+    standby: int = field(default=0, kw_only=True)
+    """The number of additional broker processes at the standby site `west`.
+
+    Their names continue those of the site `main`. The site's name server is `namesrv-west`.
+    """
     ports: FixedPorts | FreePorts = field(factory=FreePorts, kw_only=True)
     """How ports are chosen. The default is `FreePorts()`."""
     host: str = field(default="127.0.0.1", kw_only=True)
@@ -148,7 +167,8 @@ class LocalCluster:
     stable_address: bool = field(default=False, kw_only=True)
     """Whether each broker group has a single client address that always reaches its leader.
 
-    The addresses are available in `layout.stable_addresses`.
+    The addresses are available in `layout.stable_addresses`. A standby site has its own, in
+    `layout.west_stable_addresses`.
     """
     metrics: bool = field(default=False, kw_only=True)
     """Whether the servers export metrics. `layout.metrics` lists their loopback addresses."""
@@ -169,7 +189,8 @@ class LocalCluster:
     """A function that returns the address at which one member connects to another.
 
     Its arguments are the source node, the target node and the target's listening address. Use it to
-    put a proxy between the members. By default, members connect directly.
+    put a proxy between the members. By default, members connect directly. The site `main` always
+    connects directly to a standby site.
     """
     on_exit: Callable[[str, int | None], None] = field(
         default=lambda name, code: None, kw_only=True
@@ -195,7 +216,10 @@ class LocalCluster:
             layout.write_files()
             self._servers = self._create_servers(layout)
             async with self._supervise():
-                await self._start_all()
+                # The brokers retry until a name server is available.
+                await _in_parallel(self._start, self._servers)
+                if self.standby:
+                    await add_standby_members(self.admin(), layout, timeout_s=self.ready_timeout_s)
                 yield self
 
     # -- inspection --------------------------------------------------------------------------------
@@ -210,7 +234,7 @@ class LocalCluster:
 
     @property
     def namesrv_address(self) -> str:
-        """The name server address for clients."""
+        """The name server address for clients. With a standby site, it lists both name servers."""
         return self.layout.namesrv_address
 
     @property
@@ -278,10 +302,14 @@ class LocalCluster:
         case the method returns True immediately.
         """
         names = self.layout.broker_names
-        preferred_leaders = {group: self.layout.preferred(group) for group in names}
+        preferred = {
+            (group, self.layout.preferred(group, site))
+            for group in names
+            for site in self.layout.sites
+        }
         with trio.move_on_after(timeout_s):
             while True:
-                if len(names) == 1 or await self.leaders() == preferred_leaders:
+                if len(names) == 1 or preferred.issuperset((await self.leaders()).items()):
                     return True
                 await trio.sleep(LEADER_POLL_S)
         return False
@@ -311,11 +339,13 @@ class LocalCluster:
         include the new broker.
 
         **Raises** ServerFailed if the broker does not start, or ClusterError if the node already
-        exists.
+        exists or the cluster has a standby site.
         """
         assert self._reservations is not None, "the cluster must be running"
         if node in self._servers:
             raise ClusterError(f"node {node} already exists")
+        if self.standby:
+            raise ClusterError("cannot add a broker to a local cluster that has a standby site")
         member = reserve_free_member(self._reservations, node, None, groups=self.groups)
         member = reserve_grpc(self._reservations, member)
         layout = self._layout = self.layout.with_joined(member)
@@ -327,27 +357,21 @@ class LocalCluster:
     async def start(self, name: str) -> None:
         """Start a server that is down, and wait until it is ready.
 
-        *name* is a node name or `"namesrv"`.
+        *name* is a node name, `"namesrv"`, or a site name, which starts all of that site's servers
+        that are down.
 
         **Raises** ServerFailed if the server does not start, or ClusterError if the server is
         unknown or already running.
         """
-        assert self._nursery is not None, "the cluster must be running"
-        server = self._server(name)
-        try:
-            await server.start(self._nursery, timeout_s=self.ready_timeout_s)
-        finally:
-            self._write_state()
+        await _in_parallel(self._start, self._select(name, running=False))
 
     async def stop(self, name: str) -> None:
-        """Shut down a server gracefully, and kill it if it has not exited after `grace_s`."""
-        await self._server(name).stop(grace_s=self.grace_s)
-        self._write_state()
+        """Shut down a server or a site gracefully, and kill what has not exited after `grace_s`."""
+        await self._stop_all(self._select(name, running=True))
 
     async def kill(self, name: str) -> None:
-        """Kill a server with SIGKILL, and wait until it has exited."""
-        await self._server(name).kill()
-        self._write_state()
+        """Kill a server or a whole site with SIGKILL, and wait until it has exited."""
+        await _in_parallel(self._kill, self._select(name, running=True))
 
     async def kill_leader(self, *, group: str | None = None) -> str:
         """Wait until *group* has a leader, kill that node with SIGKILL, and return its name.
@@ -381,37 +405,38 @@ class LocalCluster:
         finally:
             # The shielded shutdown cannot hang, because servers are killed after `grace_s`.
             with trio.CancelScope(shield=True):
-                await self._stop_all()
+                await self._stop_all(self._servers)
             self._nursery = None
             await manager.__aexit__(None, None, None)
 
-    async def _start_all(self) -> None:
-        """Start all servers in parallel. The brokers retry until the name server is available."""
-        failures: list[ClusterError] = []
+    async def _start(self, name: str) -> None:
+        assert self._nursery is not None, "the cluster must be running"
+        try:
+            await self._servers[name].start(self._nursery, timeout_s=self.ready_timeout_s)
+        finally:
+            self._write_state()
 
-        async def start(name: str) -> None:
-            try:
-                await self.start(name)
-            except ClusterError as error:
-                failures.append(error)
+    async def _stop(self, name: str) -> None:
+        await self._servers[name].stop(grace_s=self.grace_s)
+        self._write_state()
 
-        async with trio.open_nursery() as nursery:
-            for name in self._servers:
-                nursery.start_soon(start, name)
-        if failures:
-            raise failures[0]  # The servers usually all fail for the same reason.
+    async def _kill(self, name: str) -> None:
+        await self._servers[name].kill()
+        self._write_state()
 
-    async def _stop_all(self) -> None:
-        """Stop the brokers in parallel. Stop the name server last, so that they can unregister."""
-        async with trio.open_nursery() as nursery:
-            for member in self.layout.members:
-                nursery.start_soon(self.stop, member.node)
-        await self.stop(NAMESRV)
+    async def _stop_all(self, names: Collection[str]) -> None:
+        """Stop the brokers in parallel. Stop name servers last, so that brokers can unregister."""
+        name_servers = set(names) & set(NAMESRV_OF_SITE.values())
+        await _in_parallel(self._stop, set(names) - name_servers)
+        await _in_parallel(self._stop, name_servers)
 
     def _create_servers(self, layout: Layout) -> dict[str, ServerProcess]:
         assert self._reservations is not None, "the cluster must be running"
         options = _options(self.settings)
-        plans = {NAMESRV: (self.modules["namesrv"], _options(self._namesrv_settings()))}
+        name_servers = [NAMESRV_OF_SITE[site] for site in layout.sites]
+        plans = dict.fromkeys(
+            name_servers, (self.modules["namesrv"], _options(self._namesrv_settings()))
+        )
         plans.update({member.node: (self.modules["broker"], options) for member in layout.members})
         return {
             name: ServerProcess(
@@ -420,7 +445,7 @@ class LocalCluster:
                 arguments=["--config", str(layout.config_path(name)), *extra_arguments],
                 log_path=layout.log_path(name),
                 on_exit=self._handle_exit,
-                listeners=() if name == NAMESRV else self._reservations.listeners,
+                listeners=() if name in name_servers else self._reservations.listeners,
             )
             for name, (module, extra_arguments) in plans.items()
         }
@@ -432,7 +457,8 @@ class LocalCluster:
 
     @contextmanager
     def _reserved_ports(self) -> Iterator[Layout]:
-        nodes = node_names(self.nodes)
+        nodes = node_names(self.nodes, self.standby)
+        sites, west_port = (MAIN, WEST) if self.standby else (MAIN,), 0
         broker_names = group_names(self.broker_name, self.groups)
         reservations = self._reservations = PortReservations(reachable_host(self.host))
         loopback = PortReservations()
@@ -447,7 +473,11 @@ class LocalCluster:
                         base_port=brokers,
                     )
                     grpc_ports = fixed_grpc_ports(members)
-                    stable_ports = fixed_stable_ports(broker_names, members[0])
+                    stable_ports = {
+                        site: fixed_stable_ports(broker_names, members[0], site) for site in sites
+                    }
+                    if self.standby:
+                        west_port = reservations.reserve(namesrv + 1, purpose=NAMESRV_OF_SITE[WEST])
                 case FreePorts():
                     previous_ports = known_ports(self.directory)
                     namesrv_port, members = reserve_free(
@@ -456,12 +486,21 @@ class LocalCluster:
                     grpc_ports = {
                         name: previous.grpc_port for name, previous in previous_ports.items()
                     }
-                    stable_ports = known_stable_ports(self.directory)
+                    stable_ports = {
+                        site: known_stable_ports(self.directory, site) for site in sites
+                    }
+                    if self.standby:
+                        previous = previous_ports.get(NAMESRV_OF_SITE[WEST])
+                        west_port = reserve_free_namesrv(reservations, previous)
             members = tuple(
                 reserve_grpc(reservations, member, grpc_ports.get(member.node, 0))
                 for member in members
             )
             stable_groups = broker_names if self.stable_address else ()
+            stable_addresses = {
+                site: listen_at_stable_addresses(reservations, stable_groups, ports)
+                for site, ports in stable_ports.items()
+            }
             yield Layout(
                 directory=self.directory,
                 host=reservations.host,
@@ -471,10 +510,11 @@ class LocalCluster:
                 broker_names=broker_names,
                 flush=self.flush,
                 dialled=self.dialled,
-                metrics=reserve_metrics(loopback, members) if self.metrics else {},
-                stable_addresses=listen_at_stable_addresses(
-                    reservations, stable_groups, stable_ports
-                ),
+                metrics=reserve_metrics(loopback, members, sites) if self.metrics else {},
+                stable_addresses=stable_addresses[MAIN],
+                west_nodes=nodes[self.nodes :],
+                west_namesrv_port=west_port,
+                west_stable_addresses=stable_addresses.get(WEST, {}),
             )
         finally:
             reservations.close()
@@ -513,19 +553,22 @@ class LocalCluster:
         """Check that the directory's data belongs to the same nodes and broker groups.
 
         Changing the number of members would change what counts as a majority for the existing logs,
-        and could lose messages.
+        and could lose messages. A standby site may be added, because its members do not vote.
         """
         try:
             previous_state = read_state(self.directory)
         except NotRunning:
             return
-        previous_nodes = [server.name for server in previous_state.brokers]
-        if previous_nodes != [member.node for member in layout.members]:
-            raise ClusterError(
-                f"the data in {self.directory} belongs to {len(previous_nodes)} brokers "
-                f"({', '.join(previous_nodes)}), not {len(layout.members)}",
-                hint="start the same number of brokers, or choose another directory.",
-            )
+        for site in previous_state.sites:
+            previous_nodes = [s.name for s in previous_state.brokers if s.site == site]
+            nodes = [member.node for member in layout.members_at(site)]
+            if previous_nodes != nodes:
+                brokers = "brokers" if site == MAIN else "standby brokers"
+                raise ClusterError(
+                    f"the data in {self.directory} belongs to {len(previous_nodes)} {brokers} "
+                    f"({', '.join(previous_nodes)}), not {len(nodes)}",
+                    hint=f"start the same number of {brokers}, or choose another directory.",
+                )
         if previous_state.broker_names != layout.broker_names:
             raise ClusterError(
                 f"the data in {self.directory} belongs to {_groups(previous_state.broker_names)}, "
@@ -560,8 +603,18 @@ class LocalCluster:
             )
         return group_names[0] if name is None else name
 
+    def _select(self, name: str, *, running: bool) -> list[str]:
+        """Return the named server, or those servers of the named site that are in this state."""
+        if name not in self.layout.sites:
+            return [self._server(name).name]
+        return [
+            server.name
+            for server in self._servers.values()
+            if self.layout.site_of(server.name) == name and server.running == running
+        ]
+
     def _server(self, name: str) -> ServerProcess:
-        if name != NAMESRV:
+        if name not in self._servers:
             # For an unknown name, this raises an error that lists the members.
             self.layout.member(name)
         return self._servers[name]
@@ -577,7 +630,10 @@ class LocalCluster:
         keeper = ProcessId.of(os.getpid())
         assert keeper is not None, "the current process was not found in /proc"
         layout = self.layout
-        namesrv = self._state_of(NAMESRV, layout.namesrv_address, None, {})
+        name_servers = [
+            self._state_of(NAMESRV_OF_SITE[site], layout.namesrv_at(site), None, {})
+            for site in layout.sites
+        ]
         brokers = [
             self._state_of(
                 member.node,
@@ -593,9 +649,10 @@ class LocalCluster:
                 keeper=keeper,
                 cluster_name=self.cluster_name,
                 broker_name=layout.broker_names[0],
-                servers=(namesrv, *brokers),
+                servers=tuple(sorted((*name_servers, *brokers), key=lambda server: server.site)),
                 security=self._security(),
                 stable_addresses=layout.stable_addresses,
+                west_stable_addresses=layout.west_stable_addresses,
             ),
         )
 
@@ -609,7 +666,8 @@ class LocalCluster:
             log_path=str(self.layout.log_path(name)),
             process=self._servers[name].process,
             groups=groups,
-            grpc_address=None if name == NAMESRV else self.layout.member(name).grpc_address,
+            grpc_address=self.layout.member(name).grpc_address if groups else None,
+            site=self.layout.site_of(name),
         )
 
     def _no_leader(self, timeout_s: float, other_than: str | None) -> NoLeader:
@@ -620,6 +678,23 @@ class LocalCluster:
             for node in self.members
         )
         return NoLeader(f"{problem} was elected within {timeout_s:g} s ({states})", hint=tails)
+
+
+async def _in_parallel(action: Callable[[str], Awaitable[None]], names: Iterable[str]) -> None:
+    """Apply *action* to all these servers, and then raise the first ClusterError, if any."""
+    failures: list[ClusterError] = []
+
+    async def apply(name: str) -> None:
+        try:
+            await action(name)
+        except ClusterError as error:
+            failures.append(error)
+
+    async with trio.open_nursery() as nursery:
+        for name in names:
+            nursery.start_soon(apply, name)
+    if failures:
+        raise failures[0]  # The servers usually all fail for the same reason.
 
 
 def _options(settings: Mapping[str, str]) -> list[str]:

@@ -26,6 +26,10 @@ STATE_FILE = "cluster.json"
 LOCK_FILE = "cluster.lock"
 _VERSION = 1
 
+MAIN = "main"
+WEST = "west"
+"""The optional second site, which is the standby at first."""
+
 
 @frozen(kw_only=True)
 class ServerState:
@@ -41,6 +45,7 @@ class ServerState:
     groups: Mapping[str, str] = Factory(dict)
     """A broker's client address in each broker group."""
     grpc_address: str | None = None
+    site: str = MAIN
 
 
 @frozen(kw_only=True)
@@ -55,6 +60,7 @@ class ClusterState:
     security: SecurityFiles = Factory(SecurityFiles)
     stable_addresses: Mapping[str, str] = Factory(dict)
     """The stable addresses, keyed by broker group. This is empty if the cluster has none."""
+    west_stable_addresses: Mapping[str, str] = Factory(dict)
 
     @property
     def broker_names(self) -> tuple[str, ...]:
@@ -67,7 +73,24 @@ class ClusterState:
 
     @property
     def brokers(self) -> tuple[ServerState, ...]:
-        return self.servers[1:]
+        return tuple(server for server in self.servers if server.groups)
+
+    @property
+    def name_servers(self) -> str:
+        """The addresses of all sites' name servers, separated by semicolons."""
+        return ";".join(server.address for server in self.servers if not server.groups)
+
+    @property
+    def sites(self) -> tuple[str, ...]:
+        return tuple(dict.fromkeys(server.site for server in self.servers))
+
+    def stable_addresses_at(self, site: str) -> Mapping[str, str]:
+        return self.stable_addresses if site == MAIN else self.west_stable_addresses
+
+    def named(self, name: str) -> tuple[ServerState, ...]:
+        """Return the server with this name, or the servers of the site with this name."""
+        servers = tuple(server for server in self.servers if name in (server.name, server.site))
+        return servers or (self.broker(name),)  # This raises an error that lists the members.
 
     def broker(self, node: str) -> ServerState:
         for server in self.brokers:
@@ -108,6 +131,7 @@ def read_state(directory: Path) -> ClusterState:
             broker_name=document["broker_name"],
             security=SecurityFiles(**document.get("security", {})),
             stable_addresses=dict(document.get("stable_addresses", {})),
+            west_stable_addresses=dict(document.get("west_stable_addresses", {})),
             servers=tuple(
                 _server(server, None if number == 0 else document["broker_name"])
                 for number, server in enumerate(document["servers"])
@@ -181,10 +205,10 @@ def known_ports(directory: Path) -> dict[str, PreviousPorts]:
     }
 
 
-def known_stable_ports(directory: Path) -> dict[str, int]:
+def known_stable_ports(directory: Path, site: str = MAIN) -> dict[str, int]:
     """Return the ports of the previous run's stable addresses, keyed by broker group."""
     state = _earlier_state(directory)
-    addresses = state.stable_addresses if state else {}
+    addresses = state.stable_addresses_at(site) if state else {}
     return {group: _port(address) for group, address in addresses.items()}
 
 
@@ -212,6 +236,7 @@ def _server(document: Mapping[str, Any], only_group: str | None) -> ServerState:
         process=None if process is None else _process(process),
         groups=document.get("groups", groups),
         grpc_address=document.get("grpc_address"),
+        site=document.get("site", MAIN),
     )
 
 
