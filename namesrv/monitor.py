@@ -19,7 +19,9 @@ class NameServerMonitor:
     tls: ClientTls | None
 
     def why_not_ready(self) -> list[str]:
-        return [] if self.table.statistics().members else ["no broker is registered"]
+        # Standby members count, because a promotion finds them through this server.
+        has_brokers = self.table.statistics().members or self.table.sites.has_standbys
+        return [] if has_brokers else ["no broker is registered"]
 
     async def collect(self, samples: Samples) -> None:
         writer, pacer = samples.labelled(node_type="nameserver"), Pacer()

@@ -42,6 +42,10 @@ class SiteTable:
     _standbys: dict[ConnectionId, Standby] = field(factory=dict, init=False)
     _promotions: dict[str, _Promotion] = field(factory=dict, init=False)
 
+    @property
+    def has_standbys(self) -> bool:
+        return bool(self._standbys)
+
     def superseding_term(self, name: str, origin: RegistrationOrigin, term: int) -> int | None:
         """Record a member's term. Return its group's term instead if that is in a later epoch."""
         known = self._promotions.get(name)
