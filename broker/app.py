@@ -134,7 +134,9 @@ class Broker:
         self.redelivery = components.redelivery(context)
         self.future_pops = FuturePops(context)
         self.lag_meter = LagMeter(context)
-        self.monitor = BrokerMonitor(context, self.deliveries, self.redelivery, peer_credentials)
+        self.monitor = BrokerMonitor(
+            context, self.deliveries, self.redelivery, self.lag_meter, peer_credentials
+        )
         losses = UnreadLosses(context, self.monitor.events)
         self.retention = components.retention(context, self.deliveries, self.redelivery, losses)
         self.clock_monitor = ClockMonitor(context, self._check_readiness, self._clock_stepped)
@@ -286,6 +288,7 @@ class Broker:
 
     def _members_changed(self) -> None:
         self.lag_meter.members_changed()
+        self.monitor.sites.check()
         self._client_listener.check_fence()
         self.context.registrar.members_changed()
 
@@ -322,7 +325,7 @@ class Broker:
             ready=view.ready,
         )
         context.leadership.role_changed()
-        self.monitor.group_events.role_changed(view)
+        self.monitor.role_changed(view)
         context.registrar.changed()
         self.feature_levels.role_changed()
         self.preferred_leader.role_changed()

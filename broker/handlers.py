@@ -109,7 +109,7 @@ def request_handlers(
                 GroupHandler(broker),
                 UserHandler(broker),
                 QuotaHandler(broker),
-                StatusHandler(broker, RuntimeTable(broker, redelivery)),
+                StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
                 BlockedGroupHandler(broker),

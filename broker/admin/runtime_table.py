@@ -14,9 +14,11 @@ from attrs import define, field
 from dledger_py import __version__
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
+from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
 VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
@@ -38,6 +40,7 @@ class RuntimeTable:
 
     broker: BrokerContext
     redelivery: Redelivery
+    lag_meter: LagMeter
     _started_ms: int = field(init=False)
     _oldest: OldestMessage = field(init=False)
 
@@ -153,7 +156,10 @@ class RuntimeTable:
                 "raftCommittedIndex": str(core.commit_index),
                 "raftAppliedIndex": str(statistics.applied_index),
                 "raftProposalsWaiting": str(statistics.proposals_waiting),
+                "siteState": broker.ledger.sites.state,
             }
+            if lag := self.lag_meter.lag():
+                table["standbyLag"] = encode_body(lag).decode()
         return table
 
     def _disk(self) -> dict[str, str]:

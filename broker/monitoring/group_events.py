@@ -24,16 +24,15 @@ class GroupEvents:
     _handover: tuple[str, int] = ("", -1)  # The old leader and the new term.
     _down_members: set[str] = field(factory=set)
 
-    def role_changed(self, view: RoleView) -> None:
+    def role_changed(self, view: RoleView, *, at_active_site: bool = True) -> None:
+        """Report a change of leader. At another site, a loss of contact does not indicate one."""
         old_view, self._view = self._view, view
         report, leader, term = self.events.report, view.leader, view.term
         if leader is None:
             if old_view.leader is not None and term == old_view.term:
-                report(
-                    "leader.lost",
-                    old_view.leader,
-                    f"contact with the leader {old_view.leader} was lost",
-                )
+                if at_active_site:
+                    text = f"contact with the leader {old_view.leader} was lost"
+                    report("leader.lost", old_view.leader, text)
             elif old_view.leader is not None and view.role == "candidate":
                 self._handover = old_view.leader, term
         elif term != self._elected_term:
@@ -44,7 +43,7 @@ class GroupEvents:
                     "leader.handed_over", leader, f"{old_leader} handed leadership over to {leader}"
                 )
             report("leader.elected", leader, f"{leader} was elected for term {term}")
-        elif old_view.leader is None:
+        elif old_view.leader is None and at_active_site:
             report("member.came_back", leader, f"the leader {leader} is reachable again")
 
     def update_followers(self, up: Mapping[str, bool]) -> None:

@@ -39,6 +39,9 @@ def collect_consensus(out: Samples, broker: BrokerContext, ledger: LedgerStatist
     up = followers_up(broker, ledger)
     for follower in raft.peers:
         gauge = out.labelled(peer=follower.peer).gauge
+        if follower.peer in broker.ledger.members.standbys:  # It reports its own lag, in seconds.
+            gauge("dledger_standby_up", "1 if the standby member is responding.", up[follower.peer])
+            continue
         lag_entries = max(0, raft.commit_index - follower.match)
         gauge(
             "dledger_follower_up",

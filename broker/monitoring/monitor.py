@@ -17,11 +17,14 @@ from dledger_py.broker.monitoring.events import LEVELS, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
+from dledger_py.broker.monitoring.site_monitor import SiteMonitor
 from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.pop.redelivery import Redelivery
+from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.ledger import LedgerStatistics
+from dledger_py.ledger.machine import RoleView
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
 from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
 from dledger_py.monitoring.samples import Samples
@@ -52,6 +55,7 @@ class BrokerMonitor(SupervisedTask):
         broker: BrokerContext,
         deliveries: Deliveries,
         redelivery: Redelivery,
+        lag_meter: LagMeter,
         shared_credentials: PeerCredentials | None,
     ) -> None:
         """Create the monitor.
@@ -62,6 +66,7 @@ class BrokerMonitor(SupervisedTask):
         self.events = Events(broker)
         self.group_events = GroupEvents(self.events)
         self.clock_events = ClockEvents(broker, self.events)
+        self.sites = SiteMonitor(broker, self.events, lag_meter)
         self.counter = MessageCounter(broker)
         self._archive = ArchiveMonitor(broker, self.events)
         self._limit_events = LimitEvents(broker.limits)
@@ -76,6 +81,10 @@ class BrokerMonitor(SupervisedTask):
         self._scrape_scope = trio.CancelScope()
         self._disk_low = False
         self._reported_expiries: set[Expiry] = set()
+
+    def role_changed(self, view: RoleView) -> None:
+        is_active = self._broker.ledger.sites.state == "active"
+        self.group_events.role_changed(view, at_active_site=is_active)
 
     def why_not_ready(self) -> list[str]:
         config = self._broker.config
@@ -110,6 +119,7 @@ class BrokerMonitor(SupervisedTask):
         member_metrics.collect_clock(out, broker.clock)
         member_metrics.collect_storage(out, broker, ledger, self._oldest.stored_ms())
         self._archive.collect(out)
+        self.sites.collect(out)
         member_metrics.collect_requests(out, broker, ledger)
         member_metrics.collect_timers(out, self._deliveries, self._redelivery.statistics())
         for purpose, expiry in self._expiries().items():
@@ -162,6 +172,7 @@ class BrokerMonitor(SupervisedTask):
         self._check_disk()
         self.clock_events.check()
         self._archive.check()
+        self.sites.check()
         self._check_certificates()
         for limit, owner, text in self._limit_events.due(self._broker.monotonic_ms() / 1000):
             self.events.report("limit.reached", owner, text, limit=limit)

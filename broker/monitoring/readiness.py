@@ -5,15 +5,24 @@ from attrs import evolve
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.ledger.ledger import LedgerStatistics
-from dledger_py.monitoring.health import Finding, MemberReport, Severity, evaluate_group
+from dledger_py.monitoring.health import (
+    Finding,
+    MemberReport,
+    Severity,
+    describe_outdated,
+    evaluate_group,
+)
 
 
 def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
     """Return the reasons why the broker group is unavailable or this member cannot serve clients.
 
     Low disk space does not count, because consumers must still be able to read from the member.
+    A standby member that follows the leader is ready, because it forwards writes.
     """
-    config = broker.config
+    config, sites = broker.config, broker.ledger.sites
+    if sites.state in ("fenced", "superseded"):
+        return [f"{config.node} of {config.broker_name} {describe_outdated(sites.state)}"]
     if config.node not in broker.ledger.members.names:
         return [f"{config.node} has not been added to {config.broker_name} yet, or was removed"]
     reasons = [

@@ -19,7 +19,7 @@ groups:
           description: Run 'dledger events', and check the former leader's log.
 
       - alert: DledgerNoLeader
-        expr: max by (cluster, node_id) (dledger_raft_has_leader) == 0
+        expr: max by (cluster, node_id) (dledger_raft_has_leader unless dledger_site_superseded == 1) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -27,7 +27,7 @@ groups:
           description: Run 'dledger health' to find the cause.
 
       - alert: DledgerQuorumLost
-        expr: max by (cluster, node_id) (dledger_raft_has_quorum) == 0
+        expr: max by (cluster, node_id) (dledger_raft_has_quorum unless dledger_site_superseded == 1) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -49,6 +49,45 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} of {{ $labels.node_id }} is {{ $value }} entries behind its leader"
           description: If the member is running, check its disk and its network connection.
+
+      - alert: DledgerStandbyDown
+        expr: min by (cluster, node_id, peer) (dledger_standby_up) == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby member {{ $labels.peer }} of {{ $labels.node_id }} is not responding to its leader"
+          description: Run 'dledger site status'. Check the member and the network between the sites.
+
+      - alert: DledgerStandbyOutOfContact
+        expr: dledger_standby_in_contact == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby member {{ $labels.member }} of {{ $labels.node_id }} has no contact with a leader"
+          description: Find out whether the active site or only the network has failed before you promote the standby site.
+
+      - alert: DledgerStandbyBehind
+        expr: dledger_standby_lag_seconds > 10
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby member {{ $labels.member }} of {{ $labels.node_id }} may lack the last {{ $value | humanizeDuration }} of writes"
+          description: Run 'dledger site status'. Check the member's disk and the bandwidth between the sites.
+
+      - alert: DledgerStandbyChunksMissing
+        expr: dledger_standby_missing_chunks > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Standby member {{ $labels.member }} of {{ $labels.node_id }} cannot read {{ $value }} chunks of the archive"
+          description: A failover could lose their messages. Check the member's disk space, or its access to the bucket.
+
+      - alert: DledgerSiteSuperseded
+        expr: max by (cluster, node_id) (dledger_site_superseded) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The old site of {{ $labels.node_id }} was superseded, and has not rejoined"
+          description: Save its messages with 'dledger site export', and then run 'dledger site rejoin'.
 
       - alert: DledgerNoRoute
         expr: max by (cluster, node_id) (dledger_route_has_leader) == 0
@@ -106,7 +145,7 @@ groups:
           description: Trimming stops when it is full. Shorten retention rules, or move topics to another broker group.
 
       - alert: DledgerChunksMissing
-        expr: dledger_archive_missing_chunks > 0
+        expr: dledger_archive_missing_chunks > 0 unless dledger_standby_missing_chunks
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -18,6 +18,7 @@ from dledger_py.admin.records import (
     RaftState,
     UnknownName,
 )
+from dledger_py.admin.site_health import StandbyHealth
 from dledger_py.admin.sites import GroupSites
 from dledger_py.remoting.commands.events import Event
 from dledger_py.remoting.commands.lost_chunks import ChunkLoss, LostMessages, UnreadableChunk
@@ -47,6 +48,7 @@ __all__ = [
     "Severity",
     "SiteMember",
     "SiteStatus",
+    "StandbyHealth",
     "StandbyLag",
     "UnknownName",
     "UnreadableChunk",

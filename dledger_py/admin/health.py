@@ -10,8 +10,14 @@ from collections.abc import Mapping, Sequence
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.membership import by_group, leader_among
+from dledger_py.admin.membership import at_active_site, by_group, leader_among
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
+from dledger_py.admin.site_health import (
+    StandbyHealth,
+    evaluate_standby,
+    settings_findings,
+    site_problem,
+)
 from dledger_py.admin.stable_addresses import evaluate_stable_address, members_unreachable_error
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,
@@ -54,6 +60,8 @@ class GroupHealth:
 
     This is empty if no member responded or the address was not checked.
     """
+    standby: StandbyHealth | None = None
+    """The state of the standby site, or None if the broker group has none."""
 
     @property
     def is_seen_from_outside(self) -> bool:
@@ -110,7 +118,10 @@ def evaluate_health(
     members_by_group = by_group(members)
     groups = [
         _with_stable_address(
-            _evaluate_group(name, group, responsive_servers), group, responsive_servers, stable
+            _evaluate_group(name, group, responsive_servers),
+            at_active_site(group),
+            responsive_servers,
+            stable,
         )
         for name, group in sorted(members_by_group.items())
     ]
@@ -158,7 +169,8 @@ def _evaluate_group(
         term=None if leader is None else leader.term,
         voters=len(voters),
         voters_ready=len(ready_voters),
-        findings=evaluate_group(reports, routes),
+        findings=(*evaluate_group(reports, routes), *settings_findings(members)),
+        standby=evaluate_standby(members),
     )
 
 
@@ -234,6 +246,9 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         archive_failure=member.runtime.get("archiveFailure")
         or member.runtime.get("archiveTrimmingDelay", ""),
         archive_table_percent=int(member.runtime["archiveTableUsedPercent"]) if is_filling else 0,
+        belongs_in_routes=member.belongs_in_routes,
+        is_new=member.index("raftLastIndex") == 0,
+        site_problem=site_problem(member, leader),
     )
 
 
@@ -269,7 +284,7 @@ def _master_among(members: Sequence[MemberState]) -> MemberState | None:
 
 def _is_connected(member: MemberState, leader: MemberState | None) -> bool:
     """Check whether the member responds and, if there is a leader, follows that leader."""
-    if member.failure is not None:
+    if member.failure is not None or member.is_outdated:
         return False
     if leader is None or member is leader or "raftRole" not in member.runtime:
         return True

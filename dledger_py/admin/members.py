@@ -16,6 +16,7 @@ from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.events import merged_events
 from dledger_py.admin.health import Health, evaluate_health
 from dledger_py.admin.membership import (
+    at_active_site,
     by_group,
     identify_members,
     leader_among,
@@ -137,8 +138,8 @@ class MemberAdmin(AccessAdmin):
         targets = [
             (address, group)
             for group in by_group(members).values()
-            if leader_among(group) or all(member.failure for member in group)
-            for address in stable_addresses.addresses_of(group, name_servers)
+            if leader_among(group) or all(member.failure for member in at_active_site(group))
+            for address in stable_addresses.addresses_of(at_active_site(group), name_servers)
         ]
         return await map_concurrently(targets, lambda target: self._stable_address_state(*target))
 
@@ -152,7 +153,10 @@ class MemberAdmin(AccessAdmin):
         address.
         """
         info = await self.cluster_routes()
-        groups = groups_of(info, None) if broker_name is None else [_only_group(info, broker_name)]
+        registered = (*groups_of(info, None), *(info.standby_groups or {}).values())
+        groups = [group for group in registered if broker_name in (None, group.broker_name)]
+        if broker_name is not None and not groups:
+            raise UnknownName(f"broker group {broker_name!r} is not registered")
         addresses = [address for group in groups for address in group.members.values()]
         events_by_address = dict(
             zip(addresses, await map_concurrently(addresses, self._events), strict=True)
@@ -314,33 +318,34 @@ class MemberAdmin(AccessAdmin):
         if not responses:
             raise next(server.error for server in name_servers if server.error is not None)
         info = merge_cluster_info(responses)
-        lost_groups = [
-            lost_group
-            for lost_group in (info.lost_groups or {}).values()
-            if cluster in (None, lost_group.cluster)
+        unrouted = [
+            group
+            for table in (info.lost_groups, info.standby_groups)
+            for group in (table or {}).values()
+            if cluster in (None, group.cluster)
         ]
-        only_lost = (
-            bool(lost_groups) and cluster is not None and cluster not in info.cluster_addr_table
-        )
-        groups = () if only_lost else groups_of(info, cluster)
-        members_to_query = [
-            MemberState(
-                cluster=group.cluster,
-                broker_name=group.broker_name,
-                broker_id=NOT_REGISTERED_ID if group in lost_groups else broker_id,
-                address=address,
-                runtime={},
-            )
-            for group in (*groups, *lost_groups)
-            for broker_id, address in sorted(group.broker_addrs.items())
-        ]
+        only_unrouted = unrouted and cluster is not None and cluster not in info.cluster_addr_table
+        routed = () if only_unrouted else groups_of(info, cluster)
+        members_to_query: dict[tuple[str, str], MemberState] = {}
+        for group in (*routed, *unrouted):
+            for broker_id, address in sorted(group.broker_addrs.items()):
+                member = MemberState(
+                    cluster=group.cluster,
+                    broker_name=group.broker_name,
+                    broker_id=NOT_REGISTERED_ID if group in unrouted else broker_id,
+                    address=address,
+                    runtime={},
+                )
+                members_to_query.setdefault((group.broker_name, address), member)
         registered_members = identify_members(
-            await map_concurrently(members_to_query, self._query_member)
+            await map_concurrently(members_to_query.values(), self._query_member)
         )
         others = await map_concurrently(
             unregistered_members(registered_members), self._query_member
         )
-        return tuple(sorted((*registered_members, *others), key=lambda member: member.broker_name))
+        # One of the others may have a newer log, such as that of a promoted site.
+        members = identify_members((*registered_members, *others))
+        return tuple(sorted(members, key=lambda member: member.broker_name))
 
     async def _query_member(self, member: MemberState) -> MemberState:
         """Return the member with its statistics, or with the reason why they are unavailable."""

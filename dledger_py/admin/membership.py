@@ -21,6 +21,7 @@ class ListedMember:
     """One of `voter`, `learner`, `standby`, `joining` and `leaving`."""
     address: str
     """The member's client address, or empty if it is unknown. Older releases do not report it."""
+    site: str = ""
 
 
 def merge_cluster_info(responses: Iterable[ClusterInfo]) -> ClusterInfo:
@@ -32,7 +33,11 @@ def merge_cluster_info(responses: Iterable[ClusterInfo]) -> ClusterInfo:
     groups: dict[str, BrokerData] = {}
     clusters: dict[str, tuple[str, ...]] = {}
     lost_groups: dict[str, BrokerData] = {}
+    standby_groups: dict[str, BrokerData] = {}
     for info in responses:
+        for name, group in (info.standby_groups or {}).items():
+            known = {*standby_groups.get(name, group).members.values(), *group.members.values()}
+            standby_groups[name] = evolve(group, broker_addrs=dict(enumerate(sorted(known), 1)))
         lost_groups |= info.lost_groups or {}
         for name, group in info.broker_addr_table.items():
             existing = groups.setdefault(name, group)
@@ -50,6 +55,7 @@ def merge_cluster_info(responses: Iterable[ClusterInfo]) -> ClusterInfo:
         broker_addr_table=groups,
         cluster_addr_table=clusters,
         lost_groups={name: group for name, group in lost_groups.items() if name not in groups},
+        standby_groups=standby_groups or None,
     )
 
 
@@ -59,6 +65,11 @@ def by_group(members: Iterable[MemberState]) -> Mapping[str, Sequence[MemberStat
     for member in members:
         groups.setdefault(member.broker_name, []).append(member)
     return groups
+
+
+def at_active_site(members: Sequence[MemberState]) -> Sequence[MemberState]:
+    """Return the members of a group that belong in routes, or all of them if none does."""
+    return [member for member in members if member.belongs_in_routes] or members
 
 
 def leader_among(members: Iterable[MemberState]) -> MemberState | None:
@@ -81,9 +92,15 @@ def members_in_log(members: Sequence[MemberState]) -> tuple[ListedMember, ...]:
         return ()
     source = leader_among(reporters) or max(reporters, key=_progress)
     addresses = parse_pairs(source.runtime.get("raftClientAddresses", ""), "=")
+    sites = parse_pairs(source.runtime.get("raftSites", ""), "=")
     memberships = parse_pairs(source.runtime["raftMembership"], ":")
     return tuple(
-        ListedMember(node=node, membership=membership, address=addresses.get(node, ""))
+        ListedMember(
+            node=node,
+            membership=membership,
+            address=addresses.get(node, ""),
+            site=sites.get(node, ""),
+        )
         for node, membership in memberships.items()
     )
 
@@ -109,8 +126,8 @@ def identify_members(members: Sequence[MemberState]) -> tuple[MemberState, ...]:
         if len(unnamed) == len(unassigned) == 1:
             (nodes[unnamed[0]],) = unassigned
         for member, node in zip(group, nodes, strict=True):
-            membership = entries_by_node[node].membership if node in entries_by_node else ""
-            results.append(evolve(member, node=node, membership=membership))
+            entry = entries_by_node.get(node, ListedMember(node=node, membership="", address=""))
+            results.append(evolve(member, node=node, membership=entry.membership, site=entry.site))
     return tuple(results)
 
 
@@ -138,9 +155,10 @@ def unregistered_members(members: Sequence[MemberState]) -> tuple[MemberState, .
     return tuple(missing_members)
 
 
-def _progress(member: MemberState) -> tuple[int, int]:
+def _progress(member: MemberState) -> tuple[bool, int, int]:
     last = member.runtime.get("raftLastIndex", "")
-    return member.term or 0, int(last) if last.isdecimal() else 0
+    has_usable_log = not member.is_outdated and member.site_state != "joining"
+    return has_usable_log, member.term or 0, int(last) if last.isdecimal() else 0
 
 
 def parse_pairs(text: str, separator: str) -> dict[str, str]:

@@ -7,8 +7,10 @@ from attrs import Factory, frozen
 
 from dledger_py.client.errors import ClientError, Refused, Unreachable
 from dledger_py.remoting.commands.gaps import Gaps
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.routes import ClusterInfo
+from dledger_py.remoting.commands.sites import StandbyLag
 
 NOT_REGISTERED_ID: Final = -1
 """The broker id of a member that is not registered with any name server."""
@@ -73,7 +75,7 @@ class MemberState:
     broker_name: str
     """The name of the broker group."""
     broker_id: int
-    """The broker id: 0 for the leader, or `NOT_REGISTERED_ID` (-1) for an unregistered member."""
+    """The broker id: 0 for the leader, or `NOT_REGISTERED_ID` (-1) if it is in no route."""
     address: str
     """The address at which clients reach the member, or empty if it is unknown."""
     runtime: Mapping[str, str]
@@ -83,7 +85,32 @@ class MemberState:
     node: str = ""
     """The member's name within its broker group, such as `n0`, or empty if it is unknown."""
     membership: str = ""
-    """The member's status in the group's log: `voter`, `learner`, `joining` or `leaving`."""
+    """The member's status in the log: `voter`, `learner`, `standby`, `joining` or `leaving`."""
+    site: str = ""
+    """The name of the member's site, or empty if it is unknown."""
+
+    @property
+    def site_state(self) -> str:
+        """The member's `SiteStatus.state`, or empty if it did not report one."""
+        return self.runtime.get("siteState", "")
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the member serves no clients, because its log lacks the promotion of a site."""
+        return self.site_state in ("fenced", "superseded")
+
+    @property
+    def belongs_in_routes(self) -> bool:
+        """Whether name servers should offer the member to clients while it is running."""
+        return self.membership != "standby" and self.site_state in ("", "active", "switching")
+
+    @property
+    def standby_lag(self) -> StandbyLag | None:
+        """What a promotion with this member's data would lose, or None if it did not report it."""
+        try:
+            return decode_body(StandbyLag, self.runtime["standbyLag"].encode())
+        except (KeyError, MalformedBody):
+            return None
 
     @property
     def version(self) -> str:
@@ -109,8 +136,11 @@ class MemberState:
     def role(self) -> str:
         """The Raft role: `leader`, `follower` or `candidate`.
 
-        For brokers without Raft, the role is `master` or `slave`, depending on the broker id.
+        For brokers without Raft, the role is `master` or `slave`, depending on the broker id. For
+        an outdated member, it is `fenced` or `superseded`.
         """
+        if self.is_outdated:
+            return self.site_state
         return self.runtime.get("raftRole") or ("master" if self.broker_id == 0 else "slave")
 
     @property
@@ -144,9 +174,9 @@ class RaftState:
     address: str
     """The address at which clients reach the member."""
     role: str
-    """The member's role: `leader`, `follower` or `candidate`, or `down` if it did not respond."""
+    """The member's role as in `MemberState.role`, or `down` if it did not respond."""
     membership: str
-    """The member's status: `voter`, `learner`, `joining` or `leaving`, or empty if unknown."""
+    """The member's status as in `MemberState.membership`, or empty if unknown."""
     term: int | None
     """The member's current term."""
     last_index: int | None
@@ -175,6 +205,8 @@ def raft_states(members: Sequence[MemberState]) -> tuple[RaftState, ...]:
     states = []
     for member in members:
         last, leader_last = member.index("raftLastIndex"), newest.get(member.broker_name)
+        if member.is_outdated:  # Its log has other entries at the same indexes.
+            leader_last = None
         states.append(
             RaftState(
                 broker_name=member.broker_name,

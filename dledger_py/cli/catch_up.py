@@ -6,7 +6,7 @@ from typing import Final
 import trio
 
 from dledger_py.admin import Admin
-from dledger_py.admin.records import RaftState, raft_states
+from dledger_py.admin.records import MemberState, RaftState, raft_states
 from dledger_py.runtime.progress import ProgressReporter
 
 POLL_INTERVAL_S: Final = 0.25
@@ -34,7 +34,8 @@ async def wait_caught_up(
     lag_max = 0
     with trio.move_on_after(timeout_s):
         while True:
-            states = raft_states(await admin.cluster_list(cluster=cluster))
+            members = await admin.cluster_list(cluster=cluster)
+            states = raft_states(members)
             selected_states = [
                 state for state in states if member in (None, (state.broker_name, state.node))
             ]
@@ -52,10 +53,21 @@ async def wait_caught_up(
             are_voters = not voting or all(
                 state.membership in ("voter", "standby") for state in selected_states
             )
-            if selected_states and have_leaders and are_voters and not lag:
+            are_usable = all(
+                _has_usable_data(m) for m in members if member in (None, (m.broker_name, m.node))
+            )
+            if selected_states and have_leaders and are_voters and are_usable and not lag:
                 return True
             await trio.sleep(POLL_INTERVAL_S)
     return False
+
+
+def _has_usable_data(member: MemberState) -> bool:
+    """Check what indexes do not show: whether a standby member could take over."""
+    if member.membership != "standby":
+        return not member.is_outdated
+    lag = member.standby_lag
+    return member.site_state == "standby" and lag is not None and not lag.missing_chunks
 
 
 def _commit_indexes(states: Sequence[RaftState]) -> dict[str, int]:

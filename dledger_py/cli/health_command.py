@@ -16,7 +16,7 @@ from dledger_py.cli.output import print_json, printable, say
 if TYPE_CHECKING:
     import ssl
 
-    from dledger_py.admin import Admin, GroupHealth, Health
+    from dledger_py.admin import Admin, GroupHealth, Health, StandbyHealth
     from dledger_py.runtime.client_tls import TlsSettings
 
 POLL_INTERVAL_S = 0.5
@@ -71,9 +71,9 @@ def health(
 ) -> None:
     """Check the health of a cluster.
 
-    The cluster is healthy if every broker group has a leader and a route, all voters are ready, and
-    every stable address reaches a member of its group. The exit code is 0 if the cluster is
-    healthy, and 1 otherwise.
+    The cluster is healthy if every broker group has a leader and a route, all voters and standby
+    members are ready, and every stable address reaches a member of its group. The exit code is 0 if
+    the cluster is healthy, and 1 otherwise.
     """
     import trio
 
@@ -176,6 +176,8 @@ def _show(report: "Health") -> None:
         say(f"  {printable(finding.text)}")
     for group in report.groups:
         say(printable(f"{group.broker_name}: {', '.join(_summary(group))}"))
+        if group.standby:
+            say(printable(f"  standby site {group.standby.site}: {group.standby.summary}"))
 
 
 def _summary(group: "GroupHealth") -> list[str]:
@@ -218,6 +220,7 @@ def _as_json(report: "Health") -> dict[str, Any]:
                 "votersReady": group.voters_ready,
                 "stableAddress": group.stable_address or None,
                 "reachedNode": group.reached_node or None,
+                "standby": _standby_as_json(group.standby) if group.standby else None,
             }
             for group in report.groups
         ],
@@ -230,4 +233,17 @@ def _as_json(report: "Health") -> dict[str, Any]:
             }
             for server in report.name_servers
         ],
+    }
+
+
+def _standby_as_json(standby: "StandbyHealth") -> dict[str, Any]:
+    lag = standby.lag
+    return {
+        "site": standby.site,
+        "members": standby.members,
+        "membersReady": standby.members_ready,
+        "behindMs": lag.behind_ms if lag else None,
+        "messages": lag.messages if lag else None,
+        "missingChunks": lag.missing_chunks if lag else None,
+        "inContact": lag is not None and lag.in_contact,
     }

@@ -22,8 +22,14 @@ if TYPE_CHECKING:
 
 
 def _broker_id(member: "MemberState") -> int | None:
-    """Return the member's broker id, or None if it is not registered with any name server."""
+    """Return the member's broker id, or None if it is not in any name server's routes."""
     return member.broker_id if member.broker_id >= 0 else None
+
+
+def _role(member: "MemberState") -> str:
+    if member.failure is not None:
+        return "down"
+    return "standby" if member.site_state == "standby" else member.role
 
 
 MEMBER = (
@@ -32,13 +38,14 @@ MEMBER = (
     Field("brokerId", ">BID", _broker_id),
     Field("address", "Addr", "address"),
     Field("version", "Version", "version"),
-    Field("role", "Role", lambda m: m.role if m.failure is None else "down"),
+    Field("role", "Role", _role),
     Field("term", ">Term", "term"),
     Field("putTps", ">InTPS", "put_per_s", lambda m: f"{m.put_per_s:.2f}" if m.runtime else ""),
     Field("getTps", ">OutTPS", "get_per_s", lambda m: f"{m.get_per_s:.2f}" if m.runtime else ""),
     Field("failure", "", "failure"),
     Field("node", "Node", "node"),
     Field("membership", "", "membership"),
+    Field("site", "", "site"),
     Field("dledgerVersion", "Release", "release"),
 )
 

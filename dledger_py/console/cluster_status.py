@@ -72,6 +72,11 @@ class BrokerGroupStatus:
         return any(member.failure is None for member in self.members)
 
     @property
+    def sites(self) -> list[str]:
+        """The names of the members' sites."""
+        return sorted({member.site for member in self.members} - {""})
+
+    @property
     def majority(self) -> int:
         return self.health.voters // 2 + 1
 
@@ -123,11 +128,12 @@ class ClusterStatus:
 
     @property
     def absent(self) -> list[str]:
-        """The broker groups that cannot be reached at any member address or stable address."""
+        """The broker groups that cannot be reached at any address that clients use."""
         return [
             group.name
             for group in self.groups
-            if not group.has_statistics and not group.health.reached_node
+            if not group.health.reached_node
+            and not any(m.failure is None and m.belongs_in_routes for m in group.members)
         ]
 
     @property

@@ -86,8 +86,11 @@ class Viewer:
 
         **Raises** ClientError if that cannot be determined.
         """
+        if len(self.reader.name_servers) > 1:  # Mark those of a lost site now, and all together.
+            await self.short_timeout_reader.name_server_states()
         try:
-            groups = (await self.reader.cluster_routes()).broker_addr_table.values()
+            info = await self.reader.cluster_routes()
+            groups = (*info.broker_addr_table.values(), *(info.standby_groups or {}).values())
             for address in (member for group in groups for member in group.broker_addrs.values()):
                 try:
                     await self.short_timeout_reader.ask(address, GetFeatureLevel())

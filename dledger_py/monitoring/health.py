@@ -5,6 +5,7 @@ A broker group is healthy if all of the following are true:
 - All voters follow that leader and lag by at most `LAG_ENTRIES_MAX` entries.
 - The voters' clocks are correct.
 - The voters' archives are complete and working.
+- The standby members, if any, are running and close behind the leader.
 - Every name server routes producers to the leader.
 
 This module does no I/O.
@@ -41,8 +42,8 @@ class Finding:
 
     severity: Severity
     about: str
-    """The kind of problem: name server, group, route, leader, quorum, member, disk, clock, archive
-    or stable address.
+    """The kind of problem: name server, group, route, leader, quorum, member, disk, clock, archive,
+    settings or stable address.
     """
     text: str
     broker_name: str = ""
@@ -58,8 +59,8 @@ class MemberReport:
     node: str
     address: str
     membership: str
-    """The member's role: voter, learner, joining or leaving. It is empty if the member was removed
-    or does not use Raft.
+    """The member's role: voter, learner, standby, joining or leaving. It is empty if the member was
+    removed or does not use Raft.
     """
     leads: bool
     is_active: bool
@@ -80,6 +81,11 @@ class MemberReport:
     """The reason why the member's archive is failing or delays trimming, or empty."""
     archive_table_percent: int = 0
     """How full the archive's table is, or 0 if it has enough room."""
+    belongs_in_routes: bool = True
+    is_new: bool = False
+    """Whether the member's log is empty."""
+    site_problem: str = ""
+    """What is wrong with a standby member, or with a member whose log lacks a promotion."""
 
 
 Routes = Mapping[str, Mapping[int, str]]
@@ -106,7 +112,7 @@ def voting_members(members: Sequence[MemberReport]) -> list[MemberReport]:
     return [
         member
         for member in members
-        if member.membership not in ("", "learner") or not is_replicated
+        if member.membership not in ("", "learner", "standby") or not is_replicated
     ]
 
 
@@ -143,25 +149,30 @@ def _check_quorum_and_leader(
 def _check_member(
     member: MemberReport, leader: MemberReport | None, *, is_voter: bool
 ) -> Finding | None:
-    """Return the member's problem, if any. For a non-voter, the severity is only `NOTE`."""
+    """Return the member's problem, if any. For a learner, the severity is only `NOTE`."""
+    is_standby = member.membership == "standby"
     if member.failure is not None:
         text = f"is down: {member.failure}"
+    elif member.site_problem:
+        text = member.site_problem
+    elif not is_voter and not member.membership and member.is_new:
+        text = f"is running at {member.address}, but has not been added to its group yet"
     elif not is_voter and not member.membership:
         text = f"is running at {member.address}, but was removed from its group and can be stopped"
     elif leader is None:
         return None
     elif not member.is_active:
         text = f"is running at {member.address}, but does not follow the leader {leader.node}"
-    elif member.lag > LAG_ENTRIES_MAX:
+    elif member.lag > LAG_ENTRIES_MAX and not is_standby:
         text = f"is {member.lag} entries behind its leader and is catching up"
     else:
         return None
-    is_learner = member.membership == "learner"
+    kind = {"learner": ", a learner,", "standby": ", a standby member,"}.get(member.membership, "")
     subject = f"{member.node or member.address} of {member.broker_name}"
     return Finding(
-        severity=Severity.DEGRADED if is_voter else Severity.NOTE,
+        severity=Severity.DEGRADED if is_voter or is_standby else Severity.NOTE,
         about="member",
-        text=f"{subject}{', a learner,' if is_learner else ''} {text}",
+        text=f"{subject}{kind} {text}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
@@ -221,13 +232,23 @@ def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
     elif member.damaged_chunks:  # Release 0.8 does not name them.
         text += " (see 'dledger events')"
     return Finding(
-        severity=Severity.DEGRADED if is_voter else Severity.NOTE,
+        severity=Severity.DEGRADED if is_voter or member.membership == "standby" else Severity.NOTE,
         about="archive",
         text=f"the archive of {member.node} of {member.broker_name} {text}",
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
     )
+
+
+def describe_outdated(site_state: str) -> str:
+    """Describe a `superseded` or `fenced` member. The result follows the member's name."""
+    if site_state == "superseded":
+        return (
+            "was superseded by the promotion of the other site; see 'dledger site export' and "
+            "'dledger site rejoin'"
+        )
+    return "is waiting for the log of a promoted leader; if there is none, repeat the promotion"
 
 
 def describe_skew(skew_ms: int) -> str:
@@ -260,7 +281,9 @@ def _check_routes(
         missing_nodes = [
             member.node
             for member in members
-            if member.failure is None and member.address not in ids.values()
+            if member.failure is None
+            and member.belongs_in_routes
+            and member.address not in ids.values()
         ]
         if name_server not in correct_name_servers:
             severity = Severity.DEGRADED if correct_name_servers else Severity.UNAVAILABLE

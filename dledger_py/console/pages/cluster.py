@@ -8,6 +8,7 @@ from starlette.responses import Response
 
 from dledger_py.admin import Event
 from dledger_py.admin.health import LAG_ENTRIES_MAX
+from dledger_py.admin.records import raft_states
 from dledger_py.client.errors import ClientError
 from dledger_py.console import charts, states
 from dledger_py.console.cluster_status import BrokerGroupStatus, ClusterStatus
@@ -78,7 +79,7 @@ def _section(
     group_events = [
         event
         for event in events
-        if event.broker_name == group.name and event.key.startswith(("leader.", "member."))
+        if event.broker_name == group.name and event.key.startswith(("leader.", "member.", "site."))
     ]
     times_ms = [time.time() * 1000, *(event.at_ms for event in group_events)]
     end_ms = max(times_ms)
@@ -87,8 +88,11 @@ def _section(
     periods = charts.periods(group_events, group.health.leader, down, begin_ms, end_ms)
     nodes = [*(member.node for member in group.members), *(period.node for period in periods)]
     states = group.states
-    last_index = max((state.last_index or 0 for state in states), default=0)
-    lags = [last_index - state.applied_index for state in states if state.applied_index is not None]
+    current = raft_states([member for member in group.members if not member.is_outdated])
+    last_index = max((state.last_index or 0 for state in current), default=0)
+    lags = [
+        last_index - state.applied_index for state in current if state.applied_index is not None
+    ]
     return {
         "group": group,
         "members": list(zip(group.members, states, strict=True)),

@@ -26,6 +26,10 @@ async def preview_transfer(ctx: PageRequest) -> Response:
         obstacle = f"{leader} is already the leader."
     elif member.failure:
         obstacle = f"{member.node} is down, so it cannot become the leader."
+    elif member.membership == "standby":
+        obstacle = (
+            f"{member.node} is a standby member. Use 'dledger site switch' to move the group."
+        )
     elif member.membership != "voter":
         obstacle = f"{member.node} is not a voter, so it cannot become the leader."
     warning = ""
@@ -64,11 +68,16 @@ async def preview_addition(ctx: PageRequest) -> Response:
         return ctx.show("add_member", 400, group=group, problem=problem)
     learner, voters = ctx.text("learner", ""), group.health.voters
     effects = [f"{group.health.leader} connects to {node} at {address} and sends it the log."]
-    if learner:
+    site = ctx.text("site", "")
+    is_standby = group.leader is not None and site not in ("", group.leader.site)
+    if is_standby:
+        votes = "never votes" if learner else "votes only after a switch or a promotion"
+        effects.append(f"{node} becomes a standby member at the site {site}, and {votes}.")
+    elif learner:
         effects.append(f"{node} stays a learner: it does not vote, and the majority is unchanged.")
     else:
         effects += [f"{node} becomes a voter once it has caught up.", _describe_quorum(voters + 1)]
-    is_even = not learner and voters % 2 == 1
+    is_even = not learner and not is_standby and voters % 2 == 1
     return ctx.show(
         "confirm",
         title=f"Add {node} to {group.name}",
@@ -79,19 +88,26 @@ async def preview_addition(ctx: PageRequest) -> Response:
         if is_even
         else "",
         button=f"Add {node}",
-        fields=[("broker", group.name), ("node", node), ("address", address), ("learner", learner)],
+        fields=[
+            ("broker", group.name),
+            ("node", node),
+            ("address", address),
+            ("learner", learner),
+            ("site", site),
+        ],
         back="/consensus",
     )
 
 
 async def add(ctx: PageRequest) -> Response:
     broker, node, address = ctx.text("broker"), ctx.text("node"), ctx.text("address")
-    stays_learner = bool(ctx.text("learner", ""))
-    with ctx.audit_change("add_member", broker_name=broker, node=node, address=address):
+    stays_learner, site = bool(ctx.text("learner", "")), ctx.text("site", "") or None
+    with ctx.audit_change("add_member", broker_name=broker, node=node, address=address, site=site):
         await ctx.viewer.admin.add_member(
-            node, address, broker_name=broker, stays_learner=stays_learner
+            node, address, broker_name=broker, stays_learner=stays_learner, site=site
         )
-    return await _redirect_when_ready(ctx, f"{node} was added to {broker} as a learner.")
+    role = f"at the site {site}" if site else "as a learner"
+    return await _redirect_when_ready(ctx, f"{node} was added to {broker} {role}.")
 
 
 async def preview_removal(ctx: PageRequest) -> Response:
@@ -114,6 +130,8 @@ async def preview_removal(ctx: PageRequest) -> Response:
         )
     elif running_count == majority and _is_voter(member):
         warning = f"Afterwards, {group.name} will stop accepting messages if one more voter fails."
+    elif member.role == "superseded":
+        warning = f"{member.node} may have the only copy of some messages. Export them first."
     effects = [
         f"{member.node} stops receiving entries. You can then stop it and delete its data "
         "directory.",
@@ -181,7 +199,7 @@ def _leader_problem(group: BrokerGroupStatus) -> str:
 
 
 def _is_voter(member: RaftState) -> bool:
-    return member.membership not in ("", "learner")
+    return member.membership not in ("", "learner", "standby")
 
 
 def _describe_quorum(voters: int) -> str:

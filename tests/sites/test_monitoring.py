@@ -1,0 +1,105 @@
+"""Health, probes, metrics, events and the console for a broker group with two sites."""
+
+from dledger_py.admin import Admin, Severity
+from dledger_py.client.errors import ClientError
+from dledger_py.namesrv.monitor import NameServerMonitor
+from tests.console.conftest import patient_console  # noqa: F401
+from tests.console.scenes import run
+from tests.console.visitor import Visitor, change, open_console
+from tests.monitoring.scraping import scrape
+from tests.polling import wait_until
+from tests.sites.two_sites import two_sites
+
+
+def monitor(sites, name):
+    return sites.nodes[name].brokers[0].monitor
+
+
+async def wait_health(admin, severity, *texts):
+    """Wait until there is exactly one finding for each text, and return the group's health."""
+
+    async def reached():
+        health = await admin.health()
+        found = [finding.text for finding in health.findings]
+        assert (severity, len(texts)) == (health.severity, len(found)), found
+        assert all(text in " ".join(found) for text in texts), found
+        return health.groups[0]
+
+    return await wait_until(reached, interval_s=0.1, retry_on=(AssertionError, ClientError))
+
+
+async def event_keys(admin):
+    events = await admin.events("broker-a")
+    return [event.key for event in events if event.key.startswith(("site.", "leader.lost"))]
+
+
+async def test_two_sites_are_healthy_and_ready_and_a_switch_raises_no_alarm(tmp_path):
+    async with two_sites(tmp_path, 2, 2) as sites:
+        group = await wait_health(sites.admin, Severity.NOTE)
+        assert (2, "west", 2) == (group.voters, group.standby.site, group.standby.members_ready)
+        assert [] == monitor(sites, "n2").why_not_ready()
+        assert [0] == (await scrape(monitor(sites, "n2"))).values("dledger_standby_lag_messages")
+        leader = await scrape(monitor(sites, group.leader))
+        assert 2 == len(leader.values("dledger_standby_up"))
+        assert 1 == len(leader.values("dledger_replication_lag_entries"))
+        before = await event_keys(sites.admin)
+
+        await sites.admin.switch_site(await sites.status(), "west")
+        group = await wait_health(sites.admin, Severity.NOTE)
+        assert "main" == group.standby.site
+        assert [*before, "site.switched"] == await event_keys(sites.admin)
+
+        await sites.stop("n0", "n1")
+        await wait_health(sites.admin, Severity.DEGRADED, "n0 of", "a standby member, is down")
+        assert [] == monitor(sites, group.leader).why_not_ready()
+        assert "down standby" in await run(sites.admin, "raftStatus")
+
+
+async def test_a_disaster_and_the_return_of_the_old_site_are_reported(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        west = Admin(sites.addresses["west"])
+        await sites.stop("n0", "n1")
+        await sites.start("n1")
+        group = await wait_health(west, Severity.UNAVAILABLE, "quorum", "is down", "no contact")
+        assert "1 of 1 ready; a failover would lose up to" in group.standby.summary
+        assert [0] == (await scrape(monitor(sites, "n1"))).values("dledger_standby_in_contact")
+        assert [] == NameServerMonitor(sites.name_servers["west"].table, None, None).why_not_ready()
+
+        await sites.promote()
+        await sites.start("n0")
+        group = await wait_health(west, Severity.DEGRADED, "was superseded")
+        assert "0 of 1 ready" == group.standby.summary
+        assert "was superseded" in monitor(sites, "n0").why_not_ready()[0]
+        assert [1] == (await scrape(monitor(sites, "n0"))).values("dledger_site_superseded")
+        await wait_until(lambda: sites.name_servers["west"].table.sites.has_standbys)
+        assert ["site.promoted", "site.superseded"] == await event_keys(west)
+
+        await sites.admin.rejoin_site(await sites.status(), "main")
+        await wait_health(west, Severity.NOTE)
+
+
+async def test_the_console_adds_a_standby_member_and_works_with_it_alone(tmp_path, patient_console):  # noqa: F811
+    async with (
+        two_sites(tmp_path, set_up=False) as sites,
+        open_console(sites.addresses["west"]) as port,
+    ):
+        await sites.start("n0")
+        await sites.start("n1", retention_hours=5)
+        visitor = Visitor(port)
+        await visitor.wait_for("/consensus", "n0 is the leader")
+        await change(
+            visitor,
+            "/consensus/add",
+            broker="broker-a",
+            node="n1",
+            address=sites.group.peer("n1"),
+            site="west",
+        )
+        assert "follower standby" in await run(sites.admin, "raftStatus --wait 60")
+        page = await visitor.wait_for("/consensus", "differs from its leader in retention_hours")
+        assert "Make leader" not in page.text
+        await visitor.wait_for("/consensus/remove?broker=broker-a&node=n0", "is the only voter")
+
+        await sites.stop("n0")
+        page = await visitor.wait_for("/", "lost its quorum")
+        assert "Standby site west: 1 of 1 ready; a failover would lose" in page.text
