@@ -17,10 +17,9 @@ from dledger_py.broker.monitoring.events import LEVELS, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
-from dledger_py.broker.monitoring.site_monitor import SiteMonitor
+from dledger_py.broker.monitoring.site_monitor import LagSource, SiteMonitor
 from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.pop.redelivery import Redelivery
-from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.ledger import LedgerStatistics
@@ -55,7 +54,7 @@ class BrokerMonitor(SupervisedTask):
         broker: BrokerContext,
         deliveries: Deliveries,
         redelivery: Redelivery,
-        lag_meter: LagMeter,
+        lag_meter: LagSource,
         shared_credentials: PeerCredentials | None,
     ) -> None:
         """Create the monitor.

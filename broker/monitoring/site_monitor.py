@@ -1,13 +1,21 @@
 """Reports the metrics and events of a broker group that has two sites."""
 
+from typing import Protocol
+
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.monitoring.events import Events
-from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.monitoring.health import describe_outdated
 from dledger_py.monitoring.samples import Samples
+from dledger_py.remoting.commands.sites import StandbyLag
 from dledger_py.terms import epoch_of, first_term_of
+
+
+class LagSource(Protocol):
+    """The part of `sites.lag.LagMeter` that this lower layer uses."""
+
+    def lag(self) -> StandbyLag | None: ...
 
 
 @define(eq=False)
@@ -16,7 +24,7 @@ class SiteMonitor:
 
     broker: BrokerContext
     events: Events
-    meter: LagMeter
+    meter: LagSource
     _state: str = field(default="", init=False)
     _awaits_first_leader: bool = field(default=False, init=False)
 
