@@ -84,6 +84,7 @@ _CODES_WHILE_FENCED: Final = frozenset(
         RequestCode.FENCE_MEMBER,
         RequestCode.TAKE_OVER,
         RequestCode.REJOIN_SITE,
+        RequestCode.EXPORT_MESSAGES,
         RequestCode.UPDATE_BROKER_CONFIG,
     }
 )

@@ -52,6 +52,7 @@ from dledger_py.broker.produce.send_handler import SendHandler
 from dledger_py.broker.produce.topic_checks import TopicChecks
 from dledger_py.broker.retention.preview import StorageHandler
 from dledger_py.broker.retention.retention import Retention
+from dledger_py.broker.sites.export import ExportHandler
 from dledger_py.broker.sites.handler import SiteHandler
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.key_index import KeyIndex
@@ -118,6 +119,7 @@ def request_handlers(
                 SettingsHandler(broker),
                 MemberHandler(broker),
                 SiteHandler(broker, lag_meter),
+                ExportHandler(broker),
                 ReplicationStatusHandler(broker),
                 CleanupHandler(broker, retention),
                 StorageHandler(broker, retention),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import pairwise
 
 import trio
 from attrs import define, field
@@ -25,6 +26,7 @@ from dledger_py.remoting.commands.sites import (
     TakeOver,
 )
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
+from dledger_py.terms import epoch_of
 
 
 @define(eq=False)
@@ -105,6 +107,11 @@ class SiteHandler:
             lag=self.meter.lag(),
             fork=LogPlace(index=fork.index, term=fork.term) if fork else None,
             fork_commit_index=fork.commit if fork else 0,
+            epoch_ends=tuple(
+                LogPlace(index=next_index - 1, term=term)
+                for (_, term), (next_index, next_term) in pairwise(ledger.log.terms)
+                if epoch_of(term) < epoch_of(next_term)
+            ),
         )
         return Response(body=encode_body(status))
 

@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 from attrs import frozen
 
-from dledger_py.access.policies import FallbackAction
+from dledger_py.access.policies import EVERY_TOPIC, FallbackAction
 from dledger_py.remoting.commands.assignments import AssignmentQuery, RequestMode
 from dledger_py.remoting.commands.groups import GroupConfig, GroupConfigs
 from dledger_py.remoting.commands.heartbeats import HeartbeatData
@@ -321,6 +321,12 @@ def _all_groups(frame: Frame) -> Iterator[Permission]:
     yield on_group("*", LIST)
 
 
+@_Computed
+def _all_messages(frame: Frame) -> Iterator[Permission]:
+    """Sub on every topic."""
+    yield EVERY_TOPIC, SUB
+
+
 # --- rules
 
 _CONSUMES: Final = (_topic(SUB), _group(SUB))
@@ -481,6 +487,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.FENCE_MEMBER: _UPDATES_CLUSTER,
     Code.TAKE_OVER: _UPDATES_CLUSTER,
     Code.REJOIN_SITE: _UPDATES_CLUSTER,
+    Code.EXPORT_MESSAGES: (*_UPDATES_CLUSTER, _all_messages),
     # Servers send these requests to clients and do not handle them.
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,

@@ -2,7 +2,7 @@
 
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -20,7 +20,13 @@ from dledger_py.client.errors import (
     ResponseError,
     Unreachable,
 )
-from dledger_py.client.transport.connection import HeaderT, Reply, open_connection, parse_address
+from dledger_py.client.transport.connection import (
+    Connection,
+    HeaderT,
+    Reply,
+    open_connection,
+    parse_address,
+)
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
@@ -314,6 +320,17 @@ class Requester:
             await anyio.sleep(FEATURE_LEVEL_PAUSE_S)
         return await self._ask_once(address, request, body, accept, timeout_s)
 
+    def connect_to(
+        self, address: str, timeout_s: float | None = None
+    ) -> AbstractAsyncContextManager[Connection]:
+        """Open a connection to one server, for a series of requests."""
+        return open_connection(
+            *parse_address(address),
+            connect_timeout_s=timeout_s or self.timeout_s,
+            credentials=self._credentials,
+            tls=self._context,
+        )
+
     async def _ask_once(
         self,
         address: str,
@@ -322,14 +339,7 @@ class Requester:
         accept: Collection[int],
         timeout_s: float,
     ) -> Reply[HeaderT]:
-        host, port = parse_address(address)
-        async with open_connection(
-            host,
-            port,
-            connect_timeout_s=timeout_s,
-            credentials=self._credentials,
-            tls=self._context,
-        ) as connection:
+        async with self.connect_to(address, timeout_s) as connection:
             try:
                 return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
             except ResponseError as error:

@@ -34,12 +34,16 @@ from dledger_py.cli.migrate_group import migrate
 from dledger_py.cli.send_command import send
 from dledger_py.cli.server_commands import broker, namesrv, proxy
 from dledger_py.cli.site_commands import site
+from dledger_py.cli.site_export_commands import export_messages, resend_messages
 from dledger_py.cli.worker_command import worker
 
 COMMANDS = (
     *(dev, cluster, send, consume, worker, use, health, events, console, admin, access, log),
     *(export_definitions, import_definitions, migrate, site, broker, namesrv, proxy),
 )
+
+site.add_command(export_messages)
+site.add_command(resend_messages)
 
 for command in (backup, restore, rescue):
     log.add_command(command)

@@ -71,7 +71,7 @@ def site() -> None:
     """Show, switch to or promote a standby site.
 
     Create the site with `dledger admin addMember --site`. The initial members are at the site
-    `main`. Every command applies to all broker groups, reports each of them, and is safe to repeat.
+    `main`. Every change applies to all broker groups, reports each of them, and is safe to repeat.
     """
 
 

@@ -149,3 +149,5 @@ class SiteStatus:
     """The last entry that was kept in the latest promotion."""
     fork_commit_index: int = 0
     """The last entry that was known to be committed at that promotion."""
+    epoch_ends: tuple[LogPlace, ...] = ()
+    """The fork of each promotion that is still in the member's log."""

@@ -141,6 +141,7 @@ class RequestCode(IntEnum):
     FENCE_MEMBER = 59034  # extension: between the members of a broker group
     TAKE_OVER = 59035  # extension: between the members of a broker group
     REJOIN_SITE = 59036  # extension: from admin tools to brokers
+    EXPORT_MESSAGES = 59037  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

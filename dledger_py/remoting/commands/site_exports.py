@@ -1,0 +1,65 @@
+"""The request that reads the messages of a superseded site. It extends RocketMQ's protocol."""
+
+from typing import Annotated, Literal
+
+from attrs import frozen
+from msgspec import Meta, Struct, field
+
+from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.schema import Request
+
+_Name = Annotated[str, Meta(min_length=1)]
+_Natural32 = Annotated[int, Meta(ge=0, lt=2**31)]
+
+
+@frozen(kw_only=True)
+class ExportMessages(Request[None]):
+    """Read what producers sent to a superseded member after the fork. The response body is an
+    `ExportPage` in MessagePack. Code 59037.
+    """
+
+    code = RequestCode.EXPORT_MESSAGES
+    fork_index: int
+    fork_term: int
+    fork_commit_index: int
+    from_index: int = 0
+
+
+class ExportedMessage(
+    Struct,
+    frozen=True,
+    kw_only=True,
+    rename="camel",
+    omit_defaults=True,
+    forbid_unknown_fields=True,
+):
+    """A message as its producer sent it, except that a delay has become a delivery time.
+
+    This is also a line of an export file, so the names of the fields must not change.
+    """
+
+    broker_name: _Name
+    topic: _Name
+    queue_id: _Natural32
+    born_timestamp: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
+    flag: Annotated[int, Meta(ge=-(2**31), lt=2**31)] = 0
+    sys_flag: _Natural32 = 0
+    """The bits that show how the body is compressed."""
+    transaction: Literal["committed", "undecided"] | None = None
+    properties: dict[str, str]
+    body: bytes = field(name="bodyBase64")
+
+
+class ExportPage(Struct, kw_only=True, rename="camel"):
+    """The messages in consecutive log entries."""
+
+    messages: list[tuple[str, ExportedMessage]] = field(default_factory=list)
+    """Each message with the key that withdraws it, which is empty if nothing can."""
+    withdrawn: list[str] = field(default_factory=list)
+    """The keys of recalled messages and decided half messages, which may be in other pages."""
+    next_index: int | None = None
+    """The `from_index` of the next page, or None at the end of the log."""
+    trimmed: tuple[int, int] | None = None
+    """The first and last of the requested entries that are no longer in the log."""
+    first_stamped_ms: int | None = None
+    """The time of the page's first command."""

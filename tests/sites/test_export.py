@@ -1,0 +1,282 @@
+"""Exporting the messages that only a superseded site has, and sending them again."""
+
+import json
+import zlib
+from contextlib import asynccontextmanager
+
+import pytest
+import structlog
+import trio
+
+from dledger_py.admin.export_files import read_export
+from dledger_py.broker.sites.export import last_shared_index
+from dledger_py.cli.main import main
+from dledger_py.client.errors import ResponseError
+from dledger_py.remoting.commands.send import RecallMessage
+from dledger_py.remoting.commands.site_exports import ExportMessages
+from dledger_py.remoting.commands.sites import FenceMember
+from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK, EndTransaction
+from dledger_py.remoting.wire import message as records
+from dledger_py.remoting.wire import properties as props
+from dledger_py.storage import Identity, RealFiles, recover
+from dledger_py.terms import first_term_of
+from tests.broker.running_brokers import pull, send
+from tests.polling import wait_until
+from tests.sites.two_sites import TOPIC, two_sites
+
+HALF = {"TRAN_MSG": "true", "PGROUP": "pg"}
+LINE = {
+    "brokerName": "broker-a",
+    "topic": TOPIC,
+    "queueId": 0,
+    "bornTimestamp": 1,
+    "properties": {},
+    "bodyBase64": "eA==",
+}
+END = {"exportVersion": 1, "site": "main"}
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "lost.jsonl"
+
+
+@pytest.fixture
+def run(capsys):
+    """Return a function that runs `dledger site`, and returns its JSON and its standard error."""
+
+    def call(arguments):
+        with pytest.raises(SystemExit) as end:
+            main(arguments)
+        return end.value.code or 0
+
+    async def run(sites, *arguments, code=0):
+        line = ("site", *map(str, arguments), "--json", "-n", sites.addresses["west"])
+        capsys.readouterr()
+        actual = await trio.to_thread.run_sync(call, line)
+        out, err = capsys.readouterr()
+        assert actual == code, err
+        return json.loads(out or "null"), err
+
+    with structlog.testing.capture_logs():
+        yield run
+
+
+@asynccontextmanager
+async def only_at(sites, old="n0", new="n1", *, unapplied=False):
+    """Yield a connection to `old` while `new` is down. Then promote `new`, and restart `old`."""
+    await sites.send(b"shared")
+    await sites.wait_replicated()
+    await sites.stop(new)
+    config, commit = sites.context(old).config, sites.context(old).ledger.applied_index
+    async with sites.dial(old) as connection:
+        yield connection
+    await sites.stop(old)
+    await sites.start(new)
+    await sites.wait_state("standby", new)
+    await sites.promote("west" if new in sites.west else "main")
+    if unapplied:  # The member crashed before it saved its commit index.
+        identity = Identity(cluster=config.cluster_id, group=config.broker_name, member=old)
+        for snapshot in config.data_dir.glob("snapshots/*"):
+            snapshot.unlink()
+        stopped = recover(RealFiles(), str(config.data_dir), identity)
+        stopped.hard_state_file.save(first_term_of(1), None, commit)
+        stopped.close()
+    await sites.start(old)
+    await sites.wait_state("superseded", old)
+    assert not unapplied or sites.context(old).ledger.applied_index == commit
+
+
+async def put(connection, body, properties, topic=TOPIC, **fields):
+    text = props.encode({"UNIQ_KEY": body.hex(), **properties})
+    return (await send(connection, topic, body, properties=text, **fields)).header
+
+
+async def end(connection, half, verdict):
+    request = EndTransaction(
+        producer_group="pg",
+        tran_state_table_offset=half.queue_offset,
+        commit_log_offset=records.parse_offset_message_id(half.msg_id)[2],
+        commit_or_rollback=verdict,
+    )
+    await connection.call(request)
+
+
+def exported(file):
+    return [message for _, message in read_export(file)][:-1]
+
+
+def write(file, *lines):
+    file.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
+
+
+async def contents(connection, topic, queue_id):
+    reply = await pull(connection, topic, 0, queue_id=queue_id)
+    if not reply.body:  # A promotion leaves a gap.
+        reply = await pull(connection, topic, reply.header.next_begin_offset, queue_id=queue_id)
+    return [
+        (r.body, r.flag, r.sys_flag, r.born_timestamp_ms, props.decode(r.properties))
+        for r in records.decode_records(reply.body)
+    ]
+
+
+async def test_messages_arrive_as_their_producers_sent_them(tmp_path, run, file):
+    queues = [(TOPIC, 1), (TOPIC, 3), ("lite", 0), ("new", 5)]
+    async with two_sites(tmp_path) as sites:
+        await sites.admin.update_topic("lite", attributes="+message.type=LITE")
+        async with only_at(sites) as old:
+            labels = {"TAGS": "a", "KEYS": "k1 k2", "city": "Zürich\n", props.SHARDING_KEY: "g"}
+            await put(old, b"\xff\x00\n", labels, queue_id=1, flag=-7, born_timestamp=5)
+            await put(old, zlib.compress(b"z" * 99), {}, queue_id=1, sys_flag=0x301)
+            await put(old, b"urgent", {props.PRIORITY: "3"})
+            await put(old, b"lite", {props.LITE_TOPIC: "session"}, "lite")
+            await put(old, b"new", {}, "new", queue_id=5, default_topic_queue_nums=8)
+            batch = [records.BatchItem(0, body, b"") for body in (b"one", b"two")]
+            await send(old, TOPIC, records.encode_batch_body(batch), batch=True)
+            await put(old, b"retry", {"DELAY": "3"}, "%RETRY%g", reconsume_times=1)
+            await put(old, b"dead", {}, "%RETRY%g", reconsume_times=99)
+            expected = [await contents(old, *queue) for queue in queues]
+        await run(sites, "export", "main", file)
+        assert (await run(sites, "resend", file))[0]["sent"] == 7
+        async with sites.dial("n1") as new:
+            assert all(expected)
+            assert [await contents(new, *queue) for queue in queues] == expected
+        assert await sites.read("n1") == [b"shared", b"one", b"two"]
+        assert "the file exists" in (await run(sites, "export", "main", file, code=1))[1]
+
+
+@pytest.mark.parametrize("unapplied", [False, True])
+async def test_timers_and_transactions_are_exported_once(
+    tmp_path, run, file, monkeypatch, unapplied
+):
+    monkeypatch.setattr("dledger_py.broker.sites.export.PAGE_BYTES", 1)
+    async with two_sites(tmp_path) as sites:
+        async with sites.dial("n0") as old:
+            await put(old, b"shared timer", {"TIMER_DELAY_SEC": "3600"})
+            early = await put(old, b"early", HALF)
+        now_ms = sites.context("n0").now_ms
+        async with only_at(sites, unapplied=unapplied) as old:
+            await put(old, b"fired", {"TIMER_DELAY_MS": "20"})
+            before_ms = now_ms()
+            await put(old, b"timer", {"TIMER_DELAY_SEC": "3600"})
+            await put(old, b"level", {"DELAY": "17"})
+            await end(old, await put(old, b"both", HALF | {"TIMER_DELAY_SEC": "3600"}), COMMIT)
+            after_ms = now_ms()
+            handle = (await put(old, b"recalled", {"TIMER_DELAY_SEC": "60"})).recall_handle
+            await old.call(RecallMessage(topic=TOPIC, recall_handle=handle))
+            await end(old, await put(old, b"committed", HALF), COMMIT)
+            await end(old, await put(old, b"rolled back", HALF), ROLLBACK)
+            await end(old, early, COMMIT)
+            await put(old, b"undecided", HALF)
+            await wait_until(lambda: sites.context("n0").queues.next_offset(TOPIC, 0) == 4)
+        (result,), _ = await run(sites, "export", "main", file)
+        assert (result["messages"], result["undecided"], result["recalled"]) == (6, 1, 1)
+        for message in exported(file)[1:4]:
+            assert before_ms <= int(message.properties["TIMER_DELIVER_MS"]) - 3_600_000 <= after_ms
+            assert message.properties.keys().isdisjoint({"DELAY", "TIMER_DELAY_SEC"})
+        assert (await run(sites, "resend", file))[0]["skippedUndecided"] == 1
+        assert len(sites.context("n1").state.transactions) == 0
+        await run(sites, "resend", file, "--undecided", "--from-line", 7)
+        assert len(sites.context("n1").state.transactions) == 1
+        assert await sites.read("n1") == [b"shared", b"fired", b"committed", b"early"]
+
+
+async def test_verdicts_find_their_half_messages_after_an_earlier_promotion(tmp_path, run, file):
+    async with two_sites(tmp_path) as sites:
+        async with only_at(sites):
+            pass
+        await sites.admin.rejoin_site(await sites.status(), "main")
+        await sites.wait_state("standby", "n0")
+        async with only_at(sites, "n1", "n0") as old:
+            await end(old, await put(old, b"committed", HALF), COMMIT)
+        await run(sites, "export", "west", file)
+        assert [message.transaction for message in exported(file)] == ["committed"]
+
+
+async def test_a_second_promotion_does_not_hide_the_first_fork(tmp_path, run, file):
+    async with two_sites(tmp_path) as sites:
+        async with only_at(sites):
+            await sites.send(b"lost")
+        await sites.send(b"new 1", b"new 2")
+        async with sites.dial("n1") as connection:
+            await connection.call(FenceMember(term=first_term_of(3)))
+        await sites.promote()
+        await run(sites, "export", "main", file)
+        assert [message.body for message in exported(file)] == [b"lost"]
+
+
+async def test_the_best_old_log_is_read_and_a_minority_causes_a_warning(tmp_path, run, file):
+    async with two_sites(tmp_path, 3, 1) as sites:
+        await sites.stop("n3", "n0")
+        await sites.send(b"lost")
+        await sites.stop("n1", "n2")
+        await sites.start("n3")
+        await sites.wait_state("standby", "n3")
+        await sites.promote()
+        assert "broker-a" in (await run(sites, "export", "main", file, code=3))[1]
+        for name, count in (("n0", 0), ("n1", 1)):
+            await sites.start(name)
+            await sites.wait_state("superseded", name)
+            (result,), err = await run(sites, "export", "main", tmp_path / f"{name}.jsonl")
+            assert (result["messages"], "majority" in err) == (count, not count)
+
+
+async def test_trimmed_entries_are_reported_as_missing(tmp_path, run, file, monkeypatch):
+    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
+    small_log = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+    async with two_sites(tmp_path, **small_log) as sites:
+        async with only_at(sites):
+            log = sites.context("n0").ledger.log
+            fork_index = log.last_index
+            while log.first_index <= fork_index + 1:
+                await sites.send(bytes(1000))
+            await sites.send(b"last")
+        missing = f"entries {fork_index + 1} to {log.first_index - 1} were trimmed"
+        assert missing in (await run(sites, "export", "main", file, code=1))[1]
+        assert missing in (await run(sites, "resend", file))[1]
+        assert exported(file)[-1].body == b"last"
+
+
+async def test_a_failed_export_leaves_no_file(tmp_path, run, file, monkeypatch):
+    def fail(*arguments):
+        raise OSError("bad sector")
+
+    async with two_sites(tmp_path) as sites:
+        assert "not superseded" in (await run(sites, "export", "main", file, code=1))[1]
+        async with only_at(sites) as old:
+            await sites.send(b"lost")
+            with pytest.raises(ResponseError, match="not superseded"):
+                await old.call(ExportMessages(fork_index=0, fork_term=0, fork_commit_index=0))
+        monkeypatch.setattr("dledger_py.broker.sites.export.decode_command", fail)
+        assert "bad sector" in (await run(sites, "export", "main", file, code=1))[1]
+        await sites.stop("n1")
+        assert "promoted site" in (await run(sites, "export", "main", file, code=3))[1]
+        assert not list(tmp_path.glob("lost*"))
+
+
+async def test_resend_checks_the_file_first_and_says_where_it_stopped(tmp_path, run, file):
+    async with two_sites(tmp_path) as sites:
+        await sites.send(b"first")
+        for lines, reason in [
+            ([], "is truncated"),
+            ([LINE | {"bodyBase64": "?"}, END], "line 2: Invalid base64"),
+            ([LINE | {"queue": 1}, END], "line 2: Object contains unknown field"),
+            ([LINE | {"properties": HALF}, END], "disagree"),
+            ([LINE | {"brokerName": "other"}, END], "'other' is not registered"),
+            ([END | {"exportVersion": 2}], "exportVersion"),
+        ]:
+            write(file, LINE, *lines)
+            assert reason in (await run(sites, "resend", file, code=1))[1]
+        write(file, LINE, LINE | {"queueId": 99}, LINE | {"bodyBase64": "eQ=="}, END)
+        result, err = await run(sites, "resend", file, code=1)
+        assert (result["sent"], result["nextLine"], "--from-line 2" in err) == (1, 2, True)
+        await run(sites, "resend", file, "--from-line", 3)
+        assert await sites.read("n0") == [b"first", b"x", b"y"]
+
+
+@pytest.mark.parametrize(
+    ("index", "term", "shared"), [(7, 2, 7), (12, 2, 9), (12, 3, 3), (25, 4, 20)]
+)
+def test_the_export_starts_where_the_logs_may_differ(index, term, shared):
+    request = ExportMessages(fork_index=index, fork_term=term, fork_commit_index=3)
+    assert last_shared_index([(1, 1), (5, 2), (10, 4)], 20, request) == shared
