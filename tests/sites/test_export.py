@@ -3,11 +3,14 @@
 import json
 import zlib
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 import structlog
 import trio
 
+from dledger_py.access.permissions import RULES, SUB, UPDATE
+from dledger_py.access.policies import EVERY_TOPIC
 from dledger_py.admin.export_files import read_export
 from dledger_py.broker.sites.export import last_shared_index
 from dledger_py.cli.main import main
@@ -280,3 +283,9 @@ async def test_resend_checks_the_file_first_and_says_where_it_stopped(tmp_path, 
 def test_the_export_starts_where_the_logs_may_differ(index, term, shared):
     request = ExportMessages(fork_index=index, fork_term=term, fork_commit_index=3)
     assert last_shared_index([(1, 1), (5, 2), (10, 4)], 20, request) == shared
+
+
+def test_an_export_needs_access_to_the_cluster_and_to_every_topic():
+    frame, clauses = SimpleNamespace(body=b""), RULES[ExportMessages.code]
+    needed = [permission for clause in clauses for permission in clause.permissions_for(frame, "c")]
+    assert needed == [("Cluster:c", UPDATE), (EVERY_TOPIC, SUB)]
