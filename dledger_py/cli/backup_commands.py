@@ -277,44 +277,53 @@ def _check_complete(problems: Sequence[str], accept_data_loss: bool, outcome: st
     "--accept-data-loss",
     "accept_data_loss",
     is_flag=True,
-    help="Perform the rescue. Requires exactly one DIR. Without this option, nothing is changed.",
+    help="Perform the rescue. Without this option, nothing is changed.",
 )
 @_json
 def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
     """Recover a broker group from one stopped member.
 
-    Use this when a majority of the group is permanently lost. The rescued member becomes the only
-    member of the group. Without --accept-data-loss, the command only shows where the log of each
-    DIR ends and which data would be lost.
+    Use this when a majority of the group is permanently lost, and name all surviving directories.
+    The one with the best log becomes the only member of the group. For a directory on another
+    machine, name a file with the output of `dledger log rescue --json DIR` on that machine.
+
+    Without --accept-data-loss, the command only shows its choice and which data would be lost.
     """
-    from dledger_py.ledger.group_recovery import log_extent
+    from dledger_py.cli.rescue_reports import read_report
+    from dledger_py.ledger.group_recovery import best_extent, log_extent
     from dledger_py.storage import RealFiles
 
-    if accept_data_loss and len(directories) != 1:
-        fail(
-            "--accept-data-loss requires exactly one DIR; specify the directory with the most "
-            "up-to-date log",
-            USAGE,
-        )
-    extents = []
+    local, reported = [], []
     for directory in directories:
+        if Path(directory).is_file():
+            reported += read_report(Path(directory))
+            continue
         with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-            extents.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
-    extents.sort(key=lambda log: (log.last_term, log.last_index), reverse=True)
+            local.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
+    identities = {log.identity for log in local}
+    extents = local + [log for log in reported if log.identity not in identities]
     groups = {(log.identity.cluster, log.identity.group) for log in extents}
     if len(groups) > 1:
         fail(
             f"these directories belong to {len(groups)} different broker groups: "
             f"{', '.join(map(str, sorted(groups)))}"
         )
+    best = best_extent(extents)
+    extents.sort(key=lambda log: (log is best, log.last_term, log.last_index), reverse=True)
+    place = "" if best in local else f" on the machine of {best.identity.member}"
+    advice = (
+        f"Nothing was changed. To perform the rescue, run{place}: {program()} log rescue "
+        f"--accept-data-loss {best.directory}"
+    )
     if not accept_data_loss:
-        _show_extents(extents, as_json=as_json)
-        return
-    _rescue(extents[0], as_json=as_json)
+        _show_extents(extents, advice, as_json=as_json)
+    elif best in local:
+        _rescue(best, as_json=as_json)
+    else:
+        fail(f"{best.identity.member} has the best log. {advice}")
 
 
-def _show_extents(extents: "list[LogExtent]", *, as_json: bool) -> None:
-    survivor = extents[0]
+def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> None:
     if as_json:
         print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
         return
@@ -333,11 +342,8 @@ def _show_extents(extents: "list[LogExtent]", *, as_json: bool) -> None:
         for log in extents
     ]
     print_table(table_columns, rows)
-    _warn(survivor)
-    say(
-        f"Nothing was changed. To perform the rescue, run: {program()} log rescue "
-        f"--accept-data-loss {survivor.directory}"
-    )
+    _warn(extents[0])
+    say(advice)
 
 
 def _warn(survivor: "LogExtent") -> None:
@@ -471,4 +477,7 @@ def _extent_document(extent: "LogExtent") -> dict[str, Any]:
         "lastIndex": extent.last_index,
         "committed": extent.committed,
         "members": list(extent.members),
+        "cluster": extent.identity.cluster,
+        "group": extent.identity.group,
+        "terms": extent.terms,
     }

@@ -33,13 +33,17 @@ from dledger_py.ledger.member_info import Details
 from dledger_py.ledger.member_info import decode as decode_details
 from dledger_py.ledger.member_info import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
+from dledger_py.raft.promotion import LogSummary, choose_log
 from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Corrupt, DirectoryId, FileSystem, Identity, recover
 from dledger_py.storage.backup import read_manifest
 from dledger_py.storage.directory_id import DIRECTORY_ID_BITS, replace_directory_id
 from dledger_py.storage.formats import End
-from dledger_py.storage.inspection import Inspection, NoLog, inspect
+from dledger_py.storage.incoming import abandon_incoming
+from dledger_py.storage.inspection import NoLog, inspect
+from dledger_py.storage.install_format import Phase
+from dledger_py.storage.log_replacement import INSTALL_NAME, read_marker
 from dledger_py.storage.manifest import BackupFile
 from dledger_py.storage.refusal import remove_refusal_file
 from dledger_py.storage.restore import restore
@@ -63,10 +67,7 @@ class RecoveredMember:
 
 @frozen(kw_only=True)
 class LogExtent:
-    """The extent of a stopped member's log.
-
-    The most up-to-date log is the one with the highest `(last_term, last_index)`.
-    """
+    """The extent of a stopped member's log."""
 
     directory: str
     identity: Identity
@@ -76,6 +77,8 @@ class LogExtent:
     """The last index that is known to be committed. Later entries may also be committed."""
     members: tuple[str, ...]
     """The members of the group according to this log, or empty if it has no configuration."""
+    terms: tuple[tuple[int, int], ...] = ()
+    """The first index and the number of each term."""
 
     @property
     def others(self) -> tuple[str, ...]:
@@ -148,6 +151,10 @@ def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = S
     if the damage would prevent the member from starting, and OSError if a read fails.
     """
     inspection = inspect(files, directory, progress)
+    marker = read_marker(files, directory)
+    if marker is not None and marker.phase is Phase.SWITCHING:
+        reason = "a copy of the log is partly installed; start and stop the member to complete it"
+        raise Corrupt(f"{directory}/{INSTALL_NAME}", 0, reason)
     damage = inspection.first_damage
     if damage is not None:
         raise Corrupt(damage.file, damage.offset, damage.reason)
@@ -158,10 +165,21 @@ def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = S
     return LogExtent(
         directory=directory,
         identity=inspection.identity,
-        last_term=_last_term(inspection),
+        last_term=inspection.terms[-1][1],
         last_index=last.last_index,
-        committed=inspection.hard_state.commit,
+        committed=max(inspection.hard_state.commit, inspection.segments[0].first_index - 1),
+        terms=inspection.terms,
         members=members_of(configuration) if configuration is not None else (),
+    )
+
+
+def best_extent(extents: Sequence[LogExtent]) -> LogExtent:
+    """Return the log to rescue. Names break a tie, so that every machine chooses the same one."""
+    return choose_log(
+        {
+            log: LogSummary(commit=log.committed, last_index=log.last_index, terms=log.terms)
+            for log in sorted(extents, key=lambda log: log.identity.member)
+        }
     )
 
 
@@ -197,6 +215,7 @@ def rescue_member(
         hard_state_file.save(term, None, log.last_index)
         replace_directory_id(files, directory, directory_id)
         remove_refusal_file(files, directory)
+        abandon_incoming(files, directory)  # No other member is left to complete a copy.
         end = End(log.last_index, log.last_term, log.end_position, log.last_crc)
     finally:
         recovered.close()
@@ -210,8 +229,3 @@ def _single_member_configuration(
     details = decode_details(encoded) if encoded is not None else Details(address="")
     details = evolve(details, directory_id=directory_id.number, stays_learner=False)
     return Configuration(voters=(node,), details=((node, encode_details(details)),))
-
-
-def _last_term(inspection: Inspection) -> int:
-    terms = [segment.last_term for segment in inspection.segments if segment.entries]
-    return terms[-1] if terms else 0

@@ -39,8 +39,10 @@ from dledger_py.storage.hard_state import create_hard_state
 from dledger_py.storage.install_format import Marker, Phase
 from dledger_py.storage.log_replacement import (
     INCOMING_NAME,
+    INSTALL_NAME,
     SNAPSHOTS_NAME,
     begin_switch,
+    drop_installation,
     finish_switch,
 )
 from dledger_py.storage.recovery import RecoveryResult, recover
@@ -271,6 +273,15 @@ def open_incoming(
     except Corrupt:
         return None  # None of its entries was acknowledged, so the copy can start again.
     return IncomingLog(files, copy_directory, identity, recovered)
+
+
+def abandon_incoming(files: FileSystem, directory: str) -> None:
+    """Durably remove a partial copy and the mark that requests one, from a recovered directory."""
+    names = files.list(directory)
+    if INSTALL_NAME in names:
+        drop_installation(files, directory)
+    if INCOMING_NAME in names:
+        _wipe(files, f"{directory}/{INCOMING_NAME}")
 
 
 def _configuration_of(files: FileSystem, directory: str) -> int | None:

@@ -121,6 +121,8 @@ class Inspection:
     findings: tuple[Finding, ...]
     configuration: bytes | None
     """The payload of the last readable CONFIG entry."""
+    terms: tuple[tuple[int, int], ...] = ()
+    """The first known index and the number of each term, starting with the last trimmed entry."""
 
     @property
     def sound(self) -> bool:
@@ -287,6 +289,7 @@ class _Inspector:
     _summaries: list[SegmentSummary] = field(init=False, factory=list)
     _findings: list[Finding] = field(init=False, factory=list)
     _configuration: bytes | None = field(init=False, default=None)
+    _term_starts: dict[int, int] = field(init=False, factory=dict)
 
     def run(self) -> Inspection:
         segments = find_segments(self._files, self._directory, self._names)
@@ -326,6 +329,7 @@ class _Inspector:
             segments=tuple(self._summaries),
             findings=tuple(self._findings),
             configuration=self._configuration,
+            terms=tuple((index, term) for term, index in self._term_starts.items()),
         )
 
     # -- one segment
@@ -357,6 +361,8 @@ class _Inspector:
             file.close()
         if scan.configurations:
             self._configuration = scan.configurations[-1][1]
+        for index, term in ((segment.header.before.index, segment.header.before.term), *scan.terms):
+            self._term_starts.setdefault(term, index)
         self._check_header(segment, is_last=last is not None)
         self._summaries.append(
             SegmentSummary(

@@ -5,11 +5,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from attrs import evolve
 
 from dledger_py.storage import RealFiles, RecoveryResult, recover
 from dledger_py.storage.chunk_format import chunk_name
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES
+from dledger_py.storage.install_format import Marker, Phase
+from dledger_py.storage.log_replacement import begin_switch
 from tests.cli.data_directories import ALL, WHOSE, flip, made, opened
+from tests.storage.log_harness import Entry
 
 
 @pytest.fixture
@@ -137,7 +141,7 @@ def test_a_rejected_restore_reports_the_reason(dledger: Any, member: Path, tmp_p
             f"{member} is in use by a running member; stop the member first",
         ),
         (("rescue", str(used)), 3, f"directory {used} contains no log"),
-        (("rescue", "a", "b", "--accept-data-loss"), 2, "requires exactly one DIR"),
+        (("rescue", __file__), 1, "is not a data directory or the output of"),
     ]
     for arguments, code, reason in cases:
         ended = dledger("log", *arguments)
@@ -207,6 +211,43 @@ def test_rescue_proceeds_when_data_loss_is_accepted(dledger: Any, member: Path) 
     found.close()
     report = json.loads(dledger("log", "rescue", "--json", str(member)).out)
     assert (False, ["n1"]) == (report["rescued"], report["reach"][0]["members"])
+
+
+def survivor(directory: Path, terms: list[int], commit: int) -> str:
+    running = recover(RealFiles(), str(directory), evolve(WHOSE, member=directory.name), 700)
+    for index, term in enumerate(terms, 1):
+        running.log.write([running.log.encode([Entry(index, term, 1, b"x" * 300)])])
+    running.hard_state_file.save(4, None, commit)
+    running.close()
+    return str(directory)
+
+
+@pytest.mark.parametrize(
+    ("best_log", "other_log"),
+    [
+        pytest.param(([1, 2, 2], 3), ([1, 3, 3, 3], 1), id="the higher term lacks a commit"),
+        pytest.param(([1, 2, 2, 3], 1), ([1, 2, 2, 2, 2], 3), id="the higher term has it"),
+        pytest.param(([1, 2], 1), ([1, 2], 1), id="equal logs"),
+    ],
+)
+def test_rescue_chooses_the_same_log_on_every_machine(dledger, tmp_path, best_log, other_log):
+    best, other = survivor(tmp_path / "n1", *best_log), survivor(tmp_path / "n2", *other_log)
+    before = dledger("log", "rescue", "--json", other).out
+    report = tmp_path / "n1.json"
+    report.write_text(dledger("log", "rescue", "--json", best).out)
+
+    refused = dledger("log", "rescue", other, str(report), "--accept-data-loss")
+    assert (1, True) == (refused.code, "on the machine of n1" in refused.err)
+    for _ in range(2):
+        ended = dledger("log", "rescue", other, str(report), best, "--accept-data-loss")
+        assert "rescued: n1 is the only member" in ended.out
+    assert before == dledger("log", "rescue", "--json", other).out
+
+
+def test_rescue_does_not_judge_a_log_that_is_being_replaced(dledger, member):
+    marker = Marker(phase=Phase.SWITCHING, last_index=9, last_term=3, starts=(0,))
+    begin_switch(RealFiles(), str(member), marker)
+    assert "start and stop the member" in dledger("log", "rescue", str(member)).err
 
 
 def reopened(directory: Path) -> RecoveryResult:

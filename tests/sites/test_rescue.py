@@ -1,0 +1,76 @@
+"""Rescuing a standby member's data directory, and restoring a backup of it."""
+
+from secrets import randbits
+
+import pytest
+import trio
+
+from dledger_py.ledger.fetch_client import FetchConnection
+from dledger_py.ledger.group_recovery import members_of, rescue_member, restore_member
+from dledger_py.remoting.commands.sites import FenceMember
+from dledger_py.storage import RealFiles
+from dledger_py.storage.backup import back_up
+from dledger_py.storage.log_replacement import mark_for_replacement
+from dledger_py.terms import first_term_of
+from tests.polling import wait_until
+from tests.sites.two_sites import two_sites
+
+
+def rescue(directory):
+    rescue_member(RealFiles(), str(directory), randbits)
+
+
+def restore(directory):
+    files, backup = RealFiles(), f"{directory}.backup"
+    back_up(
+        files, str(directory), backup, taken="", members_of=members_of, keep_waiting=lambda: False
+    )
+    directory.rename(f"{directory}.old")
+    names = {"member": "n1", "members": ["n1"], "cluster": None, "group": None}
+    restore_member(files, backup, str(directory), random_bits=randbits, **names)
+
+
+async def stall_a_copy(sites, monkeypatch):
+    stalled = trio.Event()
+
+    async def stall(*_):
+        stalled.set()
+        await trio.sleep_forever()
+
+    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
+    monkeypatch.setattr(FetchConnection, "read_snapshot", stall)
+    await sites.stop("n1")
+    log = sites.context("n0").ledger.log
+    end = log.last_index
+    while log.first_index <= end + 1:
+        await sites.send(bytes(1000))
+    await sites.start("n1", retention_bytes=0)
+    await stalled.wait()
+
+
+@pytest.mark.parametrize("recover", [rescue, restore])
+@pytest.mark.parametrize("state", ["fenced", "copying", "marked"])
+async def test_a_standby_member_becomes_a_new_group(tmp_path, monkeypatch, recover, state):
+    small_log = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+    async with two_sites(tmp_path, **small_log) as sites:
+        await sites.send(b"old")
+        await sites.wait_replicated()
+        if state == "copying":
+            await stall_a_copy(sites, monkeypatch)
+        await sites.stop("n0")
+        if state == "fenced":
+            async with sites.dial("n1") as connection:
+                await connection.call(FenceMember(term=first_term_of(1)))
+        await sites.stop("n1")
+        if state == "marked":
+            mark_for_replacement(RealFiles(), str(tmp_path / "n1"))
+        recover(tmp_path / "n1")
+        with trio.fail_after(20):
+            await sites.start("n1", retention_bytes=0)
+        await sites.send(b"new")
+        assert await sites.read("n1") == [b"old", b"new"]
+        assert not list(tmp_path.glob("n1/incoming/*.log"))
+        assert sites.context("n1").ledger.members.own_site == (
+            "west" if recover is rescue else "main"
+        )
+        await wait_until(lambda: sites.routed("west") == {0: "n1"})
