@@ -36,6 +36,8 @@ class TwoSites:
 
     @property
     def admin(self) -> Admin:
+        if access := self.group.settings.get("access"):
+            return Admin.with_cluster_key(tuple(self.addresses.values()), access.key_file)
         return Admin(tuple(self.addresses.values()))
 
     def context(self, name: str) -> BrokerContext:
@@ -153,7 +155,8 @@ async def two_sites(
     ) as group:
         servers, addresses = {}, {}
         for site in ("main", "west"):
-            servers[site] = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=folder / site))
+            config = NamesrvConfig(listen="127.0.0.1:0", data_dir=folder / site)
+            servers[site] = NameServer(evolve(config, access=settings.get("access", config.access)))
             ((host, port),) = await group.nursery.start(servers[site].run)
             addresses[site] = f"{host}:{port}"
         group.settings["namesrv"] = tuple(addresses.values())
