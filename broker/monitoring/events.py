@@ -20,6 +20,7 @@ LEVELS: Final = {
     "leader.handed_over": logging.INFO,
     "member.went_down": logging.WARNING,
     "member.came_back": logging.INFO,
+    "site.contact_lost": logging.WARNING,
     "site.switched": logging.INFO,
     "site.promoted": logging.WARNING,
     "site.superseded": logging.WARNING,

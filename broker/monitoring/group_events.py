@@ -43,7 +43,7 @@ class GroupEvents:
                     "leader.handed_over", leader, f"{old_leader} handed leadership over to {leader}"
                 )
             report("leader.elected", leader, f"{leader} was elected for term {term}")
-        elif old_view.leader is None and at_active_site:
+        elif old_view.leader is None:
             report("member.came_back", leader, f"the leader {leader} is reachable again")
 
     def update_followers(self, up: Mapping[str, bool]) -> None:

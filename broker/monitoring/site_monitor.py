@@ -26,9 +26,22 @@ class SiteMonitor:
     events: Events
     meter: LagSource
     _state: str = field(default="", init=False)
+    _followed: tuple[str | None, int] = field(default=(None, 0), init=False)  # Leader and term.
     _awaits_first_leader: bool = field(default=False, init=False)
 
     def check(self) -> None:
+        self._check_state()
+        self._check_contact()
+
+    def _check_contact(self) -> None:
+        view, voters = self.broker.ledger.view, self.broker.ledger.members.voters
+        (leader, term), self._followed = self._followed, (view.leader, view.term)
+        # A leader that steps down after a switch is not a voter.
+        if self._state == "standby" and leader in voters and self._followed == (None, term):
+            text = f"the standby member {self.broker.config.node} lost contact with {leader}"
+            self.events.report("site.contact_lost", leader, text)
+
+    def _check_state(self) -> None:
         """Report that this member was superseded, or is the first leader of a newly active site."""
         ledger, node = self.broker.ledger, self.broker.config.node
         previous, self._state = self._state, ledger.sites.state

@@ -97,7 +97,7 @@ def _terms(events: Sequence[Event], leader: str, end_ms: float) -> Iterator[tupl
         ):
             # A single follower may temporarily lose contact with the leader while the other members
             # continue to follow it.
-            lost_ms = event.at_ms if event.key == "leader.lost" else 0
+            lost_ms = event.at_ms if event.key in ("leader.lost", "site.contact_lost") else 0
     if election is not None:
         yield election, end_ms if election.subject == leader else lost_ms or events[-1].at_ms
 

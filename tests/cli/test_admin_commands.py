@@ -51,6 +51,7 @@ def test_cluster_list_as_json(dledger: Any, fake: FakeCluster) -> None:
         "failure": None,
         "node": "n0",
         "membership": "voter",
+        "site": "",
         "dledgerVersion": "1.2.3",
     }
     assert ("down", "n3") == (dead["role"], dead["node"])

@@ -1,10 +1,14 @@
 """Health, probes, metrics, events and the console for a broker group with two sites."""
 
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, Severity
 from dledger_py.client.errors import ClientError
+from dledger_py.namesrv.app import NameServer
+from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.monitor import NameServerMonitor
 from tests.console.conftest import patient_console  # noqa: F401
-from tests.console.scenes import run
+from tests.console.scenes import run, signed_in
 from tests.console.visitor import Visitor, change, open_console
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
@@ -103,3 +107,24 @@ async def test_the_console_adds_a_standby_member_and_works_with_it_alone(tmp_pat
         await sites.stop("n0")
         page = await visitor.wait_for("/", "lost its quorum")
         assert "Standby site west: 1 of 1 ready; a failover would lose" in page.text
+        await visitor.wait_for("/consensus", "n1 lost contact with n0")
+
+
+async def test_a_user_reads_the_loss_after_the_standby_restarted_alone(tmp_path, patient_console):  # noqa: F811
+    ClusterKeys.create(tmp_path / "key")
+    access = AccessSettings(mode="enforcing", key_file=str(tmp_path / "key"))
+    async with two_sites(tmp_path, access=access) as sites:
+        await sites.admin.create_user("ops", "a secret", super_user=True)
+        await sites.wait_replicated()
+        await sites.stop("n0", "n1")
+        config = NamesrvConfig(listen="127.0.0.1:0", data_dir=tmp_path / "new", access=access)
+        ((host, port),) = await sites.group.nursery.start(NameServer(config).run)
+        await sites.start("n1", namesrv=(f"{host}:{port}",))
+
+        ops = Admin(f"{host}:{port}", access_key="ops", secret_key="a secret")
+        group = await wait_health(ops, Severity.UNAVAILABLE, "quorum", "is down", "no contact")
+        assert not group.standby.lag.in_contact
+        assert (await ops.site_status())[0].best_standby.node == "n1"
+        async with open_console(f"{host}:{port}") as console_port:
+            visitor = await signed_in(console_port, "ops")
+            await visitor.wait_for("/", "a failover would lose")

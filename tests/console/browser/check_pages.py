@@ -193,6 +193,25 @@ def test_members_are_changed_after_a_preview(tab, reserved_port):
     tab.inspect("transferred")
 
 
+def test_a_standby_site_is_shown_before_during_and_after_a_disaster(driver, portal, tmp_path):
+    local = LocalCluster(tmp_path, nodes=1, standby=1, stable_address=True)
+    with portal.wrap_async_context_manager(local.running()), console_of(local) as (address, _):
+        tab = Tab(driver, address)
+        tab.open("/", "The cluster is healthy")
+        tab.inspect("standby-overview")
+        for server in ("n0", "namesrv"):
+            local.pause(server)
+        tab.open(CONSENSUS, "since the last contact")
+        tab.inspect("standby-alone")
+        admin = local.admin()
+        (group,) = portal.call(admin.site_status)
+        portal.call(lambda: admin.promote_site(group, "west", accept_data_loss=True))
+        for server in ("n0", "namesrv"):
+            local.resume(server)
+        tab.open(CONSENSUS, "Its log predates the promotion")
+        tab.inspect("standby-superseded")
+
+
 def test_a_page_shows_when_it_is_out_of_date(driver, cluster):
     with console_of(cluster) as (address, process):
         tab = Tab(driver, address)

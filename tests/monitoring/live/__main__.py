@@ -76,7 +76,7 @@ async def check(folder: Path, disks: dict[str, SmallDisk], dashboards: dict[Path
         "transaction_check_interval_ms": "1000",
         "transaction_check_max": "1",
     }
-    cluster = LocalCluster(folder / "cluster", settings=settings, metrics=True)
+    cluster = LocalCluster(folder / "cluster", standby=1, settings=settings, metrics=True)
     async with (
         cluster.running(),
         open_prometheus(cluster, folder) as prometheus,

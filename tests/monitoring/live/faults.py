@@ -28,6 +28,7 @@ from tests.polling import wait_until
 FLOOR_BYTES = 16 << 20
 SEGMENT_BYTES = 4 << 20
 CLOCK_AHEAD = "import time; now_ns = time.time_ns; time.time_ns = lambda: now_ns() + 3600 * 10**9"
+MAIN, STANDBY = ("n0", "n1", "n2"), "n3"
 AUTHORITY = trustme.CA()
 
 
@@ -47,6 +48,7 @@ class Faults:
 
     async def run(self) -> None:
         for fault in (
+            self.main_site_lost,  # First, because it resets the counters that the dashboard shows.
             self.consumer_stopped,
             self.certificate_expiring,
             self.disk_full,
@@ -59,6 +61,7 @@ class Faults:
             self.message_rejected,
             self.messages_expired_unread,
             self.archive_failing,
+            self.standby_lost_its_archive,
             self.chunks_damaged,
             self.archive_table_filling,
         ):
@@ -66,6 +69,28 @@ class Faults:
             print(fault.__name__.replace("_", " "), flush=True)
             await fault()
         await self.prometheus.wait_quiet()
+
+    async def main_site_lost(self) -> None:
+        admin = self.cluster.admin()
+        for node in MAIN:
+            await self.cluster.kill(node)
+        await self.prometheus.fires("StandbyOutOfContact", member=STANDBY)
+        await self.prometheus.fires("StandbyBehind", member=STANDBY)
+        await self.prometheus.fires("NoLeader")
+        await admin.promote_site(*await admin.site_status(), "west", accept_data_loss=True)
+        await self._wait_event("site.promoted", "west")
+        async with trio.open_nursery() as nursery:
+            for node in MAIN:
+                nursery.start_soon(self.cluster.start, node)
+        await self.prometheus.fires("SiteSuperseded", node_id="broker-a")
+        await self.prometheus.wait(f"sum(dledger_site_superseded) == {len(MAIN)}")
+        await self._wait_event("site.superseded", "main")
+        await wait_status(metrics_port(self.cluster, "n0"), "/readyz", 503)
+        await wait_status(metrics_port(self.cluster, "n0"), "/livez", 200)
+        await admin.rejoin_site(*await admin.site_status(), "main")
+        await self.prometheus.wait_quiet()
+        await admin.switch_site(*await admin.site_status(), "main")
+        await self._wait_event("site.switched", "main")
 
     async def consumer_stopped(self) -> None:
         await self.mq.send("Letters", b"x")
@@ -142,9 +167,11 @@ class Faults:
 
     async def name_server_killed(self) -> None:
         await self.cluster.kill("namesrv")
+        await self.cluster.kill("namesrv-west")
         await self.prometheus.fires("NotRegistered")
         await wait_status(metrics_port(self.cluster, "n0"), "/readyz", 503)
         await self.cluster.start("namesrv")
+        await self.cluster.start("namesrv-west")
 
     async def transaction_left_open(self) -> None:
         with suppress(ClientError):  # It is too late to commit.
@@ -168,7 +195,7 @@ class Faults:
     async def archive_failing(self) -> None:
         admin, leader = self.cluster.admin(), await self.cluster.wait_leader()
         # A file in place of the archive folder prevents the followers from copying chunks.
-        obstacles = [self._archive(node) for node in self.cluster.members if node != leader]
+        obstacles = [self._archive(node) for node in MAIN if node != leader]
         for path in obstacles:
             shutil.rmtree(path, ignore_errors=True)
             path.touch()
@@ -183,6 +210,16 @@ class Faults:
             path.unlink()
         await self._wait_event("archive.trimming_resumed", leader)
         await settings.update(admin, {"retentionBytes": "0"}, cluster="DefaultCluster")
+
+    async def standby_lost_its_archive(self) -> None:
+        await self.cluster.stop(STANDBY)
+        await self.prometheus.fires("StandbyDown", peer=STANDBY)
+        assert not await self.prometheus.query('ALERTS{alertname="DledgerMemberDown"}')
+        shutil.rmtree(self._archive(STANDBY))
+        self._archive(STANDBY).touch()
+        await self.cluster.start(STANDBY)
+        await self.prometheus.fires("StandbyChunksMissing", member=STANDBY)
+        self._archive(STANDBY).unlink()
 
     async def chunks_damaged(self) -> None:
         for node in self.cluster.members:

@@ -69,7 +69,7 @@ class Prometheus:
 
     async def wait_quiet(self) -> None:
         """Wait until all servers are ready and no alert is firing or pending."""
-        await self.wait("sum(dledger_ready) == 4 unless on () ALERTS")
+        await self.wait("sum(dledger_ready) == count(up) unless on () ALERTS")
 
 
 @asynccontextmanager
