@@ -11,6 +11,8 @@ names, separated by line feeds. A response's header is `[0]`, or `[1, reason]` a
 | 3 | report which of the files are stored | one byte per file: 1 if it is stored |
 | 4 | list the writers whose objects a member of release 0.8 may delete | empty |
 | 5 | verify the files soon, because copying them failed (feature level 7) | empty |
+| 6 | read the files to their end (between sites) | like kind 1, in as many responses as it takes |
+| 7 | list the recorded files after the named one (to the leader) | the next few names |
 
 A piece is the file's size (8 bytes, 0 if it is missing), a length (4 bytes) and that many bytes.
 
@@ -24,7 +26,7 @@ from enum import IntEnum
 from typing import Final
 
 import trio
-from attrs import frozen
+from attrs import define, field, frozen
 
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.fetch_frames import Unavailable, decode_fetch_response
@@ -32,7 +34,7 @@ from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.peer_frames import PeerFrameError, are_integers, decode_array, encode_array
 from dledger_py.storage.archive_folder import Piece
-from dledger_py.storage.chunk_format import parse_name
+from dledger_py.storage.chunk_format import ChunkId, chunk_name, parse_name
 
 ARCHIVE_CHANNEL: Final = "archive"
 
@@ -58,6 +60,8 @@ class Kind(IntEnum):
     INVENTORY = 3
     WRITERS = 4
     VERIFY = 5
+    STREAM = 6
+    LIST = 7
 
 
 @frozen
@@ -65,6 +69,13 @@ class PeerRequest:
     kind: Kind
     names: Sequence[str] = ()
     offset: int = 0
+
+    def rest_after(self, pieces: Sequence[Piece]) -> "PeerRequest | None":
+        """Return the part of a stream that follows the pieces of one response, if there is any."""
+        names = self.names[sum(piece.is_last for piece in pieces) :]
+        if self.kind is not Kind.STREAM or not names:
+            return None
+        return PeerRequest(self.kind, names, 0 if pieces[-1].is_last else pieces[-1].end)
 
 
 def encode_request(request: PeerRequest) -> bytes:
@@ -77,10 +88,14 @@ def decode_request(header: bytes, body: bytes) -> PeerRequest:
     values = decode_array(header)
     if len(values) != 2 or not are_integers(values) or values[0] not in list(Kind):
         raise PeerFrameError("unexpected frame (expected an archive request)")
+    return PeerRequest(Kind(values[0]), _decode_names(body), values[1])
+
+
+def _decode_names(body: bytes) -> list[str]:
     names = body.decode("ascii", "replace").split("\n", NAMES_MAX) if body else []
     if len(names) > NAMES_MAX or not all(map(parse_name, names)):
         raise PeerFrameError(f"expected the names of at most {NAMES_MAX} archive files")
-    return PeerRequest(Kind(values[0]), names, values[1])
+    return names
 
 
 def encode_response(body: bytes) -> bytes:
@@ -117,20 +132,38 @@ def decode_pieces(body: bytes, request: PeerRequest) -> list[Piece]:
     return pieces
 
 
-@frozen
+@define(eq=False)
 class PeerArchive:
     """A connection to another member's archive. Every method **raises** FetchFailed on failure."""
 
     peer: str
     _stream: FrameStream
+    _read_kind: Kind = Kind.READ
+    _unread: PeerRequest | None = field(default=None, init=False)
+    """The rest of the stream that the member is sending."""
 
     async def read(self, names: Sequence[str], offset: int) -> list[Piece]:
-        """Return at least one piece of the files, in order."""
-        request = PeerRequest(Kind.READ, names[:NAMES_MAX], offset)
+        """Return at least one piece of the files, in order.
+
+        The caller must read the files to their end before it makes any other request.
+        """
+        request = self._unread or PeerRequest(self._read_kind, names[:NAMES_MAX], offset)
         try:
-            return decode_pieces(await self.call(request), request)
+            pieces = decode_pieces(await self.call(None if self._unread else request), request)
         except PeerFrameError as error:
             raise FetchFailed(f"cannot read from {self.peer}: {error}") from error
+        self._unread = request.rest_after(pieces)
+        return pieces
+
+    async def recorded_after(self, chunk_id: ChunkId) -> list[str]:
+        """Return the files of the later chunks that this member, the leader, has recorded."""
+        names = [chunk_name(chunk_id)]
+        try:
+            while page := _decode_names(await self.call(PeerRequest(Kind.LIST, names[-1:]))):
+                names += page
+        except PeerFrameError as error:
+            raise FetchFailed(f"cannot list the files of {self.peer}: {error}") from error
+        return names[1:]
 
     async def inventory(self, names: Sequence[str]) -> set[str]:
         """Return the files that the member stores durably, and does not know to be damaged."""
@@ -141,11 +174,14 @@ class PeerArchive:
             stored.update(name for name, flag in zip(batch, flags, strict=False) if flag)
         return stored
 
-    async def call(self, request: PeerRequest, timeout_s: float = RESPONSE_TIMEOUT_S) -> bytes:
-        """Send a request, and return the body of the response."""
+    async def call(
+        self, request: PeerRequest | None, timeout_s: float = RESPONSE_TIMEOUT_S
+    ) -> bytes:
+        """Send the request, if there is one, and return the body of the next response."""
         try:
             with trio.fail_after(timeout_s):
-                await self._stream.send(encode_request(request))
+                if request is not None:
+                    await self._stream.send(encode_request(request))
                 frame = await self._stream.receive()
             if frame is None:
                 raise FetchFailed(f"{self.peer} closed the connection")
@@ -166,5 +202,7 @@ class PeerArchive:
 @asynccontextmanager
 async def open_peer(ledger: Ledger, peer: str) -> AsyncIterator[PeerArchive]:
     """Connect to a member's archive. **Raises** FetchFailed if the member cannot be reached."""
+    # A round trip for each piece would limit a copy between sites to a few megabytes per second.
+    is_near = ledger.members.site_of(peer) == ledger.members.own_site
     with closing(await ledger.dial_channel(peer, ARCHIVE_CHANNEL)) as stream:
-        yield PeerArchive(peer, stream)
+        yield PeerArchive(peer, stream, Kind.READ if is_near else Kind.STREAM)

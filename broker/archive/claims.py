@@ -11,6 +11,7 @@ Invariants:
   `archive.keep_unused_s`, and no claim of another incarnation covers it.
 - A claim never changes or expires. A leader deletes only its own incarnation's claims, and only
   after a listing has shown their replacement.
+- The claims of a site that a promotion has superseded stay until that site has rejoined.
 
 See also: `claim_format`, `garbage`, and docs/decisions/shared-bucket.md for the reasons.
 """
@@ -42,6 +43,7 @@ from dledger_py.ledger.machine import RoleView
 from dledger_py.storage.bucket_note import BucketNote, read_note, write_note
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
 from dledger_py.storage.object_store import ObjectStore, read_parts
+from dledger_py.terms import epoch_of
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext
@@ -52,6 +54,11 @@ WRITER_BITS: Final = 62
 
 WRITER_MEMORY_MS: Final = 86_400_000
 """How long a writer without objects stays in the table, because an upload can arrive late."""
+
+WRITTEN_NAME: Final = "claims"
+"""The file with the number and the term of each claim that this member has written in a group with
+two sites. A promotion may lose the entries that recorded them.
+"""
 
 OLD_WRITERS_NAME: Final = "writers"
 """The file in which release 0.8 lists the member's writer, and then those of the other members."""
@@ -64,6 +71,7 @@ class Survey:
     missing: Sequence[Chunk]
     """The recorded chunks whose object is absent or has the wrong size."""
     garbage: Sequence[str] = ()
+    """The objects, and the claims of earlier epochs, that only the other site may still need."""
     old_claims: Sequence[str] = ()
 
 
@@ -94,6 +102,7 @@ class Claims:
     _reported: Collection[int] = field(default=(), init=False)
     _first_term: int = field(default=0, init=False)
     """The term of the first leader that this process has known."""
+    _released_epoch: int = field(default=0, init=False)
     _note: BucketNote | None = field(default=None, init=False)
     _note_lock: trio.Lock = field(factory=trio.Lock, init=False)
     _lock: trio.Lock = field(factory=trio.Lock, init=False)
@@ -136,10 +145,40 @@ class Claims:
                 broker.config.archive.keep_unused_s * 1000,
             )
             newest = listing.claims.get(self._newest) if self._term == term else None
-            old_claims = [claim_name(n) for n in sorted(own - {self._newest})] if newest else []
+            old_claims = []
+            for number in sorted(own - {self._newest}) if newest else ():
+                row = broker.state.writers.by_number.get(number)
+                if row is not None and epoch_of(row.term) < epoch_of(term):
+                    garbage.append(claim_name(number))
+                else:
+                    old_claims.append(claim_name(number))
             if newest is None or (newest.needed, newest.unused) != (listing.needed, unused):
                 await self._write(term, listing, unused, own)
             return Survey(missing=listing.missing, garbage=garbage, old_claims=old_claims)
+
+    async def release_superseded(self) -> None:
+        """Delete the claims that this member wrote before a promotion that its log now contains."""
+        archive, note = self._broker.archive, self._note
+        epoch = epoch_of(self._broker.ledger.parts.applier.applied_term)
+        if note is not None and epoch > self._released_epoch:
+            for number, term in (await archive.run_on_disk(self._read_written)).items():
+                if term > note.inherited_term and epoch_of(term) < epoch:
+                    await archive.run_read(archive.bucket.delete, claim_name(number))
+            self._released_epoch = epoch
+
+    def _read_written(self) -> dict[int, int]:
+        lines = self._broker.archive.folder.read_lines(WRITTEN_NAME)
+        with suppress(ValueError):  # A damaged file only leaves claims behind.
+            return {int(number, 16): int(term) for number, term in map(str.split, lines)}
+        return {}
+
+    def _add_written(self, number: int, term: int, existing: Collection[int]) -> None:
+        rows = [
+            *(row for row in self._read_written().items() if row[0] in existing),
+            (number, term),
+        ]
+        lines = [f"{number:016x} {term}" for number, term in rows]
+        self._broker.archive.folder.write_lines(WRITTEN_NAME, lines)
 
     async def load_note(self) -> BucketNote:
         """Bring the member's note up to date, once, and return it. A leader must be known."""
@@ -223,6 +262,8 @@ class Claims:
             await broker.proposer.commit(command)
         except LedgerError as error:
             raise StoreFailed(f"cannot record a writer: {error}") from error
+        if broker.ledger.members.standbys:
+            await archive.run_on_disk(self._add_written, number, term, listing.claims)
         self._check_leads(term)
         time = datetime.fromtimestamp(now_ms // 1000, UTC).isoformat()
         author = f"{broker.config.node} at {broker.ledger.members.own.contact}, {time}"

@@ -24,6 +24,7 @@ from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.members import Members
 from dledger_py.storage.archive_folder import ArchiveFolder, Piece
+from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET, INDEX_SUFFIX, parse_name
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext
@@ -37,6 +38,14 @@ CLEANUP_TIMEOUT_S: Final = 1.0  # The next startup removes whatever is left.
 PIECES_PER_WRITE: Final = 8
 """How many pieces of a large file share one hand-over to a thread. They are held in memory."""
 
+STANDBY_WAIT_S: Final = 5.0
+"""How long a new chunk waits for standby members, whose logs would otherwise stall to fetch it."""
+
+STANDBY_WAIT_GROWTH: Final = 0.25
+"""How far the log may grow during that wait, as a share of what one step of a trim frees."""
+
+GROWTH_POLL_INTERVAL_S: Final = 0.05
+
 RESERVE_DIVISOR: Final = 4
 """A copy leaves this fraction of `disk_floor_bytes` free. A failed write to the log is fatal."""
 
@@ -44,11 +53,28 @@ RESERVE_DIVISOR: Final = 4
 async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: int) -> str | None:
     """Ask the other members to copy this member's files, and wait for a majority of the voters.
 
-    Return None on success, and otherwise the reason for the failure.
+    Standby members get a limited time to copy local chunks too. Return None on success,
+    and otherwise the reason for the failure.
     """
     members = broker.ledger.members
     holders, failures = {broker.config.node}, list[str]()
     timeout_s = RESPONSE_TIMEOUT_S + size_bytes / COPY_BYTES_PER_S_MIN + len(names) * FILE_TIME_S
+    peers, has_chunks = broker.other_members(), not all(n.endswith(INDEX_SUFFIX) for n in names)
+    awaited = {peer for peer in peers if has_chunks and peer in members.standbys}
+
+    def stop_if_done() -> None:
+        if is_majority(members, holders) and not awaited:
+            nursery.cancel_scope.cancel()
+
+    async def give_up_on_standbys() -> None:
+        ledger = broker.ledger
+        step_bytes = min(ledger.config.segment_size_bytes, CHUNK_BYTES_TARGET)
+        limit = ledger.committed_position + STANDBY_WAIT_GROWTH * step_bytes
+        with trio.move_on_after(STANDBY_WAIT_S):
+            while awaited and ledger.committed_position < limit:  # noqa: ASYNC110
+                await trio.sleep(GROWTH_POLL_INTERVAL_S)
+        awaited.clear()
+        stop_if_done()
 
     async def send_to(peer: str) -> None:
         try:
@@ -59,12 +85,14 @@ async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: 
             holders.add(peer)
         except FetchFailed as error:
             failures.append(str(error))
-        if is_majority(members, holders):
-            nursery.cancel_scope.cancel()
+        awaited.discard(peer)
+        stop_if_done()
 
-    if not is_majority(members, holders):
+    if awaited or not is_majority(members, holders):
         async with trio.open_nursery() as nursery:
-            for peer in broker.other_members():
+            if awaited:
+                nursery.start_soon(give_up_on_standbys)
+            for peer in peers:
                 nursery.start_soon(send_to, peer)
     if is_majority(members, holders):
         return None
@@ -80,6 +108,38 @@ def is_majority(members: Members, holders: Collection[str]) -> bool:
             for changing_role in ("joining", "leaving")
         )
     )
+
+
+def check_terms(broker: "BrokerContext", names: Sequence[str]) -> None:
+    """**Raises** FetchFailed if a file is of a later term, whose ids a rescue would use again."""
+    term = broker.ledger.view.term
+    if any((chunk_id := parse_name(name)) and chunk_id.term > term for name in names):
+        raise FetchFailed("it has not yet heard of the leader's term")
+
+
+def sources(broker: "BrokerContext") -> list[str]:
+    """Return the other members in the order in which to ask them for files.
+
+    A connected member of the same site spares the link between the sites. The leader is most likely
+    to have the files, and to be running.
+    """
+    ledger, members = broker.ledger, broker.ledger.members
+
+    def rank(peer: str) -> tuple[bool, bool]:
+        is_near = members.site_of(peer) == members.own_site and ledger.is_connected_to(peer)
+        return not is_near, peer != ledger.view.leader
+
+    return sorted(broker.other_members(), key=rank)
+
+
+async def copy_available(broker: "BrokerContext", peer: str, names: Sequence[str]) -> None:
+    """Copy those files that this member lacks and `peer` has. **Raises** like `copy_from`."""
+    if lacking := [name for name in names if name not in broker.archive.held]:
+        # A file that the member knows to be damaged is not worth reading.
+        async with open_peer(broker.ledger, peer) as connection:
+            available = sorted(await connection.inventory(lacking))
+        if available:
+            await copy_from(broker, peer, available)
 
 
 async def copy_from(broker: "BrokerContext", peer: str, names: Sequence[str]) -> list[str]:

@@ -5,6 +5,8 @@ Invariants:
   with outdated state, or a former leader, cannot delete anything that is needed.
 - The file of a dropped chunk is kept for a few seconds, so that reads and backups can finish.
 - An object is deleted only if `claims` finds that no incarnation of the group needs it.
+- An object is deleted only if the log of every standby member has dropped its chunk. After a
+  promotion, neither site therefore deletes an object until the old site has rejoined.
 
 A chunk that was stored but not recorded becomes garbage when a higher id is recorded. The leader
 does not wait for that, because each failed attempt would use more disk space. It commits
@@ -40,6 +42,9 @@ LISTS_PER_KEEP_TIME: Final = 4
 """A group must renew a claim that was deleted well before the objects in it can be deleted."""
 
 RETRY_INTERVAL_S: Final = 60.0
+
+STANDBY_WAIT_S: Final = 2.0
+"""The lag up to which a standby member does not postpone deletions until the next listing."""
 
 SLICE_NAMES: Final = 1024  # The number of names that are checked without yielding.
 
@@ -132,6 +137,7 @@ class GarbageCollector(SupervisedTask):
                 if broker.leadership.leads and (epoch != checked or trio.current_time() >= due_at):
                     await self._collect_objects()
                     due_at, checked = trio.current_time() + interval_s, epoch
+                await claims.release_superseded()
             except (OSError, StoreFailed) as error:
                 log.debug("archive.objects_not_deleted", reason=str(error))
                 await trio.sleep(min(RETRY_INTERVAL_S, interval_s))
@@ -145,7 +151,26 @@ class GarbageCollector(SupervisedTask):
                 name = object_name(chunk.writer, chunk.id)
                 reason = f"the object {name} is missing or has the wrong size"
                 archive.health.found_damaged_object(chunk.id, reason)
-        for name in (*survey.old_claims, *survey.garbage):
+        garbage = survey.garbage
+        if garbage and (lagging := await self._lagging_standbys()):
+            log.warning("archive.deletion_postponed", objects=len(garbage), members=lagging)
+            garbage = ()
+        for name in (*survey.old_claims, *garbage):
             await archive.run_read(archive.bucket.delete, name)
-        if survey.garbage:
-            log.info("archive.objects_deleted", objects=len(survey.garbage))
+        if garbage:
+            log.info("archive.objects_deleted", objects=len(garbage))
+
+    async def _lagging_standbys(self) -> list[str]:
+        """Return the members of the other site that do not receive the applied entries in time."""
+        ledger, members = self.broker.ledger, self.broker.ledger.members
+        index = ledger.applied_index
+
+        def lagging() -> list[str]:
+            peers = ledger.parts.core.statistics().peers
+            current = {peer.peer for peer in peers if peer.match >= index}
+            remote = (name for name in members.names if members.site_of(name) != members.own_site)
+            return [name for name in remote if name not in current]
+
+        if lagging():
+            await trio.sleep(STANDBY_WAIT_S)
+        return lagging()

@@ -2,12 +2,14 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
+from heapq import nsmallest
 from typing import Final
 
 import trio
 from attrs import define
 
 from dledger_py.broker.archive.channel import (
+    NAMES_MAX,
     RESPONSE_BYTES,
     Kind,
     PeerRequest,
@@ -16,7 +18,8 @@ from dledger_py.broker.archive.channel import (
     encode_pieces,
     encode_response,
 )
-from dledger_py.broker.archive.copying import copy_from
+from dledger_py.broker.archive.copying import check_terms, copy_from
+from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.frame_stream import FrameStream
@@ -45,21 +48,29 @@ class PeerServer:
                     raise PeerFrameError(
                         f"{hello.sender!r} requested the archive, but is not a member of the group"
                     )
-                idle.relative_deadline = float("inf")
-                try:
-                    body = await self._respond(hello.sender, decode_request(*frame))
-                    response = encode_response(body)
-                except (FetchFailed, OSError) as error:
-                    response = encode_failure(str(error))
-                idle.relative_deadline = IDLE_TIMEOUT_S
-                await stream.send(response)
+                request: PeerRequest | None = decode_request(*frame)
+                while request is not None:
+                    idle.relative_deadline = float("inf")
+                    response, request = await self._next_response(hello.sender, request)
+                    idle.relative_deadline = IDLE_TIMEOUT_S
+                    await stream.send(response)
+
+    async def _next_response(
+        self, sender: str, request: PeerRequest
+    ) -> tuple[bytes, PeerRequest | None]:
+        """Return a response, and the part of the request that needs further responses."""
+        try:
+            await self.broker.archive.load()
+            if request.kind in (Kind.READ, Kind.STREAM):
+                pieces = await self._read(request.names, request.offset)
+                return encode_response(encode_pieces(pieces)), request.rest_after(pieces)
+            return encode_response(await self._respond(sender, request)), None
+        except (FetchFailed, OSError) as error:
+            return encode_failure(str(error)), None
 
     async def _respond(self, sender: str, request: PeerRequest) -> bytes:
         archive = self.broker.archive
-        await archive.load()
         match request.kind:
-            case Kind.READ:
-                return encode_pieces(await self._read(request.names, request.offset))
             case Kind.HOLD:
                 await self._copy(sender, request.names)
                 return b""
@@ -69,8 +80,18 @@ class PeerServer:
                 held = filter(archive.held.__contains__, request.names)
                 archive.suspects.update(dict.fromkeys(filter(None, map(parse_name, held))))
                 return b""
-            case Kind.WRITERS:
+            case Kind.LIST:
+                return "\n".join(self._recorded_after(request.names)).encode()
+            case _:
                 return b""
+
+    def _recorded_after(self, names: Sequence[str]) -> list[str]:
+        if not self.broker.leadership.leads:
+            raise FetchFailed("it is not the leader")
+        chunks = self.broker.state.archive.chunks
+        last_id = max(filter(None, map(parse_name, names)), default=(0, 0))
+        later = nsmallest(NAMES_MAX, (chunk_id for chunk_id in chunks if chunk_id > last_id))
+        return [file_name(chunks[chunk_id]) for chunk_id in later]
 
     async def _read(self, names: Sequence[str], offset: int) -> list[Piece]:
         archive = self.broker.archive
@@ -81,12 +102,12 @@ class PeerServer:
         return await archive.run_on_disk(archive.folder.read_pieces, names, offset, RESPONSE_BYTES)
 
     async def _copy(self, leader: str, names: Sequence[str]) -> None:
-        archive, term = self.broker.archive, self.broker.ledger.view.term
+        archive = self.broker.archive
         if len(archive.copying) >= COPIES_MAX:
             raise FetchFailed("it is still copying earlier chunks")
-        # If this member were rescued, it would use the ids of any later term for other chunks.
-        if any((chunk_id := parse_name(name)) and chunk_id.term > term for name in names):
-            raise FetchFailed("it has not yet heard of the leader's term")
+        if self.broker.ledger.sites.is_superseded:  # It would never learn when to delete them.
+            raise FetchFailed("it has not rejoined its group")
+        check_terms(self.broker, names)
         archive.copying.append(names)
         try:
             copied = await copy_from(self.broker, leader, names)

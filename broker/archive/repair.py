@@ -19,8 +19,8 @@ from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.archive.bucket import object_name
-from dledger_py.broker.archive.channel import NAMES_MAX, open_peer
-from dledger_py.broker.archive.copying import RESERVE_DIVISOR, copy_from, write_pieces
+from dledger_py.broker.archive.channel import NAMES_MAX
+from dledger_py.broker.archive.copying import RESERVE_DIVISOR, copy_available, sources, write_pieces
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Chunk, ChunkId
@@ -162,17 +162,10 @@ class Repair(SupervisedTask):
         broker, archive = self.broker, self.broker.archive
         chunks = self._missing_chunks()
         in_progress = {name for names in archive.copying for name in names}
-        # The leader is most likely to have the files, and to be running.
-        leader = broker.ledger.view.leader
-        peers = sorted(broker.other_members(), key=lambda peer: peer != leader)
-        for peer in peers:
-            names = [name for name in chunks if not (name in archive.held or name in in_progress)]
+        names = [name for name in chunks if name not in in_progress]
+        for peer in sources(broker):
             try:
-                if names:  # A file that the member knows to be damaged is not worth reading.
-                    async with open_peer(broker.ledger, peer) as connection:
-                        names = sorted(await connection.inventory(names))
-                if names:
-                    await copy_from(broker, peer, names)
+                await copy_available(broker, peer, names)
             except FetchFailed as error:
                 log.debug("archive.not_fetched", peer=peer, reason=str(error))
         for name, chunk in chunks.items():

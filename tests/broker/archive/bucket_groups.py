@@ -15,10 +15,11 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
 from dledger_py.broker.state.feature_level import CLAIMS
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.storage import RealFiles
 from dledger_py.storage.archive_settings import ArchiveSettings
 from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run
-from tests.broker.running_brokers import BrokerGroup, brokers, dial, send
+from tests.broker.running_brokers import BrokerGroup, brokers, send
 
 TOPIC = "orders"
 SETTINGS = ArchiveSettings(bucket="bucket", endpoint="http://127.0.0.1:1")
@@ -86,14 +87,16 @@ class Incarnation:
     group: BrokerGroup
     world: World
 
+    async def leader(self):
+        return (await self.group.wait_leader()).broker
+
     async def context(self):
-        return (await self.group.wait_leader()).broker.context
+        return (await self.leader()).context
 
     async def archive(self, content: bytes, *, local=False) -> Chunk:
         """Record a chunk whose only record is `content`."""
-        leader = await self.group.wait_leader()
-        context, builder = leader.broker.context, ChunkBuilder(TOPIC)
-        async with dial(leader) as connection:
+        context, builder = await self.context(), ChunkBuilder(TOPIC)
+        async with open_connection(*context.server.addresses[0]) as connection:
             await send(connection, TOPIC)
         offset = context.state.queues.next_offset(TOPIC, 0) - 1
         units = UNIT.pack(context.ledger.committed_position, len(content))
@@ -113,7 +116,7 @@ class Incarnation:
         await context.proposer.commit(DropChunks(stamped_ms=1, rules_version=version, chunks=ids))
 
     async def collect(self) -> None:
-        await (await self.group.wait_leader()).broker.archive_garbage._collect_objects()
+        await (await self.leader()).archive_garbage._collect_objects()
 
     async def read(self, chunk: Chunk) -> bytes | None:
         try:

@@ -16,7 +16,7 @@ from attrs import define, evolve
 from chaos.doubles.memory_store import Fault, MemoryStore
 from dledger_py.admin import Admin, queue_browser
 from dledger_py.admin.requester import Requester
-from dledger_py.broker.archive import archive, bucket, membership, repair
+from dledger_py.broker.archive import archive, bucket, copying, membership, repair
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.archive.rewriter import Rewriter
@@ -393,8 +393,8 @@ async def test_a_file_that_is_restored_is_used_without_a_restart(tmp_path, monke
 async def test_unnoticed_damage_neither_blocks_a_promotion_nor_is_copied_forever(
     tmp_path, monkeypatch
 ):
-    copy_from = AsyncMock(wraps=repair.copy_from)
-    monkeypatch.setattr(repair, "copy_from", copy_from)
+    copy_from = AsyncMock(wraps=copying.copy_from)
+    monkeypatch.setattr(copying, "copy_from", copy_from)
     async with running(tmp_path, 2, founders=["n0"]) as session:
         group, ledger = session.group, session.context.ledger
         session.damage(await session.archive_orders(), 20)
@@ -408,7 +408,7 @@ async def test_unnoticed_damage_neither_blocks_a_promotion_nor_is_copied_forever
 
         await group.wait_until(lambda: "n1" in ledger.members.voters)
         assert ["n0", "n1"] == sorted((await session.listed())[0].problems)
-        monkeypatch.setattr(repair, "open_peer", open_peer := Counting(repair.open_peer))
+        monkeypatch.setattr(copying, "open_peer", open_peer := Counting(copying.open_peer))
         copies = copy_from.call_count
         await group.wait_until(lambda: open_peer.calls >= 6)
         assert copy_from.call_count <= copies + 1
