@@ -15,6 +15,8 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ redelivery           * moves popped messages whose invisible time has expired
     ├─ future pops          * expires invisible times that were set by a wrong clock
     ├─ clock                expires long polls and clients, flushes offsets and samples rates
+    ├─ standby chunks       fetches the chunks that a standby member's log waits for
+    ├─ standby objects      looks for the recorded objects at a standby member's endpoint
     ├─ standby lag          measures what a promotion of this member's site would lose
     ├─ server               listens for clients once the log has been replayed
     ├─ registrar            registers this member with the name servers
@@ -62,6 +64,8 @@ from dledger_py.broker.archive.garbage import GarbageCollector
 from dledger_py.broker.archive.membership import ArchiveGuard
 from dledger_py.broker.archive.peer_server import PeerServer
 from dledger_py.broker.archive.repair import Repair
+from dledger_py.broker.archive.standby_chunks import StandbyChunks
+from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.client_listener import ClientListener
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.sharing import ClientSharing
@@ -133,7 +137,9 @@ class Broker:
         self.deliveries = components.deliveries(context)
         self.redelivery = components.redelivery(context)
         self.future_pops = FuturePops(context)
-        self.lag_meter = LagMeter(context)
+        self.standby_chunks = StandbyChunks(context)
+        self.standby_objects = StandbyObjects(context)
+        self.lag_meter = LagMeter(context, self.standby_objects)
         self.monitor = BrokerMonitor(
             context, self.deliveries, self.redelivery, self.lag_meter, peer_credentials
         )
@@ -180,6 +186,7 @@ class Broker:
         self.archive_garbage = GarbageCollector(context)
         context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context).serve)
         context.ledger.guard_membership(ArchiveGuard(context))
+        context.ledger.guard_standby(self.standby_chunks)
         self.supervisor = self._tree(standalone=peer_acceptor is None)
 
     def _is_state_awaited(self) -> bool:
@@ -202,6 +209,8 @@ class Broker:
             Child("future pops", lambda: self.future_pops),
             Child("held leases", lambda: self.pop_owners),
             Child("clock", lambda: Ticker(context, self.heartbeats)),
+            Child("standby chunks", lambda: self.standby_chunks),
+            Child("standby objects", lambda: self.standby_objects),
             Child("standby lag", lambda: self.lag_meter),
             Child("server", lambda: self._client_listener),
             Child("registrar", lambda: context.registrar),
@@ -289,6 +298,7 @@ class Broker:
     def _members_changed(self) -> None:
         self.lag_meter.members_changed()
         self.monitor.sites.check()
+        self.standby_objects.members_changed()
         self._client_listener.check_fence()
         self.context.registrar.members_changed()
 

@@ -15,6 +15,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.clock.saved_time import newest_timestamp
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.settings.config import BrokerConfig
@@ -54,6 +55,7 @@ class LagMeter(SupervisedTask):
     """Polls the leader while this member's site is not the active one."""
 
     broker: BrokerContext
+    _objects: StandbyObjects
     _complete_at: float | None = field(default=None, init=False)
     """The Trio time up to which the local log has every acknowledged write."""
     _last: _Measurement | None = field(default=None, init=False)
@@ -74,7 +76,9 @@ class LagMeter(SupervisedTask):
         return StandbyLag(
             behind_ms=max(0, round((now - self._complete_at) * 1000)),
             messages=max(0, last.leader.messages - own_messages) if last else None,
-            missing_chunks=len(health.missing.keys() | health.damaged_objects.keys()),
+            missing_chunks=len(
+                self._objects.missing().union(health.missing, health.damaged_objects)
+            ),
             in_contact=in_contact,
             copying=broker.ledger.parts.background_copy.is_running,
             different_settings=tuple(

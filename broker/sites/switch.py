@@ -13,7 +13,7 @@ import trio
 from dledger_py.broker.archive.membership import ArchiveGuard
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.sites.peers import request_statuses
-from dledger_py.remoting.commands.sites import GetSiteStatus
+from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus
 from dledger_py.remoting.router import Refused
 
 log = structlog.get_logger()
@@ -23,6 +23,11 @@ CATCH_UP_TIMEOUT_S: Final = 1.0
 
 ARCHIVE_TIMEOUT_S: Final = 10.0
 """How long a switch waits for a chunk that is being stored."""
+
+CHUNKS_TIMEOUT_S: Final = 2.0
+"""How long a switch waits for the standby members to find the newest chunks."""
+
+POLL_INTERVAL_S: Final = 0.05
 
 
 async def switch(broker: BrokerContext, site: str) -> None:
@@ -52,19 +57,39 @@ async def switch(broker: BrokerContext, site: str) -> None:
 
 async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list[str]:
     """Return the members that could lead. **Raises** Refused unless they are a majority."""
+    index, deadline = broker.ledger.applied_index, trio.current_time() + CHUNKS_TIMEOUT_S
     statuses, objections = await request_statuses(broker, voters, GetSiteStatus())
+    while trio.current_time() < deadline and any(
+        _archive_objection(broker, status, index) for status in statuses.values()
+    ):
+        await trio.sleep(POLL_INTERVAL_S)
+        statuses, failures = await request_statuses(broker, statuses, GetSiteStatus())
+        objections |= failures
     guard = ArchiveGuard(broker)
     for node, status in statuses.items():
         if status.state != "standby":
             objections[node] = f"it is {status.state}"
         elif not status.electable:
             objections[node] = "its disk is nearly full"
-        elif objection := await guard.promotion_objection(node):
+        elif objection := (
+            await guard.promotion_objection(node) or _archive_objection(broker, status, index)
+        ):
             objections[node] = objection
     if 2 * len(objections) >= len(voters):
         reasons = "; ".join(f"{node}: {reason}" for node, reason in sorted(objections.items()))
         raise Refused(f"a majority of the standby members must be ready ({reasons})")
     return [node for node in voters if node not in objections]
+
+
+def _archive_objection(broker: BrokerContext, status: SiteStatus, index: int) -> str | None:
+    """Return the reason why a member may be unable to read a chunk that is recorded at `index`."""
+    if not broker.state.archive.chunks:
+        return None
+    if status.lag is None or status.commit_index < index:
+        return "it has not caught up"
+    if status.lag.missing_chunks:
+        return f"it lacks {status.lag.missing_chunks} chunks in its folder or its bucket"
+    return None
 
 
 async def _wait_replicated(broker: BrokerContext, voters: tuple[str, ...]) -> None:

@@ -67,6 +67,8 @@ class BackgroundCopy(SupervisedTask):
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cancel_when_obsolete)
+            if self._guard is not None:  # This may take hours, which would outdate the copy.
+                await self._guard.prefetch()
             if await installer.copy():
                 if self._guard is not None:
                     await self._guard.prefetch()

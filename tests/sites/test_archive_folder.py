@@ -1,0 +1,137 @@
+"""A standby member's log never gets ahead of its local chunks."""
+
+import random
+from unittest.mock import Mock
+
+import pytest
+import trio
+
+from dledger_py.broker.archive import channel, copying, peer_server, standby_chunks
+from dledger_py.broker.archive.open_chunks import file_name
+from dledger_py.broker.retention import retention
+from dledger_py.ledger import snapshotter
+from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.remoting.commands.topics import CreateTopic
+from tests.polling import wait_until
+from tests.sites.site_archives import ActiveSite, wait_missing_chunks
+from tests.sites.two_sites import TOPIC, two_sites
+
+SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+
+
+class Link:
+    """Lets the reads of other members' chunks fail or hang."""
+
+    def __init__(self):
+        self.failures, self.fault = 0, None
+
+
+@pytest.fixture(autouse=True)
+def link(monkeypatch):
+    link, read = Link(), channel.PeerArchive.read
+
+    async def read_over_link(connection, names, offset):
+        if link.fault == "hang":
+            await trio.sleep_forever()
+        if link.fault == "fail":
+            link.failures += 1
+            raise FetchFailed("the link is broken")
+        return await read(connection, names, offset)
+
+    monkeypatch.setattr(channel.PeerArchive, "read", read_over_link)
+    monkeypatch.setattr(standby_chunks, "RETRY_INTERVAL_S", 0.05)
+    monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 3600)  # It would drop the tests' chunks.
+    monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.05)
+    return link
+
+
+async def trim_log(sites):
+    """Send to another topic until the leader has trimmed all its current entries."""
+    broker = await ActiveSite(sites).leader()
+    log = broker.context.ledger.log
+    end = log.last_index
+    await sites.send(*[bytes(4000)] * 6, topic="filler")
+
+    def is_trimmed():
+        broker.retention.check_soon()
+        return log.first_index > end + 1
+
+    await wait_until(is_trimmed, interval_s=0.05)
+
+
+@pytest.mark.parametrize("is_outrun", [False, True], ids=["append", "copy of the log"])
+@pytest.mark.parametrize("recovers", [False, True])
+async def test_a_standby_keeps_a_message_in_its_log_until_it_has_the_chunk(
+    tmp_path, monkeypatch, link, is_outrun, recovers
+):
+    monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0 if is_outrun else 1 << 30)
+    async with two_sites(tmp_path, **SMALL_LOG) as sites:
+        async with sites.dial("n0") as connection:
+            queues = {"read_queue_nums": 1, "write_queue_nums": 1, "perm": 6}
+            rule = "+reserve.mode=forever"
+            await connection.call(CreateTopic(topic=TOPIC, attributes=rule, **queues))
+        await sites.send(b"old")
+        await sites.wait_replicated()
+        link.fault = "fail"
+        if is_outrun:
+            await sites.stop("n1")
+        await trim_log(sites)
+        if is_outrun:
+            await sites.start("n1")
+        await wait_until(lambda: link.failures >= 5)
+        if recovers:
+            link.fault = None
+            await sites.wait_replicated()
+            assert sites.context("n1").state.archive.chunks
+        await sites.stop("n0")
+        await sites.wait_state("standby", "n1")
+        await sites.promote()
+        assert await sites.read("n1") == [b"old"]
+
+
+async def test_a_chunk_that_no_member_has_does_not_stop_the_log_and_is_reported(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        await sites.stop("n1")
+        chunk = await ActiveSite(sites).archive(b"lost", local=True)
+        (tmp_path / "n0/archive" / file_name(chunk)).unlink()
+        await sites.start("n1")
+        await sites.wait_replicated()
+        await wait_missing_chunks(sites, "n1", 1)
+
+
+async def test_a_new_chunk_waits_for_a_standby_which_then_supplies_its_site(tmp_path):
+    async with two_sites(tmp_path, 1, 2) as sites:
+        await sites.stop("n2")
+        chunk = await ActiveSite(sites).archive(b"new", local=True)
+        assert file_name(chunk) in sites.context("n1").archive.held
+        await sites.start("n2")
+        await wait_until(lambda: sites.context("n2").ledger.is_connected_to("n1"))
+        assert copying.sources(sites.context("n2"))[0] == "n1"
+
+
+@pytest.mark.parametrize("limit", ["time", "growth of the log"])
+async def test_the_wait_for_a_slow_standby_is_limited(tmp_path, monkeypatch, link, limit):
+    monkeypatch.setattr(copying, "STANDBY_WAIT_S", 0.1 if limit == "time" else 3600)
+    monkeypatch.setattr(copying, "RESPONSE_TIMEOUT_S", 3600)
+    async with two_sites(tmp_path, ledger={"segment_size_bytes": 65536}) as sites:
+        link.fault = "hang"
+        sites.group.nursery.start_soon(lambda: ActiveSite(sites).archive(b"new", local=True))
+        await wait_until(lambda: sites.context("n1").archive.copying)
+        await sites.send(bytes(1 if limit == "time" else 20_000))
+        await wait_until(lambda: sites.context("n0").state.archive.chunks)
+
+
+async def test_files_are_listed_in_pages_and_streamed_after_one_request(tmp_path, monkeypatch):
+    monkeypatch.setattr(peer_server, "NAMES_MAX", 2)
+    monkeypatch.setattr(peer_server, "RESPONSE_BYTES", 1000)
+    async with two_sites(tmp_path) as sites:
+        contents = [random.randbytes(size) for size in (10, 20_000, 10, 10, 3000)]
+        names = [file_name(await ActiveSite(sites).archive(c, local=True)) for c in contents]
+        await sites.wait_replicated()
+        standby = sites.context("n1")
+        async with channel.open_peer(standby.ledger, "n0") as connection:
+            assert await connection.recorded_after((0, 0)) == names
+        (tmp_path / "n0/archive" / names[2]).unlink()
+        monkeypatch.setattr(channel, "encode_request", sent := Mock(wraps=channel.encode_request))
+        assert await copying.copy_from(standby, "n0", names) == names[:2] + names[3:]
+        assert [call.args[0].kind.name for call in sent.call_args_list[:2]] == ["STREAM", "VERIFY"]
