@@ -9,11 +9,16 @@ import trio
 from dledger_py.broker.archive import channel, copying, peer_server, standby_chunks
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.retention import retention
+from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.topics import CreateTopic
+from tests.broker.pop.pop_harness import pop
+from tests.broker.running_brokers import bodies, send
+from tests.broker.transaction.transaction_requests import half_send, verdict
 from tests.polling import wait_until
-from tests.sites.site_archives import ActiveSite, wait_missing_chunks
+from tests.sites.site_archives import ActiveSite, rejoin_main, wait_missing_chunks
 from tests.sites.two_sites import TOPIC, two_sites
 
 SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
@@ -135,3 +140,45 @@ async def test_files_are_listed_in_pages_and_streamed_after_one_request(tmp_path
         monkeypatch.setattr(channel, "encode_request", sent := Mock(wraps=channel.encode_request))
         assert await copying.copy_from(standby, "n0", names) == names[:2] + names[3:]
         assert [call.args[0].kind.name for call in sent.call_args_list[:2]] == ["STREAM", "VERIFY"]
+
+
+@pytest.mark.parametrize("move", ["switch", "promotion", "way back"])
+async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path, move):
+    async with two_sites(tmp_path, **SMALL_LOG) as sites:
+        pop_job = pop(topic="jobs", init_mode=FROM_FIRST, invisible_time=600_000)
+        async with sites.dial("n0") as connection:
+            await send(connection, TOPIC, b"level", properties="DELAY\x0114\x02")
+            await send(connection, TOPIC, b"timer", properties="TIMER_DELAY_SEC\x01600\x02")
+            half = (await connection.call(half_send(queue_id=0), b"half")).header
+            await send(connection, "jobs", b"popped")
+            assert bodies(await connection.call(pop_job)) == [b"popped"]
+        await trim_log(sites)
+        await sites.wait_replicated()
+        if move == "switch":
+            await sites.admin.switch_site(await sites.status(), "west")
+        await sites.stop("n0")
+        if move != "switch":
+            await sites.promote()
+        if move == "way back":
+            await sites.start("n0")
+            await rejoin_main(sites)
+            await sites.admin.switch_site(await sites.status(), "main")
+            await sites.stop("n1")
+
+        name, broker = await sites.leader(), await ActiveSite(sites).leader()
+        archived = set(broker.context.state.archive.topics())
+        assert archived == {"jobs", HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC}
+        async with sites.dial(name) as connection:
+            await connection.call(verdict(half))
+            assert await sites.read(name) == [b"half"]
+            broker.context.clock._offset_ns += 700 * 10**9
+            broker._reschedule()
+
+            async def are_delivered():
+                return sorted(await sites.read(name)) == [b"half", b"level", b"timer"]
+
+            async def pop_again():
+                return bodies(await connection.call(pop_job))
+
+            await wait_until(are_delivered, interval_s=0.05)
+            assert await wait_until(pop_again, interval_s=0.05) == [b"popped"]
