@@ -21,7 +21,7 @@ and `Driver.connect` later gives it references to those components.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 from attrs import frozen
@@ -36,21 +36,21 @@ from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.entry_reader import EntryReader
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.ledger.fetch_server import FetchServer
+from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.links import Links
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.log_writer import LogWriter
 from dledger_py.ledger.logged_progress import CatchUpMonitor
 from dledger_py.ledger.losses import LossTracker
-from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine, RoleView
+from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine
 from dledger_py.ledger.members import Members, own_details
 from dledger_py.ledger.membership_updater import MembershipGuard, MembershipUpdater
 from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
-from dledger_py.ledger.peer_listener import PeerListener, RequestServer
+from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals
 from dledger_py.ledger.raft_core import initial_hard_state, start_core
 from dledger_py.ledger.scrubber import Scrubber
 from dledger_py.ledger.site_control import SiteControl
-from dledger_py.ledger.sites import StandbyGuard
 from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft.membership import MEMBERS_MAX
@@ -104,15 +104,10 @@ def assemble(
     listener: Socket,
     restored: MachineSnapshots | None,
     *,
-    perform: Callable[[Committed, Applied], None] | None,
+    hooks: Hooks,
     pending_proposals: PendingProposals,
-    on_role: Callable[[RoleView], None],
-    is_state_awaited: Callable[[], bool],
     peer_acceptor: PeerAcceptor | None,
-    channels: Mapping[str, RequestServer],
     guard: MembershipGuard | None,
-    standby_guard: StandbyGuard | None,
-    on_members: Callable[[], None],
     losses: LossTracker,
     files: FileSystem,
     host: Host,
@@ -138,29 +133,27 @@ def assemble(
         pending_proposals=pending_proposals,
         members=members,
         incarnation=host.random.getrandbits(62),
-        on_role=on_role,
-        is_state_awaited=is_state_awaited,
+        hooks=hooks,
     )
-    applier = _applier(machine, perform, log, tail, driver, hard_state.commit, start, host)
+    applier = _applier(machine, hooks.perform, log, tail, driver, hard_state.commit, start, host)
     writer = _log_writer(config, recovered, driver, applier, host, inline=peer_acceptor is None)
     fetch_server = FetchServer(log, snapshots, applier, driver, config, host)
     admission = Admission(
-        members, driver, fetch_server, new_directory=recovered.created, channels=channels
+        members, driver, fetch_server, new_directory=recovered.created, channels=hooks.channels
     )
     acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
     links.set_members(members.others())
     membership_updater = MembershipUpdater(members, driver, guard)
+    hooks.member_callbacks.append(membership_updater.wake)
     reader = _entry_reader(log, driver, host)
     ticker = _ticker(config, driver, CatchUpMonitor(core))
-    background_copy = BackgroundCopy(core, driver, members, files, host, standby_guard)
+    background_copy = BackgroundCopy(core, driver, members, files, host, hooks.standby_guard)
     driver.connect(
         writer=writer,
         applier=applier,
         links=links,
         acceptor=acceptor,
         entry_reader=reader.ref,
-        on_members=(membership_updater.wake, on_members),
-        standby_guard=standby_guard,
         ticker=ticker,
     )
     snapshotter = Snapshotter(restored, applier, log, driver, config, host) if restored else None

@@ -32,11 +32,12 @@ import trio
 from msgspec.structs import replace
 
 from dledger_py.actors import ActorDown, Inbox, Ref
-from dledger_py.ledger import errors
+from dledger_py.ledger import errors, outcomes
 from dledger_py.ledger.applier import Applier
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.entry_reader import read_range
-from dledger_py.ledger.errors import FellBehind, as_fail_stop
+from dledger_py.ledger.errors import as_fail_stop
+from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.links import Links
 from dledger_py.ledger.log_tail import LogTail
 from dledger_py.ledger.log_writer import LogWriter, Trim, Write
@@ -47,7 +48,7 @@ from dledger_py.ledger.peer_frames import Hello, decode_message, encode_head, en
 from dledger_py.ledger.peer_link import PARTS_LIMIT
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
-from dledger_py.ledger.sites import StandbyGuard, is_promoted_in
+from dledger_py.ledger.sites import is_promoted_in
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft import types as raft
 from dledger_py.raft.membership import encode
@@ -92,8 +93,6 @@ class Driver:
     _links: Links
     _acceptor: GroupAcceptor | PeerListener
     _entry_reader: Ref[raft.ReadEntries]
-    _member_callbacks: Sequence[Callable[[], None]]
-    _standby_guard: StandbyGuard | None
     _ticker: RaftTicker
 
     def __init__(
@@ -107,8 +106,7 @@ class Driver:
         pending_proposals: PendingProposals,
         members: Members,
         incarnation: int,
-        on_role: Callable[[RoleView], None],
-        is_state_awaited: Callable[[], bool],
+        hooks: Hooks,
     ) -> None:
         """Create a driver. `incarnation` distinguishes this run of the member from earlier runs."""
         self._config = config
@@ -125,7 +123,9 @@ class Driver:
         self._configuration = core.configuration
         self._user_electable = True
         self._electable = True
-        self._on_role = on_role
+        self._on_role = hooks.role_changed
+        self._on_members = hooks.members_changed
+        self._standby_guard = hooks.standby_guard
         self._events: deque[tuple[raft.Event, bytes]] = deque()
         self._processing = False
         self._failure: Exception | None = None
@@ -134,7 +134,7 @@ class Driver:
         self._body = b""  # The encoded entries of the append that is being processed.
         self._committed = 0
         self._writes: list[Write] = []
-        self._is_state_awaited = is_state_awaited
+        self._is_state_awaited = hooks.is_state_awaited
         self.postpones_applying = False
         self._tail_first = 0
         self._encoded_entries: tuple[raft.Entry, ...] = ()  # The latest new or read entries.
@@ -170,8 +170,6 @@ class Driver:
         links: Links,
         acceptor: GroupAcceptor | PeerListener,
         entry_reader: Ref[raft.ReadEntries],
-        on_members: Sequence[Callable[[], None]],
-        standby_guard: StandbyGuard | None,
         ticker: RaftTicker,
     ) -> None:
         """Set the components that the driver uses. Call this before posting any event."""
@@ -180,8 +178,6 @@ class Driver:
         self._links = links
         self._acceptor = acceptor
         self._entry_reader = entry_reader
-        self._member_callbacks = on_members
-        self._standby_guard = standby_guard
         self._ticker = ticker
         self._update_standbys()
 
@@ -521,10 +517,6 @@ class Driver:
         self._update_standbys()
         self._on_members()
 
-    def _on_members(self) -> None:
-        for callback in self._member_callbacks:
-            callback()
-
     def _update_standbys(self) -> None:
         if self._members.standbys != self._core.standbys:
             self._events.append((raft.StandbysChanged(standbys=self._members.standbys), b""))
@@ -589,33 +581,7 @@ class Driver:
         self._pending_proposals.proposed(effect.ticket, effect.index, effect.term)
 
     def _complete(self, effect: raft.Complete) -> None:
-        match effect.outcome:
-            case raft.ReadReady(index=index):
-                self._pending_proposals.confirmed(effect.ticket, index, self._applier.applied_index)
-            case raft.NotLeader(leader=leader):
-                self._pending_proposals.lost(effect.ticket, errors.NotLeader(leader))
-            case raft.Busy():
-                self._pending_proposals.lost(
-                    effect.ticket,
-                    errors.Busy("too many proposals are waiting to be committed; try again later"),
-                )
-            case raft.Transferring(to=to):
-                self._pending_proposals.lost(effect.ticket, errors.NotLeader(to))
-            case raft.Transferred():
-                self._pending_proposals.confirmed(effect.ticket, 0, self._applier.applied_index)
-            case raft.TransferFailed(reason=reason):
-                self._pending_proposals.lost(effect.ticket, errors.TransferFailed(reason))
-            case raft.MembersChanged(index=index):
-                self._pending_proposals.confirmed(effect.ticket, index, self._applier.applied_index)
-            case raft.ChangeRefused(reason=reason, passing=passing):
-                refusal = errors.ChangeRefused(reason, passing=passing)
-                self._pending_proposals.lost(effect.ticket, refusal)
-            case raft.Lost(index=index, term=term):
-                message = (
-                    f"leadership was lost after entry {index} was appended in term {term}; the "
-                    "entry may or may not be committed"
-                )
-                self._pending_proposals.lost(effect.ticket, errors.Indefinite(message))
+        outcomes.complete(self._pending_proposals, effect, self._applier.applied_index)
 
     def _role_changed(self, effect: raft.RoleChanged) -> None:
         self.postpones_applying = False
@@ -637,29 +603,11 @@ class Driver:
         return True
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
-        if effect.diverged:
-            index = effect.first_index
-            log.warning("raft.diverged", node=self._node, leader=effect.leader, index=index)
-            reason = f"the other members have lost entry {index}, which {self._node} has committed"
-            self.fail(FellBehind(f"{reason}, so {self._node} must copy their log"))
-            return
-        log.warning(
-            "raft.fell_behind",
-            node=self._node,
-            leader=effect.leader,
-            last_index=self._log.last_index,
-            leader_first_index=effect.first_index,
-        )
-        if self._members.is_standby and self._members.is_recorded:
+        error = outcomes.report_fell_behind(self._node, self._log.last_index, effect)
+        if self._members.is_standby and self._members.is_recorded and not effect.diverged:
             self._fallen_behind.set()
-            return
-        self.fail(
-            FellBehind(
-                f"the log of {self._node} ends at entry {self._log.last_index}, but the leader's "
-                f"log starts at entry {effect.first_index}, so {self._node} must copy the log "
-                "from another member"
-            )
-        )
+        else:
+            self.fail(error)
 
     # ---- callbacks from the applier
 

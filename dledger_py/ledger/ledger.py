@@ -23,7 +23,7 @@ from typing import Any, Never
 
 import structlog
 import trio
-from attrs import evolve, frozen
+from attrs import evolve
 
 from dledger_py.actors import FailStop, Inbox, RestartsExhausted, Supervisor, TreeNode
 from dledger_py.ledger.assembly import Parts, assemble, essential
@@ -39,8 +39,8 @@ from dledger_py.ledger.errors import (
 )
 from dledger_py.ledger.fetch_client import dial_channel
 from dledger_py.ledger.frame_stream import FrameStream
+from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.log_opener import LogOpener
-from dledger_py.ledger.log_writer import WriterStatistics
 from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, SnapshottingMachine
 from dledger_py.ledger.member_info import Details, encode
@@ -48,21 +48,19 @@ from dledger_py.ledger.members import Members
 from dledger_py.ledger.membership_updater import MembershipGuard
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_frames import Hello
-from dledger_py.ledger.peer_link import LinkStatistics
 from dledger_py.ledger.peer_listener import RequestServer, open_listener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
 from dledger_py.ledger.site_control import SiteControl
 from dledger_py.ledger.sites import StandbyGuard, check_site
 from dledger_py.ledger.snapshotter import restore_machine
+from dledger_py.ledger.statistics import LedgerStatistics as LedgerStatistics
+from dledger_py.ledger.statistics import collect_statistics
 from dledger_py.raft import types as raft
-from dledger_py.raft.statistics import RaftStatistics
-from dledger_py.runtime.histogram import Distribution, Histogram
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import (
     DirectoryInUse,
     FileSystem,
     Log,
-    LogStatistics,
     RealFiles,
     RecoveryResult,
     mark_for_replacement,
@@ -86,44 +84,6 @@ MISSED_HEARTBEATS_MAX = 3
 
 A shorter silence could be caused by a stall of this process or its machine.
 """
-
-
-@frozen(kw_only=True)
-class LedgerStatistics:
-    """The state of a ledger at one moment, as returned by `Ledger.statistics`."""
-
-    view: RoleView
-    """The member's role and term, and the current leader if known."""
-    applied_index: int
-    """The index of the last entry that has been applied."""
-    applied_position: int
-    """The log position after the last applied entry."""
-    committed_index: int
-    """The index of the last entry that is known to be committed and is stored locally."""
-    snapshot_index: int
-    """The index of the last entry in the latest snapshot, or 0 if there is no snapshot."""
-    proposals_waiting: int
-    """The number of proposals on this member that have no outcome yet."""
-    proposals_waiting_bytes: int
-    """The total payload size of the pending proposals."""
-    tail_entries: int
-    """The number of recent entries that are cached in memory."""
-    tail_bytes: int
-    """The total size of the cached entries."""
-    loop_stalls: int
-    """The number of ticks that were delayed by more than a tenth of the election timeout."""
-    loop_delays_s: Distribution = Histogram().statistics()
-    """The distribution of tick delays in seconds, which measures the event loop's latency."""
-    snapshots_taken: int = 0
-    """The number of snapshots that have been taken since startup."""
-    raft: RaftStatistics
-    """The state of the Raft core. On a leader, this includes each follower's progress."""
-    log: LogStatistics
-    """The statistics of the log files."""
-    writer: WriterStatistics
-    """The statistics of disk writes and syncs."""
-    links: tuple[LinkStatistics, ...]
-    """The state of the outgoing connection to each peer."""
 
 
 class Ledger:
@@ -170,19 +130,14 @@ class Ledger:
             peer_acceptor = reception
         self.config = config
         self._machine = machine
-        self._perform = perform
+        self._hooks = Hooks(perform=perform)
         self._files = files or RealFiles()
         self._listener = listener
         self._host = host or RealHost()
         self._peer_acceptor = peer_acceptor
         if peer_acceptor is not None:
             peer_acceptor.expect(config.group)
-        self._role_callbacks: list[Callable[[RoleView], None]] = []
-        self._channels: dict[str, RequestServer] = {}
         self._guard: MembershipGuard | None = None
-        self._standby_guard: StandbyGuard | None = None
-        self._on_members: Callable[[], None] = lambda: None
-        self._is_state_awaited: Callable[[], bool] = lambda: True
         self._pending_proposals = PendingProposals(config.uncommitted_max_bytes)
         self._losses = LossTracker(config, self._files, self._host)
         self._parts: Parts | None = None
@@ -393,7 +348,7 @@ class Ledger:
         `unless` returns whether anybody is waiting for a change of this member's state. It is
         called for every append, so it must be fast. Call this method before running the ledger.
         """
-        self._is_state_awaited = unless
+        self._hooks.is_state_awaited = unless
 
     def apply_postponed(self) -> None:
         """Apply the entries that `apply_in_groups` has held back. Call this before any read."""
@@ -406,7 +361,7 @@ class Ledger:
 
     def guard_standby(self, guard: StandbyGuard) -> None:
         """Consult `guard` while this is a standby member. Call this before the ledger runs."""
-        self._standby_guard = guard
+        self._hooks.standby_guard = guard
 
     async def _change(self, change: raft.Change) -> None:
         """Make a membership change, waiting up to `CHANGE_WAIT_S` if another one is in progress."""
@@ -513,7 +468,7 @@ class Ledger:
         member's hello and the stream. The handler may raise PeerFrameError or OSError to close the
         connection.
         """
-        self._channels[channel] = RequestServer(serve)
+        self._hooks.channels[channel] = RequestServer(serve)
 
     async def dial_channel(self, peer: str, channel: str) -> FrameStream:
         """Connect to a channel that the member `peer` has registered with `serve_channel`.
@@ -597,11 +552,11 @@ class Ledger:
 
         The callback must not block. It may make proposals.
         """
-        self._role_callbacks.append(callback)
+        self._hooks.role_callbacks.append(callback)
 
     def on_members_change(self, callback: Callable[[], None]) -> None:
-        """Set the callback for possible changes of `members`. Call this before the ledger runs."""
-        self._on_members = callback
+        """Register `callback` to be called whenever `members` or `view` may have changed."""
+        self._hooks.member_callbacks.append(callback)
 
     def after_turn(self, callback: Callable[[], None]) -> None:
         """Register `callback` to run at the end of an event-loop iteration.
@@ -663,27 +618,7 @@ class Ledger:
 
     def statistics(self) -> LedgerStatistics | None:
         """Return the current statistics, or None if the data directory is not open yet."""
-        parts = self._parts
-        if parts is None:
-            return None
-        return LedgerStatistics(
-            view=parts.driver.view,
-            applied_index=parts.applier.applied_index,
-            applied_position=parts.applier.applied_position,
-            committed_index=parts.applier.target,
-            snapshot_index=parts.snapshots.newest_index if parts.snapshots is not None else 0,
-            proposals_waiting=self._pending_proposals.waiting,
-            proposals_waiting_bytes=self._pending_proposals.waiting_bytes,
-            tail_entries=len(parts.tail),
-            tail_bytes=parts.tail.size_bytes,
-            loop_stalls=parts.ticker.stalls,
-            loop_delays_s=parts.ticker.delays_s.statistics(),
-            snapshots_taken=parts.snapshotter.taken if parts.snapshotter is not None else 0,
-            raft=parts.core.statistics(),
-            log=parts.log.statistics(),
-            writer=parts.writer.statistics(),
-            links=tuple(link.statistics() for link in parts.links.all()),
-        )
+        return collect_statistics(self._parts, self._pending_proposals) if self._parts else None
 
     def tree(self) -> TreeNode:
         """Return the supervision tree, which shows the ledger's tasks and their states."""
@@ -724,15 +659,10 @@ class Ledger:
                 recovered,
                 listener,
                 restored,
-                perform=self._perform,
+                hooks=self._hooks,
                 pending_proposals=self._pending_proposals,
-                on_role=self._notify_role_change,
-                is_state_awaited=self._is_state_awaited,
                 peer_acceptor=self._peer_acceptor,
-                channels=self._channels,
                 guard=self._guard,
-                standby_guard=self._standby_guard,
-                on_members=self._on_members,
                 losses=self._losses,
                 files=self._files,
                 host=self._host,
@@ -809,10 +739,6 @@ class Ledger:
             raise FailStop(
                 f"{config.node} cannot listen for its peers at {address}: {error}"
             ) from error
-
-    def _notify_role_change(self, view: RoleView) -> None:
-        for callback in self._role_callbacks:
-            callback(view)
 
 
 def _callback_error(method: str, on_complete: object) -> TypeError:

@@ -29,16 +29,16 @@ from typing import Any
 
 from dledger_py.raft import changes, lease, promotion, reads, replication, transfer
 from dledger_py.raft.config import RaftConfig
-from dledger_py.raft.log_view import ENTRY_OVERHEAD_BYTES, LogView, with_margin
+from dledger_py.raft.log_view import LogView, with_margin
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.progress import FollowerProgress
+from dledger_py.raft.proposals import propose, propose_all
 from dledger_py.raft.roles import Candidate, Follower, Leader, PreCandidate, Role
 from dledger_py.raft.rules import RULES, STALE
 from dledger_py.raft.statistics import RaftStatistics
 from dledger_py.raft.timer import ElectionTimer
 from dledger_py.raft.types import (
     REQUESTS,
-    Busy,
     ChangeMembers,
     ClockStalled,
     Commit,
@@ -64,7 +64,6 @@ from dledger_py.raft.types import (
     PreVote,
     Propose,
     ProposeAll,
-    Proposed,
     ProtocolViolation,
     ReadBarrier,
     Received,
@@ -80,7 +79,6 @@ from dledger_py.raft.types import (
     TermLearned,
     Tick,
     TransferLeadership,
-    Transferring,
     Trimmed,
     WriteId,
 )
@@ -184,8 +182,8 @@ class Raft:
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
             Tick: self._on_tick,
             Received: self._on_received,
-            Propose: self._on_propose,
-            ProposeAll: self._on_propose_all,
+            Propose: partial(propose, self),
+            ProposeAll: partial(propose_all, self),
             Persisted: self._on_persisted,
             ReadBarrier: self._on_read_barrier,
             PeerUnreachable: self._on_peer_unreachable,
@@ -255,33 +253,6 @@ class Raft:
                 return
             self._adopt_term(message.term)
         RULES[self.role.__class__, message.__class__](self, sender, message)
-
-    def _on_propose(self, event: Propose) -> None:
-        self._on_propose_all(ProposeAll(proposals=(event,)))
-
-    def _on_propose_all(self, event: ProposeAll) -> None:
-        role = self.role
-        if type(role) is not Leader or self.transfer is not None:
-            to = self.transfer.to if self.transfer is not None and type(role) is Leader else None
-            outcome = NotLeader(leader=self.leader) if to is None else Transferring(to=to)
-            for proposal in event.proposals:
-                self.emit(Complete(ticket=proposal.ticket, outcome=outcome))
-            return
-        index, term, entries = self.log.last_index, self.term, []
-        for proposal in event.proposals:
-            ticket, payload = proposal.ticket, proposal.payload
-            size = len(payload) + ENTRY_OVERHEAD_BYTES
-            uncommitted_bytes = role.uncommitted_bytes
-            if uncommitted_bytes and uncommitted_bytes + size > self.config.uncommitted_bytes_max:
-                self.emit(Complete(ticket=ticket, outcome=Busy()))
-                continue
-            index += 1
-            role.proposals.append((index, ticket, size))
-            role.uncommitted_bytes = uncommitted_bytes + size
-            entries.append(Entry(index=index, term=term, kind=Kind.COMMAND, payload=payload))
-            self._effects.append(Proposed(ticket=ticket, index=index, term=term))
-        if entries:
-            self.append_and_replicate(role, *entries)
 
     def _on_persisted(self, event: Persisted) -> None:
         self._writes.finish(event.write)
