@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.ledger.member_info import TEXT_BYTES_MAX, Details, decode, encode
+from dledger_py.ledger.member_info import TEXT_BYTES_MAX, Details, Fork, decode, encode
 
 TEXTS = st.text(st.characters(codec="utf-8"), max_size=TEXT_BYTES_MAX // 4)
 
@@ -34,8 +34,16 @@ def test_member_details_encoding_is_stable():
     assert b"\x01\x01\0\0\0\0\0\0\x01\x02\0\x03h:1\0\x01c" == encode(details)
     with pytest.raises(ValueError, match="version 2"):
         decode(b"\x02" + encode(details)[1:])
-    with pytest.raises(ValueError, match="flags 2"):
-        decode(b"\x01\x02" + encode(details)[2:])
+    with pytest.raises(ValueError, match="flags 8"):
+        decode(b"\x01\x08" + encode(details)[2:])
+
+
+def test_a_site_and_a_fork_follow_the_addresses():
+    details = Details(address="", site="west", fork=Fork(commit=1, index=2, term=3))
+    fork = b"".join(number.to_bytes(8) for number in (1, 2, 3))
+
+    assert b"\x01\x06" + bytes(12) + b"\0\x04west" + fork == encode(details)
+    assert details == decode(encode(details))
 
 
 def test_overlong_address_is_rejected():

@@ -263,11 +263,11 @@ async def test_install_resumes_from_another_member_when_the_first_source_fails(
         asked = []
         read_log = FetchConnection.read_log
 
-        async def once(fetch, position):
+        async def once(fetch, position, **options):
             if asked and asked[-1][0] == fetch.peer:
                 raise FetchFailed(f"{fetch.peer} is gone")
             asked.append((fetch.peer, position))
-            return await read_log(fetch, position)
+            return await read_log(fetch, position, **options)
 
         monkeypatch.setattr(FetchConnection, "read_log", once)
         await group.start(name)
@@ -314,7 +314,7 @@ async def test_install_restarts_if_the_source_trims_the_remaining_bytes(open_gro
         asked = []
         read_log = FetchConnection.read_log
 
-        async def never(fetch, position):
+        async def never(fetch, position, **options):
             asked.append(position)
             raise FetchFailed("not now")
 

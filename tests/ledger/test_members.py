@@ -6,7 +6,7 @@ from attrs import evolve
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.member_info import Details, encode
 from dledger_py.ledger.members import LOCATION_HASH_BIT, Members
-from dledger_py.ledger.peer_frames import Hello, PeerFrameError
+from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, Hello, PeerFrameError, encode_hello
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.storage import DirectoryId
@@ -36,6 +36,23 @@ def members(*, older=False, **directory_ids):
 def hello(**fields):
     common = {"cluster": "dledger", "group": "broker-a", "sender": "n1", "receiver": "n0"}
     return Hello(**{**common, "incarnation": 1, "directory_id": 101, "address": "h1:1", **fields})
+
+
+def test_a_hello_with_ten_long_host_names_fits_its_limit_and_keeps_the_directory_ids():
+    names = [f"n{number}" for number in range(10)]
+    details = Details(address="h" * 80 + ":1", contact="h" * 80 + ":2", site="west")
+    large = Configuration(
+        voters=tuple(names),
+        details=tuple(
+            (name, encode(evolve(details, directory_id=100 + n))) for n, name in enumerate(names)
+        ),
+    )
+    sent = members(n0=100, n1=101).hello_to("n1", 1, (9, encode_configuration(large)))
+    receiver = members(n0=100, n1=101)
+    receiver.record_hello(evolve(sent, sender="n1", directory_id=101, receiver_directory_id=100))
+
+    assert len(encode_hello(sent)) <= HELLO_LIMIT_BYTES
+    assert 109 == receiver.known_directory_id_of("n9")
 
 
 def test_initial_members_vote_before_any_directory_id_is_written():
