@@ -129,5 +129,8 @@ class LagMeter(SupervisedTask):
         broker = self.broker
         stamped_ms = await broker.run_in_thread(newest_timestamp, broker.ledger.log)
         if stamped_ms is not None:
-            written_at = trio.current_time() - max(0, broker.now_ms() - stamped_ms) / 1000
+            now_ms = broker.now_ms()
+            if not broker.clock.initialised:  # After a reboot, it omits the machine's downtime.
+                now_ms += max(0, broker.clock.skew_ms())
+            written_at = trio.current_time() - max(0, now_ms - stamped_ms) / 1000
             self._complete_at = max(written_at, self._complete_at or written_at)

@@ -98,12 +98,12 @@ class SiteAdmin(Requester):
 
         Nothing changes if the site is already active. **Raises** ResponseError if it is not ready.
         """
-        if group.responding_at(site)[0].state != "active":
-            if group.leader is None:
-                raise Refused(
-                    "a switch needs a leader, but none responded; if the active site is lost, use "
-                    f"'dledger site promote {site}'"
-                )
+        if group.responding_at(site)[0].state != "active" and group.leader is None:
+            raise Refused(
+                "a switch needs a leader, but none responded; if the active site is lost, use "
+                f"'dledger site promote {site}'"
+            )
+        if group.leader is not None and group.leader.site != site:
             address = group.address_of(group.leader.node)
             await self.ask(address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
         return await self._wait_for_leader(group, site)

@@ -223,7 +223,7 @@ class FetchSources:
     addresses: dict[str, tuple[str, ...]]
     """The addresses of each member. The settings take precedence over the log."""
     epoch: int = 0
-    """The epoch of the local log. A log of an earlier one may have entries that have been lost."""
+    """A log that ends before this epoch is ignored, because it may have diverged."""
     credentials: PeerCredentials | None = field(init=False)
 
     @credentials.default
@@ -236,7 +236,8 @@ class FetchSources:
     ) -> FetchSources:
         """Create the sources from an encoded `configuration`, or from the settings if it is None.
 
-        `directory_id` is the id of this member's data directory, and `term` is its last term.
+        `directory_id` is the id of this member's data directory. A source must have reached the
+        epoch of `term`.
         """
         names: tuple[str, ...] = tuple(config.peers)
         logged_addresses: dict[str, str] = {}

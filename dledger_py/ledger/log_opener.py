@@ -144,7 +144,7 @@ class LogOpener:
         )
         try:
             if (damage := await repairer.repair_locally()) is not None:
-                others = self._others(recovered)
+                others = self._others(recovered, recovered.log.last_term)
                 if not others.names:
                     raise damage
                 self.on_delay()
@@ -165,12 +165,12 @@ class LogOpener:
             terms=local_log.terms,
             previous_term=local_log.start.term,
         )
-        others = self._others(recovered)
+        others = self._others(recovered, recovered.hard_state.term)
         await self.host.run_in_thread(recovered.close)
         self.on_delay()
         await self._new_installer(identity, others, view).run()
 
-    def _others(self, recovered: RecoveryResult) -> FetchSources:
+    def _others(self, recovered: RecoveryResult, term: int) -> FetchSources:
         latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
         return FetchSources.of(
             self.config,

@@ -1,9 +1,17 @@
 """A forced promotion, and the return of the old site."""
 
-import pytest
+from datetime import timedelta
 
+import pytest
+import trio
+
+from dledger_py.broker.environment import Environment
+from dledger_py.client import TransactionState, connect
 from dledger_py.client.errors import ResponseError
+from dledger_py.ledger.ledger import Ledger
+from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.remoting.commands.sites import FenceMember, TakeOver
+from dledger_py.runtime.host import RealHost
 from dledger_py.terms import epoch_of, first_term_of
 from tests.broker.running_brokers import pull, send
 from tests.polling import wait_until
@@ -131,3 +139,52 @@ async def test_the_old_site_keeps_its_log_until_it_rejoins_and_can_then_take_ove
         leader = await sites.admin.switch_site(group, "main")
         await sites.send(b"back")
         assert await sites.read(leader.node) == [b"shared", b"new", b"back"]
+
+
+async def test_a_promotion_takes_the_routes_from_a_running_old_site_and_stops_it(
+    tmp_path, monkeypatch
+):
+    async with two_sites(tmp_path, register_period_s=60) as sites:
+        monkeypatch.setattr(PeerLink, "send", lambda *_: None)  # Only the name servers reach both.
+        monkeypatch.setattr(Ledger, "is_connected_to", lambda *_: False)
+        await sites.send(b"lost")
+        await sites.promote()
+        with trio.fail_after(40):  # Sooner than its next periodic registration.
+            await sites.wait_state("superseded", "n0")
+        await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
+        assert sites.name_servers["main"].table.topic_route(TOPIC) is None
+
+
+async def test_a_promotion_undoes_later_commits_recalls_and_verdicts_together(tmp_path):
+    async def check(message):
+        return TransactionState.COMMIT
+
+    async def receive(mq, topic):
+        async with mq.consumer("billing", topic, from_="first") as messages:
+            message = await anext(messages)
+            message.ack()
+            return message.body
+
+    async with two_sites(tmp_path) as sites:
+        address = sites.addresses["west"]
+        async with connect(address, producer_group="shop", check=check, timeout_s=30) as mq:
+            await mq.send("plain", b"consumed")
+            timer = await mq.send("timers", b"recalled", delay=timedelta(hours=1))
+            async with mq.transaction("halves", b"committed"):
+                await sites.wait_replicated()
+                await sites.stop("n1")
+            await mq.recall(timer)
+            assert await receive(mq, "plain") == b"consumed"
+        await sites.stop("n0")
+        host = RealHost()
+        now_ns, uptime_ns, two_hours_ns = host.now_ns, host.uptime_ns, 2 * 3600 * 10**9
+        host.now_ns = lambda: now_ns() + two_hours_ns
+        host.uptime_ns = lambda: uptime_ns() + two_hours_ns
+        sites.group.environments["n1"] = Environment(host=host)
+        await sites.start("n1", transaction_check_interval_ms=500)
+        await sites.wait_state("standby", "n1")
+        await sites.promote()
+        async with connect(address, producer_group="shop", check=check, timeout_s=30) as mq:
+            await mq.send("halves-producer", b"connects the producer")
+            received = [await receive(mq, topic) for topic in ("plain", "timers", "halves")]
+        assert received == [b"consumed", b"recalled", b"committed"]
