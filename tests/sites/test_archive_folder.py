@@ -182,3 +182,23 @@ async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path
 
             await wait_until(are_delivered, interval_s=0.05)
             assert await wait_until(pop_again, interval_s=0.05) == [b"popped"]
+
+
+async def test_a_standby_fetches_chunks_under_a_leader_that_joined_during_its_outage(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0)
+    async with two_sites(tmp_path, 1, 2, set_up=False, **SMALL_LOG) as sites:
+        sites.west = ("n1",)
+        await sites.set_up()
+        await sites.stop("n1")
+        await sites.start("n2")
+        await sites.admin.add_member("n2", sites.group.peer("n2"))
+        await wait_until(lambda: sites.context("n0").ledger.members.views()[2].role == "voter")
+        await sites.admin.transfer_leader("n2")
+        async with sites.dial("n2") as connection:
+            await connection.call(half_send(), b"half")
+        await trim_log(sites)
+        await sites.start("n1", **sites.group.settings_of("n0", "n1"))
+        await sites.wait_replicated()
+        await wait_until(lambda: sites.context("n1").archive.held)
