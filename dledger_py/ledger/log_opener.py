@@ -173,10 +173,7 @@ class LogOpener:
     def _others(self, recovered: RecoveryResult, term: int) -> FetchSources:
         latest_configuration = recovered.configurations[-1][1] if recovered.configurations else None
         return FetchSources.of(
-            self.config,
-            recovered.directory_id.number,
-            latest_configuration,
-            recovered.log.last_term,
+            self.config, recovered.directory_id.number, latest_configuration, term
         )
 
     def _new_installer(

@@ -67,7 +67,9 @@ def test_a_fence_survives_a_restart_and_ends_the_old_leadership_for_good(sites):
     sites.restart("n2")
     entries = sites.disks["n2"].entries
     sites.propose("n1")
-    settle(sites, "n1", "100")
+    settle(sites, "n1")
+    settle(sites, "n1", "25")
+    assert TERM == sites.cores["n1"].term
     assert entries == sites.disks["n2"].entries
     assert type(sites.cores["n1"].role) is not Leader
     assert not may_fence(sites.cores["n2"], TERM)
