@@ -101,7 +101,8 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     clusters.
     """
     info = await _merged_registrations(requester)
-    groups_by_name = {**(info.lost_groups or {}), **info.broker_addr_table}
+    unrouted = {**(info.standby_groups or {}), **(info.lost_groups or {})}
+    groups_by_name = {**unrouted, **info.broker_addr_table}
     clusters = sorted({group.cluster for group in groups_by_name.values()})
     if cluster is None and len(clusters) > 1:
         raise UnknownName(f"there are several clusters; specify one of {', '.join(clusters)}")

@@ -3,6 +3,7 @@
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, Severity
+from dledger_py.admin.all_groups import all_groups
 from dledger_py.client.errors import ClientError
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
@@ -125,6 +126,7 @@ async def test_a_user_reads_the_loss_after_the_standby_restarted_alone(tmp_path,
         group = await wait_health(ops, Severity.UNAVAILABLE, "quorum", "is down", "no contact")
         assert not group.standby.lag.in_contact
         assert (await ops.site_status())[0].best_standby.node == "n1"
+        assert 1 == len(await all_groups(ops, None))  # A change of users must not skip the group.
         async with open_console(f"{host}:{port}") as console_port:
             visitor = await signed_in(console_port, "ops")
             await visitor.wait_for("/", "a failover would lose")
