@@ -15,6 +15,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.clock.saved_time import newest_timestamp
 from dledger_py.broker.context import BrokerContext
@@ -73,11 +74,14 @@ class LagMeter(SupervisedTask):
         if last is not None and now < last.at + CONTACT_TIMEOUT_S:
             now, own_messages, in_contact = last.at, last.own_messages, True
         health, theirs = broker.archive.health, last.leader.settings if last else {}
+        # Chunks stay unchecked for as long as the archive's folder cannot be listed.
+        unchecked = filter(None, map(broker.state.archive.get, broker.archive.unchecked))
+        unseen = (chunk.id for chunk in unchecked if file_name(chunk) not in broker.archive.held)
         return StandbyLag(
             behind_ms=max(0, round((now - self._complete_at) * 1000)),
             messages=max(0, last.leader.messages - own_messages) if last else None,
             missing_chunks=len(
-                self._objects.missing().union(health.missing, health.damaged_objects)
+                self._objects.missing().union(health.missing, health.damaged_objects, unseen)
             ),
             in_contact=in_contact,
             copying=broker.ledger.parts.background_copy.is_running,
