@@ -227,6 +227,7 @@ def _evaluate_from_outside(
 def _member_report(member: MemberState, leader: MemberState | None) -> MemberReport:
     wrong_clock = member.runtime.get("clockIsWrong") == "true"
     is_filling = member.runtime.get("archiveTableIsFilling") == "true"
+    lag = member.standby_lag  # It also counts the objects that the site's bucket lacks.
     return MemberReport(
         broker_name=member.broker_name,
         node=member.node,
@@ -240,7 +241,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         disk_free_bytes=member.index("diskFreeBytes") or 0,
         disk_floor_bytes=member.index("diskFloorBytes") or 0,
         clock_skew_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,
-        missing_chunks=member.index("archiveMissingChunks") or 0,
+        missing_chunks=lag.missing_chunks if lag else member.index("archiveMissingChunks") or 0,
         damaged_chunks=member.index("archiveDamagedChunks") or 0,
         unreadable_chunks=member.runtime.get("archiveUnreadableChunks", ""),
         archive_failure=member.runtime.get("archiveFailure")

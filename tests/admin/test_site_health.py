@@ -36,7 +36,7 @@ def test_a_standby_may_have_its_own_stable_address_and_many_entries_in_flight():
     [
         (lag(behindMs=600_000, copying=True), "10 minutes behind its leader and is copying"),
         (lag(inContact=False), "has no contact"),
-        ({"archiveMissingChunks": "2"}, "lacks 2 chunks"),
+        (lag(missingChunks=2), "lacks 2 chunks"),
         ({"siteState": "joining"}, "first copy"),
         ({"siteState": "fenced"}, "repeat the promotion"),
         (OLD_LOG | {"siteState": "active", "raftRole": "leader", "raftTerm": "3"}, "stop it"),
