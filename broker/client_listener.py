@@ -150,8 +150,7 @@ class ClientListener:
         broker, isolated_s = self.broker, 0
         while True:
             await reactor.sleep(1)
-            is_isolated = broker.view().leader is None and broker.ledger.alone
-            isolated_s = isolated_s + 1 if is_isolated else 0
+            isolated_s = isolated_s + 1 if is_isolated(broker) else 0
             if isolated_s in ISOLATION_DRAIN_TIMES_S:
                 log.info("broker.clients_sent_away", reason="no other member is reachable")
                 await self._drain()
@@ -198,6 +197,16 @@ class ClientListener:
             frame.language != "CPP" or broker.server.closes_after_responses
         ):
             raise ConnectionClosing(remark)
+
+
+def is_isolated(broker: BrokerContext) -> bool:
+    """Check whether a member is cut off, and its clients should try another member of its site.
+
+    At a site that is not active, closing connections would only interrupt a promotion or an export.
+    """
+    ledger = broker.ledger
+    is_active = ledger.sites.state in ("active", "switching")
+    return is_active and broker.view().leader is None and ledger.alone
 
 
 def _supports_go_away(frame: Frame) -> bool:
