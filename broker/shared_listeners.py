@@ -4,6 +4,9 @@ The process that starts the members listens on the stable address and passes the
 member. Only the leader accepts connections from these sockets. During an election, new connections
 wait in the kernel's backlog instead of being refused. No traffic has to pass through a relay.
 
+A standby site has its own address and no leader. All of its members accept connections, because
+clients keep their old route for a while after a switch.
+
 See also: docs/decisions/stable-address.md.
 """
 
@@ -45,7 +48,7 @@ def listeners_of(broker: BrokerContext) -> list[Socket]:
 
 @define(eq=False)
 class SharedListeners(SupervisedTask):
-    """Accepts connections at the stable address while this member is the leader."""
+    """Accepts connections at the stable address while this member is the leader or a standby."""
 
     broker: BrokerContext
 
@@ -54,7 +57,8 @@ class SharedListeners(SupervisedTask):
         while True:
             now, has_leader = trio.current_time(), broker.view().leader is not None
             leaderless_since = inf if has_leader else min(leaderless_since, now)
-            accept_at = now if broker.leadership.leads else leaderless_since + LEADERLESS_TIMEOUT_S
+            accepts = broker.leadership.leads or broker.ledger.members.is_standby
+            accept_at = now if accepts else leaderless_since + LEADERLESS_TIMEOUT_S
             role_change = broker.leadership.next_role_change()
             async with trio.open_nursery() as nursery:
                 for listener in listeners_of(broker):
