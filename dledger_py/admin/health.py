@@ -62,6 +62,10 @@ class GroupHealth:
     """
     standby: StandbyHealth | None = None
     """The state of the standby site, or None if the broker group has none."""
+    active_members: tuple[str, ...] = ()
+    """The members that are not standby, superseded or waiting to be added."""
+    active_site: str = ""
+    """The site of the active members, or empty if it is unknown."""
 
     @property
     def is_seen_from_outside(self) -> bool:
@@ -94,6 +98,24 @@ class Health:
     def serves(self) -> bool:
         """Whether every broker group is serving requests, even if some members are down."""
         return self.severity is not Severity.UNAVAILABLE
+
+    def has_healthy_voters_at(self, site: str) -> bool:
+        """Like `healthy`, but ignore inactive members, and groups that are not active at *site*."""
+        groups = {group.broker_name: group for group in self.groups}
+        return not any(
+            _concerns_voters_at(site, finding, groups.get(finding.broker_name))
+            for finding in self.findings
+            if finding.severity is not Severity.NOTE
+        )
+
+
+def _concerns_voters_at(site: str, finding: Finding, group: GroupHealth | None) -> bool:
+    if group is None or (group.active_members and not group.active_site):
+        return True
+    if site == group.active_site:
+        return not finding.node or finding.node in group.active_members
+    # A misspelt site must not hide every problem.
+    return bool(group.active_site and group.standby and site != group.standby.site)
 
 
 def evaluate_health(
@@ -162,6 +184,7 @@ def _evaluate_group(
     routes = {server.address: _route(server, name) for server in name_servers}
     voters = voting_members(reports)
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
+    active = [member for member in members if member.belongs_in_routes]
     return GroupHealth(
         cluster=members[0].cluster,
         broker_name=name,
@@ -171,6 +194,8 @@ def _evaluate_group(
         voters_ready=len(ready_voters),
         findings=(*evaluate_group(reports, routes), *settings_findings(members)),
         standby=evaluate_standby(members),
+        active_members=tuple(member.node for member in active),
+        active_site=next((member.site for member in active if member.site), ""),
     )
 
 

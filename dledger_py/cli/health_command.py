@@ -47,6 +47,13 @@ POLL_INTERVAL_S = 0.5
     "serving requests.",
 )
 @click.option(
+    "--voters-at",
+    "site",
+    metavar="SITE",
+    help="Exit with code 0 despite problems of standby members, and of broker groups that are not "
+    "active at SITE. Use this before you restart that site's servers.",
+)
+@click.option(
     "--stable-address/--no-stable-address",
     "try_stable_addresses",
     default=True,
@@ -68,6 +75,7 @@ def health(
     serving: bool,
     broker_config: Path | None,
     try_stable_addresses: bool = True,
+    site: str | None = None,
 ) -> None:
     """Check the health of a cluster.
 
@@ -79,6 +87,8 @@ def health(
 
     from dledger_py.admin import Admin
 
+    if serving and site is not None:
+        raise click.UsageError("use either --serving or --voters-at")
     try:
         if broker_config is None:
             admin = Admin(name_servers, **security_options())
@@ -88,6 +98,8 @@ def health(
         raise click.UsageError(str(error)) from error
 
     def is_acceptable(report: "Health") -> bool:
+        if site is not None:
+            return report.has_healthy_voters_at(site)
         return report.serves if serving else report.healthy
 
     async def poll_health() -> "Health":
