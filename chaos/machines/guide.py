@@ -19,7 +19,7 @@ DIRECT_NAMESRV: Final = ";".join(f"{address}:9876" for address in ADDRESSES.valu
 def write_configuration(node: str, etc: Path) -> None:
     """Write the configuration files for `node` to `etc`, which stands in for /etc."""
     guide = (ROOT / "docs/operations/install.md").read_text()
-    broker, namesrv = re.findall(r"^```toml\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
+    broker, namesrv, *_ = re.findall(r"^```toml\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     (etc / "dledger").mkdir(parents=True)
     (etc / "dledger/broker.toml").write_text(broker)
     (etc / "dledger/namesrv.toml").write_text(namesrv)
