@@ -11,7 +11,7 @@ from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
 INSTALL = read("docs/operations/install.md")
-BROKER, NAME_SERVER = INSTALL.blocks("toml")
+BROKER, NAME_SERVER, STANDBY = INSTALL.blocks("toml")
 JOINING, ALONE = read("docs/operations/members.md").blocks("toml")
 
 
@@ -52,6 +52,15 @@ def test_a_new_member_can_join_a_single_broker_as_documented(tmp_path: Path) -> 
 
     assert first.ledger.peers == {"n0": second.ledger.peers["n0"]}
     assert second.ledger.join
+
+
+def test_the_documented_standby_member_joins_the_documented_group(tmp_path: Path) -> None:
+    main, standby = broker_on(1, tmp_path), settings_of(BrokerConfig, STANDBY, tmp_path)
+    added = dict(re.findall(r"-m (\S+) -a (\S+) --site", INSTALL.text))
+
+    assert standby.ledger.join
+    assert main.ledger.peers | added == standby.ledger.peers
+    assert set(main.namesrv) < set(standby.namesrv)
 
 
 def test_the_documented_services_use_the_documented_files() -> None:
