@@ -265,6 +265,7 @@ async def test_resend_checks_the_file_first_and_says_where_it_stopped(tmp_path, 
             ([LINE | {"bodyBase64": "?"}, END], "line 2: Invalid base64"),
             ([LINE | {"queue": 1}, END], "line 2: Object contains unknown field"),
             ([LINE | {"properties": HALF}, END], "disagree"),
+            ([LINE | {"topic": "orders "}, END], "line 2: Expected `str` matching"),
             ([LINE | {"brokerName": "other"}, END], "'other' is not registered"),
             ([END | {"exportVersion": 2}], "exportVersion"),
         ]:

@@ -8,7 +8,6 @@ from msgspec import Meta, Struct, field
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
 
-_Name = Annotated[str, Meta(min_length=1)]
 _Natural32 = Annotated[int, Meta(ge=0, lt=2**31)]
 
 
@@ -38,8 +37,8 @@ class ExportedMessage(
     This is also a line of an export file, so the names of the fields must not change.
     """
 
-    broker_name: _Name
-    topic: _Name
+    broker_name: str
+    topic: Annotated[str, Meta(pattern=r"^[%|A-Za-z0-9_-]+\Z")]
     queue_id: _Natural32
     born_timestamp: Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
     flag: Annotated[int, Meta(ge=-(2**31), lt=2**31)] = 0
