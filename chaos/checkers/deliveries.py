@@ -5,7 +5,7 @@ A group need not handle a message only if one of the following applies:
 
 - It was sent before the group was known to be subscribed.
 - An operator has since deleted the topic or the group, or has reset the group's offsets.
-- It was acknowledged in a period whose writes were lost.
+- It was acknowledged in a period whose writes were lost, unless a promoted site has stored it.
 - It is in a ruined chunk, or waits behind one that has not been given up.
 - Compaction may have superseded it, or its key always fails.
 - No rule keeps it, and a broker has reported the loss. A report excuses only as many messages as it
@@ -124,7 +124,7 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
         if (
             message.is_stored
             and message.began_s >= since_s
-            and not any(_overlap(message, loss) for loss in losses)
+            and not any(_overlap(message, loss) and message.value not in loss.survivors for loss in losses)
             and message.value not in ruined
             and message.queue_id not in waiting
             and not (waiting and message.queue_id is None)

@@ -86,6 +86,8 @@ class WritesLost:
 
     began_s: float
     ended_s: float
+    survivors: tuple[str, ...] = ()
+    """The values that a promoted site has stored, perhaps while the old site was still writing."""
 
 
 @frozen(kw_only=True)

@@ -15,10 +15,11 @@
 
 `pop_clients` checks W13, `lite_checks` checks W14 to W16, and `transaction_clients` checks W17.
 `archive_checks`, `archive_run` and `archive_churn` list W18 to W25, `server_logs` checks W26,
-`settling` checks W27, and `lease_clients` checks W28 to W31.
+`settling` checks W27, `lease_clients` checks W28 to W31, and `site_checks` lists W32 to W35.
 
 With asynchronous flush, W5, W7 and W10 do not apply, and W4 permits the loss of the half second
 before a power failure. After a restore or a rescue, the new group's log replaces the old one.
+So does a promoted site's log, and whatever the old site still commits is lost.
 
 Votes and terms are read from the network traffic, as the other members see them. Logs are compared
 byte for byte, using the simulated files. `chaos.checkers` checks what clients observe.
@@ -58,6 +59,7 @@ from dledger_py.raft.types import (
     VoteGranted,
 )
 from dledger_py.storage import Corrupt, Log
+from dledger_py.terms import epoch_of
 
 ASYNC_LOSS_S = 0.55
 """The promised half second, and the time that the simulated disk needs."""
@@ -74,14 +76,23 @@ class _PeerStream:
     term: int = 0
 
 
+@define(kw_only=True)
+class _Fork:
+    """Where a promoted site's log leaves the old site's, and when the old site wrote beyond it."""
+
+    position: int
+    since_s: float
+    until_s: float
+
+
 @define(eq=False)
 class Checks:
     """Records what has happened in one run, and checks the invariants."""
 
     members: dict[str, Member]
     is_async: bool = False
-    on_loss: Callable[[float], None] = lambda _since_s: None
-    """Called with the time at which the first of the lost entries had been applied."""
+    on_loss: Callable[[float, float, bytes], None] = lambda _since_s, _until_s, _kept: None
+    """Called with the period whose writes were lost, and what a promoted site has stored since."""
     losses: list[tuple[float, float]] = field(factory=list)
     """The periods whose writes were lost."""
     power_failures_s: list[float] = field(factory=list)
@@ -96,6 +107,9 @@ class Checks:
     _is_replaced: bool = False
     """Whether the group was restored or rescued, and has not yet applied an entry of its own."""
     _committed_term: int = 0
+    _fork: _Fork | None = None
+    _outdated_positions: dict[Member, int] = field(factory=dict)
+    """How far each member has applied a log that a promotion has replaced."""
     _applied_s: list[tuple[int, float]] = field(factory=list)
     """Each length that `committed` has reached, and the time."""
     _leaders: dict[int, str] = field(factory=dict)
@@ -200,7 +214,7 @@ class Checks:
             self.elections += 1
             if view.term > self.highest_term:
                 self.highest_term = view.term
-                if not (self.is_async or self._is_replaced):
+                if not (self.is_async or self._is_replaced or self._starts_epoch(view.term)):
                     self._check_complete(member, view)
 
     def _check_complete(self, member: Member, view: RoleView) -> None:
@@ -223,6 +237,7 @@ class Checks:
         """Record that a member has started, so that its whole log is checked again."""
         self._checked_positions[member] = 0
         self._durable.pop(member.name, None)
+        self._outdated_positions.pop(member, None)
 
     def emptied(self, name: str) -> None:
         """Record that a member was wiped. Forget the terms that it sent, but not its votes."""
@@ -250,13 +265,24 @@ class Checks:
             self._checked_positions[member], broker.context.ledger.first_position
         )
         position = broker.context.ledger.committed_position
-        if position <= checked_position:
+        if position <= checked_position or position == self._outdated_positions.get(member):
             return
         content = self._original_bytes(member, checked_position, position - checked_position)
         committed = self.committed
         expected = committed[checked_position : checked_position + len(content)]
         term = broker.context.ledger.parts.applier.applied_term
-        if expected != content[: len(expected)]:
+        differs = expected != content[: len(expected)]
+        if (differs and epoch_of(term) < epoch_of(self.highest_term) and not self._is_replaced) or (
+            expected != content and epoch_of(term) < epoch_of(self._committed_term)
+        ):
+            self._outdated_positions[member] = position
+            if self._fork is not None and broker.context.ledger.view.role == "leader":
+                self._fork.until_s = trio.current_time()
+            return
+        if self._starts_epoch(term):
+            expected = expected[: _common_length(expected, content)]
+            self._fork_at(checked_position + len(expected), broker.context.ledger)
+        elif differs:
             if not (self.is_async or self._is_replaced):
                 raise Violation(
                     f"W4: {member.name} differs from other members in the committed bytes after "
@@ -264,7 +290,7 @@ class Checks:
                 )
             if term <= self._committed_term:
                 return  # The member still has entries that the group has lost.
-            same = next(at for at, byte in enumerate(expected) if byte != content[at])
+            same = _common_length(expected, content)
             self._lose_from(checked_position + same)
             expected = expected[:same]
         if len(expected) < len(content):
@@ -276,6 +302,28 @@ class Checks:
         committed += content[len(expected) :]
         self._checked_positions[member] = position
 
+    def _starts_epoch(self, term: int) -> bool:
+        return epoch_of(term) > epoch_of(self._committed_term) and not self._is_replaced
+
+    def _fork_at(self, position: int, ledger: Ledger) -> None:
+        """Accept that a promoted site continues the log from this position."""
+        voters = ledger.members.voters
+        holders = [name for name in voters if self._checked_positions[self.members[name]] > position]
+        if 2 * len(holders) > len(voters) and not self.is_async:
+            raise Violation(f"W32: the promotion lost entries that {holders} had applied")
+        now_s = trio.current_time()
+        since_s = next((at_s for end, at_s in self._applied_s if end > position), now_s)
+        self._truncate(position, since_s)
+        self.end_fork()
+        self._fork = _Fork(position=position, since_s=since_s, until_s=now_s)
+
+    def end_fork(self) -> None:
+        """Record what the latest promotion has lost, once the old site has stopped writing."""
+        if (fork := self._fork) is not None:
+            self._fork = None
+            self.losses.append((fork.since_s, fork.until_s))
+            self.on_loss(fork.since_s, fork.until_s, bytes(self.committed[fork.position :]))
+
     def _lose_from(self, position: int) -> None:
         """Accept that the committed entries from this position onwards are lost."""
         since_s = next(at_s for end, at_s in self._applied_s if end > position)
@@ -285,13 +333,16 @@ class Checks:
         )
         if self.disks_are_reliable and not (is_explained or self._is_replaced):
             raise Violation(f"W4: the entries applied since {since_s:.3f} s were lost")
+        self._truncate(position, since_s)
+        self.losses.append((since_s, trio.current_time()))
+        self.on_loss(since_s, trio.current_time(), b"")
+
+    def _truncate(self, position: int, since_s: float) -> None:
         del self.committed[position:]
         self._applied_s = [(end, at_s) for end, at_s in self._applied_s if end <= position]
         self._applied_s.append((position, since_s))
         for member, checked in self._checked_positions.items():
             self._checked_positions[member] = min(checked, position)
-        self.losses.append((since_s, trio.current_time()))
-        self.on_loss(since_s)
 
     def _check_majority(self, ledger: Ledger) -> None:
         """Check that an entry is durable on a majority before any member applies it."""
@@ -386,6 +437,10 @@ class Checks:
             )
         if name != member.name:
             self.states_compared += 1
+
+
+def _common_length(expected: bytearray, content: bytearray) -> int:
+    return next((at for at, byte in enumerate(expected) if byte != content[at]), len(expected))
 
 
 def _entry(log: Log, index: int) -> bytes:

@@ -32,7 +32,7 @@ from chaos.sim.nodes.members import CLIENT_PORT, NAME_SERVER_ADDRESS, address_of
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.client import Client, ClientError, Message, SendRefused, SendUncertain, connect
 from dledger_py.client.credentials import Credentials
-from dledger_py.client.transport.connection import Connection, open_connection
+from dledger_py.client.transport.connection import CONNECT_TIMEOUT_S, Connection, open_connection
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     GetFeatureLevel,
@@ -106,10 +106,16 @@ class Clients:
 
     def dial(self, member: str) -> AbstractAsyncContextManager[Connection]:
         """Open a connection from this machine to a member."""
+        return self.dial_address(address_of(member), CLIENT_PORT)
+
+    def dial_address(
+        self, host: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S
+    ) -> AbstractAsyncContextManager[Connection]:
+        """Open a connection from this machine to any simulated server."""
         TASKS.set(self._process.tasks)
         dial = client_environment(self._process).dial
         return open_connection(
-            address_of(member), CLIENT_PORT, dial=dial, credentials=self.credentials
+            host, port, connect_timeout_s=timeout_s, dial=dial, credentials=self.credentials
         )
 
     async def keep_trying(
@@ -245,9 +251,9 @@ class Clients:
         """Ask the leader to transfer leadership."""
         await self._request(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
 
-    async def change(self, leader: str, change: str, node: str, address: str) -> None:
-        """Ask the leader to add or remove a member. `address` is only needed to add one."""
-        request = ChangeMembers(change=change, node=node, address=address)
+    async def change(self, leader: str, change: str, node: str, address: str, site: str | None) -> None:
+        """Ask the leader to add or remove a member. Only adding needs `address` and `site`."""
+        request = ChangeMembers(change=change, node=node, address=address, site=site)
         await self._request(leader, request, f"{change} {node}")
 
     async def _request(self, leader: str, request: Request[None], description: str) -> None:

@@ -7,13 +7,12 @@ everything else has been delivered.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 
 import trio
 
 from chaos.checkers.delivery_events import GaveUp, Ruined
-from chaos.sim.nodes.applications.model import PREFIX
+from chaos.sim.nodes.applications.model import PREFIX, values_in
 from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.archive_checks import folder_of
 from chaos.sim.nodes.event_log import Violation
@@ -33,8 +32,6 @@ from dledger_py.storage.chunk_format import HEADER, chunk_name
 POLL_INTERVAL_S = 0.5
 GIVE_UP_TIMEOUT_S = 60.0
 PENDING_TOPICS = (*sorted(DELAY_TOPICS), HALF_TOPIC)
-
-_VALUE = re.compile(rf"{PREFIX}[A-Za-z]+-\d{{5}}".encode())
 
 
 async def ruin_chunk(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -88,7 +85,7 @@ def _damage_everywhere(world: World, chunk: Chunk) -> bytes:
             Ruined(
                 topic=chunk.topic,
                 queue_ids=tuple(span.queue_id for span in chunk.spans),
-                values=tuple(value.decode() for value in _VALUE.findall(content)),
+                values=values_in(content),
             )
         )
     return content

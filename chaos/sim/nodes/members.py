@@ -17,6 +17,8 @@ from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.ledger.errors import Reopen
+from dledger_py.ledger.ledger import Ledger
+from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.storage.object_store import ObjectStore
@@ -25,6 +27,8 @@ NAME_SERVER = ("10.0.1.1", 9876)
 NAME_SERVER_ADDRESS = "{}:{}".format(*NAME_SERVER)
 CLIENT_PORT = 10911
 PEER_PORT = 10912
+STANDBY_SITE = "west"
+STANDBY_NAMES = ("n5", "n6", "n7")
 
 
 def _set_event() -> trio.Event:
@@ -58,6 +62,16 @@ class Member:
     @property
     def alive(self) -> bool:
         return self.process is not None and self.process.alive
+
+    @property
+    def site(self) -> str:
+        return STANDBY_SITE if self.name in STANDBY_NAMES else MAIN_SITE
+
+    @property
+    def ledger(self) -> Ledger | None:
+        """The ledger, if the member is running and has opened it."""
+        ledger = self.broker.context.ledger if self.alive and self.broker else None
+        return ledger if ledger is not None and ledger._parts is not None else None
 
     @property
     def leads(self) -> bool:

@@ -59,6 +59,10 @@ class Feature(StrEnum):
     SILENCE = "silence"
     # Another tenant has filled the table of messages in flight.
     GREEDY_TENANT = "greedy-tenant"
+    # A standby member has applied entries, or its site has taken over in this way.
+    STANDBY = "standby"
+    SWITCH = "switch"
+    PROMOTION = "promotion"
 
 
 class Workload(StrEnum):
@@ -75,11 +79,14 @@ class Workload(StrEnum):
 STRICT_WORKLOADS = (Workload.ATTEMPTS, Workload.SEQUENCES, Workload.VERDICTS, Workload.ARCHIVE)
 """The workloads that check exact counts and offsets, and thus need a cluster that loses nothing."""
 
-LOSSES = frozenset({Feature.ASYNC_FLUSH, Feature.RESTORE, Feature.RESCUE})
+LOSSES = frozenset({Feature.ASYNC_FLUSH, Feature.RESTORE, Feature.RESCUE, Feature.PROMOTION})
 """The features with which acknowledged writes may be lost."""
 
 BAD_JOBS = (Feature.OUTAGE, Feature.HOT_KEY, Feature.POISON, Feature.SILENCE)
 """The troubles of a work queue. They all need pop consumers."""
+
+SITES = (Feature.STANDBY, Feature.SWITCH, Feature.PROMOTION)
+"""The features that need a second site."""
 
 _NOT_STRICT = LOSSES | {Feature.DRILL, Feature.DEAD_MEMBER, Feature.LOST_CHUNK}
 _NEED_TRIMMING = {Feature.RULES, Feature.BUCKET, Feature.DRILL, Feature.LOST_CHUNK}
@@ -90,6 +97,8 @@ TRIMMING_PROBABILITY = 0.8  # Most other features interact with trimming.
 STRICT_PROBABILITY = 0.25
 BAD_JOB_PROBABILITY = 0.75
 GREEDY_TENANT_FACTOR = 0.7  # Its runs are slower, so it is drawn less often than other features.
+STANDBY_FACTOR = 0.6  # The same applies to a second site.
+SITE_MOVE_PROBABILITY = 0.8
 
 
 @frozen
@@ -107,6 +116,8 @@ class Mix:
             features.add(Feature.BUCKET)
         if features.intersection(BAD_JOBS):
             features.add(Feature.POPS)
+        if features.intersection(SITES):
+            features.add(Feature.STANDBY)
         if Feature.HOT_KEY in features:
             features.add(Feature.MESSAGE_GROUPS)
         if Workload.ARCHIVE in parts or features & _NEED_TRIMMING:
@@ -131,7 +142,7 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
-    later = (*BAD_JOBS, Feature.GREEDY_TENANT)
+    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES)
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
     }
@@ -149,4 +160,8 @@ def draw_mix(random: Random) -> Mix:
         features.update(feature for feature in BAD_JOBS if random.random() < BAD_JOB_PROBABILITY)
     if random.random() < density * GREEDY_TENANT_FACTOR:
         features.add(Feature.GREEDY_TENANT)
+    if random.random() < density * STANDBY_FACTOR:
+        moves = (Feature.SWITCH,) if workloads else (Feature.SWITCH, Feature.PROMOTION)
+        features.add(Feature.STANDBY)
+        features.update(move for move in moves if random.random() < SITE_MOVE_PROBABILITY)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

@@ -11,9 +11,10 @@ from chaos.sim.nodes.archive_checks import folder_of, id_of
 from chaos.sim.nodes.lost_chunks import lose_chunk, ruin_chunk
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.mix import Feature
-from chaos.sim.nodes.plan import LEADER, Fault
+from chaos.sim.nodes.plan import DISASTERS, LEADER, Fault
 from chaos.sim.nodes.recovery import drill, rescue, restore
 from chaos.sim.nodes.scheduling import random_source
+from chaos.sim.nodes.site_faults import lose_site, switch
 from chaos.sim.nodes.world import World
 from dledger_py.broker.state.feature_level import GAPS, HIGHEST
 from dledger_py.ledger.machine import LOSS_COMMAND
@@ -66,7 +67,10 @@ async def inject_faults(world: World, faults: tuple[Fault, ...]) -> None:
 def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
     """Check whether the fault would have an effect and the broker group would survive it."""
     operator = world.operator
-    if fault.kind in _NEED_SPARE_MEMBER and (operator.is_rebuilding or world.dead is not None):
+    site_size = len(world.members_at(member.site))
+    if fault.kind in _NEED_SPARE_MEMBER and (
+        operator.is_rebuilding or world.dead is not None or site_size == 1
+    ):
         return False
     match fault.kind:
         case (
@@ -77,7 +81,7 @@ def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
             | "lost chunk"
         ):  # Only a minority of the current voters may be affected.
             all_voters_present = not operator.has_requested_change or operator.has_all_voters()
-            has_spare_voter = len(world.members) > 3 or all_voters_present
+            has_spare_voter = site_size > 3 or all_voters_present
             return (
                 world.damaged in (None, member) and member.process is not None and has_spare_voter
             )
@@ -88,7 +92,7 @@ def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
         # In a group of three, removing a member while another is being repaired would leave only
         # one healthy member.
         case "send away":
-            return operator.has_all_voters() and (world.damaged is None or len(world.members) > 3)
+            return operator.has_all_voters() and (world.damaged is None or site_size > 3)
         case "pause":
             process = member.process
             return process is not None and process.alive and not process.tasks.paused
@@ -97,7 +101,7 @@ def _is_applicable(world: World, fault: Fault, member: Member) -> bool:
                 other for other in world.members.values() if other.machine.clock_offset_s
             ]
             return not skewed_members or (
-                len(skewed_members) == 1 and len(world.members) > 3 and operator.has_all_voters()
+                len(skewed_members) == 1 and site_size > 3 and operator.has_all_voters()
             )
         case "reported loss":
             return member.broker is not None and member.broker.context.state.feature_level.has(GAPS)
@@ -329,6 +333,8 @@ async def _remove_and_add_back(world: World, fault: Fault, member: Member, other
 
 async def _die_for_good(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Switch a member off for the rest of the run, as soon as the group can do without it."""
+    if len(world.members_at(member.site)) == 1:
+        member = other
     while not _can_spare(world, member := world.damaged or member):  # noqa: ASYNC110 - the state of other processes
         await trio.sleep(0.1)
     world.dead = member
@@ -465,6 +471,8 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "restore": restore,
     "rescue": rescue,
     "drill": drill,
+    "switch": switch,
+    **dict.fromkeys(DISASTERS, lose_site),
     "bucket errors": _bucket_errors,
     "bucket hangs": _bucket_hangs,
     "name server kill": _name_server_kill,

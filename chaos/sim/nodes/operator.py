@@ -41,7 +41,7 @@ class Operator:
     has_requested_change: bool = False
     """Whether the operator has ever requested a membership change."""
     is_rebuilding: bool = False
-    """Whether the group is being restored or rescued, until it has all its voters again."""
+    """Whether the group is being restored, rescued or promoted, until it is complete again."""
     _awaits_voters: bool = False
     _term: int = 0
 
@@ -63,7 +63,10 @@ class Operator:
             if leader is not None and step is not None:
                 address = peer_address_of(step.node) if step.change == "add" else ""
                 self._request_in_flight = self.has_requested_change = True
-                await self.clients[0].change(leader.name, step.change, step.node, address)
+                site = self.members[step.node].site
+                await self.clients[0].change(
+                    leader.name, step.change, step.node, address, site if address else None
+                )
                 self._request_in_flight = False
 
     def _leader(self) -> Member | None:
@@ -91,14 +94,18 @@ class Operator:
         return None
 
     def has_all_voters(self) -> bool:
-        """Check whether every member is known to be a voter with its current data directory."""
+        """Check whether every member is known to be in the group with its current data directory.
+
+        The voters must be exactly the members at the leader's site.
+        """
         leader = self._leader()
         if leader is None or leader.broker is None or self.excluded or self._request_in_flight:
             return False
         members = leader.broker.context.ledger.members
         return (
             not members.changing
-            and set(members.voters) == set(self.members)
+            and set(members.names) == set(self.members)
+            and set(members.voters) == {m.name for m in self.members.values() if m.site == leader.site}
             and all(
                 members.directory_id_of(name) not in (0, self.lost.get(name, 0))
                 for name in members.names

@@ -179,6 +179,14 @@ def draw_archive_faults(
     )
 
 
+DISASTERS = ("dead site", "isolated site", "site cut off")
+
+
+def _disaster(random: Random, at_s: float, target: str, other: str) -> Fault:
+    draw_fault = _uniform_fault(random.choice(DISASTERS), (0.0, 5.0), (0.0, 2.0))
+    return draw_fault(random, at_s, target, other)
+
+
 _FEATURE_FAULTS = {
     # Each feature has a function that draws its fault, and the most times that it occurs.
     Feature.ASYNC_FLUSH: (KINDS["power cut of all"][1], 3),
@@ -188,6 +196,8 @@ _FEATURE_FAULTS = {
     Feature.DRILL: (_uniform_fault("drill", (0, 0)), 1),
     Feature.DEAD_MEMBER: (_uniform_fault("death", (0, 0)), 1),
     Feature.LOST_CHUNK: (_uniform_fault("chunk lost for good", (5.0, 5.0), (0, 1)), 1),
+    Feature.SWITCH: (_uniform_fault("switch", (0.05, 2.0), (0, 1)), 3),
+    Feature.PROMOTION: (_disaster, 2),
 }
 FEATURE_FAULTS_FROM_S = 6.0
 """The applications need about this long to define their topics and start."""

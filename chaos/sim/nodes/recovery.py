@@ -34,15 +34,17 @@ COPY_DELETION_PROBABILITY = 0.1
 
 
 async def restore(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """Take a backup, let the group continue for a while, and then restore all members."""
+    """Take a backup, let the group continue for a while, and then restore the main site."""
     async with world.recovering:
         backup = await _back_up(world, member)
         await trio.sleep(fault.for_s)
         await _stop_all(world)
     for restored in world.members.values():
         world.empty(restored)
-        _restore(world, backup, restored, tuple(world.members))
-        restored.config = evolve(restored.config, ledger=evolve(restored.config.ledger, join=False))
+        join = restored.name in world.standbys
+        if not join:
+            _restore(world, backup, restored, world.names)
+        restored.config = evolve(restored.config, ledger=evolve(restored.config.ledger, join=join))
     _start_all(world, Feature.RESTORE)
 
 
@@ -94,11 +96,11 @@ async def _fill(world: World, copy: Member) -> None:
 
 
 async def _healthy_member(world: World, preferred: Member) -> Member:
-    """Wait for a member that is up to date and has intact copies of all chunks."""
+    """Wait for a member at the main site that is up to date and has intact copies of all chunks."""
     while True:
         is_stable = world.operator.has_all_voters() and not world.operator.is_rebuilding
         for member in (preferred, *world.members.values()):
-            if is_stable and _is_healthy(world, member):
+            if is_stable and member.name in world.names and _is_healthy(world, member):
                 return member
         await trio.sleep(POLL_INTERVAL_S)
 

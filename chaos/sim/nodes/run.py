@@ -15,6 +15,7 @@ from chaos.sim.nodes import scheduling
 from chaos.sim.nodes.crash_points import CrashPoint
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.folder import DataDirectories
+from chaos.sim.nodes.members import STANDBY_NAMES
 from chaos.sim.nodes.mix import Feature, Mix, Workload, draw_mix
 from chaos.sim.nodes.nemesis import inject_faults
 from chaos.sim.nodes.plan import (
@@ -90,6 +91,11 @@ def members_of(seed: int) -> int:
     return 5 if seed % 4 == 3 else 3
 
 
+def standbys_of(seed: int, mix: Mix) -> tuple[str, ...]:
+    """Return the members at the second site. Even seeds have three, and odd seeds have one."""
+    return STANDBY_NAMES[: 1 if seed % 2 else 3] if Feature.STANDBY in mix else ()
+
+
 def mix_of(seed: int) -> Mix:
     """Return the workloads and features of this seed."""
     return draw_mix(scheduling.random_source(f"{seed}", "mix"))
@@ -97,7 +103,7 @@ def mix_of(seed: int) -> Mix:
 
 def plan_of(seed: int, members: int, seconds: float, mix: Mix) -> tuple[Fault, ...]:
     """Return the fault plan for this seed."""
-    names = tuple(f"n{number}" for number in range(members))
+    names = tuple(f"n{number}" for number in range(members)) + standbys_of(seed, mix)
     random = scheduling.random_source(f"{seed}", f"plan of {members}")
     faults = draw(random, names, seconds)
     if Workload.SEQUENCES in mix or (Workload.APPLICATIONS in mix and random.random() < 0.3):
@@ -172,6 +178,7 @@ async def _run(
                 nursery,
                 event_log,
                 mix,
+                standbys_of(seed, mix),
             )
             if world.archive is not None:
                 world.archive.crash_points.crash_at = crash_at

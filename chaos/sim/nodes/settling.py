@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 import trio
 
@@ -19,6 +20,7 @@ from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.scale import LAGGING_MEMBER_BYTES, TRIMMED_SEGMENT_BYTES
 from chaos.sim.nodes.world import World
 from chaos.verdict import Checker
+from dledger_py.client import ClientError
 from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
 
 RECOVERY_TIMEOUT_S = 10.0
@@ -62,6 +64,9 @@ async def settle(world: World) -> None:
     _check_history(world, sequences.SAFETY_CHECKERS)
     world.event_log.add("-", "healed")
     world.heal()
+    if Feature.PROMOTION in world.mix:
+        await _within(world, REJOIN_TIMEOUT_S, "end of the promotion", world.has_one_epoch)
+        world.checks.end_fork()
     await _within(world, RECOVERY_TIMEOUT_S, "acknowledged send", _new_send_condition(world))
     if world.applications is not None:
         await _finish_applications(world, world.applications)
@@ -85,6 +90,24 @@ async def settle(world: World) -> None:
         world.checks.compare_state(member)
     world.checks.compare_queues(world.living_members())
     await _check_plain_clients(world)
+    if world.standbys:
+        await _check_routes(world)
+
+
+async def _check_routes(world: World) -> None:
+    """Check that the routes contain the living members of the active site, and no others."""
+    routed = []
+    with trio.move_on_after(CONVERGENCE_TIMEOUT_S):
+        while True:
+            with suppress(ClientError):
+                groups = (await world.site_operator.admin.cluster_routes()).broker_addr_table
+                addresses = [at for group in groups.values() for at in group.broker_addrs.values()]
+                living, leader = world.living_members(), world.leader()
+                routed = [member.name for member in living if member.config.advertised in addresses]
+                if leader and routed == [m.name for m in living if m.site == leader.site]:
+                    return
+            await trio.sleep(1.0)
+    raise Violation(f"W34: the routes contain {routed}: {_describe_members(world)}")
 
 
 async def _finish_applications(world: World, applications: Applications) -> None:

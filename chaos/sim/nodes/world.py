@@ -40,6 +40,7 @@ from chaos.sim.nodes.members import (
     address_of,
     config_of,
     newest_leader,
+    peer_address_of,
     run_name_server,
 )
 from chaos.sim.nodes.mix import Feature, Mix, Workload
@@ -49,6 +50,10 @@ from chaos.sim.nodes.pop_clients import PopClient
 from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
+from chaos.sim.nodes.site_checks import SiteChecks
+from chaos.sim.nodes.site_operator import SiteOperator
+from chaos.sim.nodes.applications.model import values_in
+from dledger_py.terms import epoch_of
 from chaos.sim.nodes.steadiness import Steadiness
 from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
@@ -79,6 +84,8 @@ class World:
     nursery: trio.Nursery
     event_log: EventLog
     mix: Mix
+    standbys: tuple[str, ...] = ()
+    """The members at the second site. `names` has those at the main site."""
     exercised: set[Feature] = field(factory=set)
     injected: Counter[str] = field(factory=Counter)
     """The number of faults of each kind."""
@@ -108,7 +115,10 @@ class World:
     ruined: list[Chunk] = field(factory=list)
     """The chunks that are damaged everywhere, and are not given up before the end of the run."""
     recovering: trio.Lock = field(factory=trio.Lock)
-    """Held during a restore or a rescue."""
+    """Held during a restore, a rescue, a switch or the loss of a site."""
+    site_operator: SiteOperator = field(init=False)
+    site_checks: SiteChecks = field(init=False)
+    _switched_off: list[Member] = field(factory=list)
     operator: Operator = field(init=False)
     _namesrv_enabled: trio.Event = field(factory=trio.Event)
     has_gaps: bool = False
@@ -134,7 +144,7 @@ class World:
         if Feature.TRIMMING in self.mix:
             settings = evolve(settings, segment_size_bytes=scale.TRIMMED_SEGMENT_BYTES)
         self.checks = Checks(self.members, is_async=Feature.ASYNC_FLUSH in self.mix)
-        self.server_logs = ServerLogs(members=self.names, injected=self.injected, fail=self.fail)
+        self.server_logs = ServerLogs(members=self.members, injected=self.injected, fail=self.fail)
         self.event_log.on_server_event = self.server_logs.observe
         self.network = Network(self.agenda, random_source(self.seed, "network"), conditions)
         self.network.tap = self._guarded(self.checks.record_frame)
@@ -142,12 +152,17 @@ class World:
         self.operator = Operator(self.members, self.clients)
         self.namesrv_machine = self.new_machine("ns", NAME_SERVER[0])
         self._create_clients(rng.choice((0.1, 0.4, 1.0)))
+        self.site_operator = SiteOperator(self.members, self.clients[0])
+        self.site_checks = SiteChecks(self.members, self.fail)
 
     def _create_members(self, settings: LedgerSettings) -> None:
         self.shared_settings = scale.settings_of(self.mix, self.folders.root)
         self.bucket = Bucket({}, random_source(self.seed, "bucket"), self.fail)
-        for name in self.names:
-            own = config_of(name, self.names, self.folders.root, settings)
+        peers = {name: peer_address_of(name) for name in (*self.names, *self.standbys)}
+        joining = evolve(settings, peers=peers, join=True)
+        for name in peers:
+            ledger = joining if name in self.standbys else settings
+            own = config_of(name, tuple(ledger.peers), self.folders.root, ledger)
             config, machine = evolve(own, **self.shared_settings), self.new_machine(name)
             self.members[name] = Member(machine, config, self.event_log, self._on_broker_created)
             if Feature.BUCKET in self.mix:
@@ -183,13 +198,13 @@ class World:
                 is_subscribed=self._is_subscribed,
             )
             self.server_logs.report = context.record
-            self.checks.on_loss = lambda since_s: context.record(
-                WritesLost(began_s=since_s, ended_s=self.agenda.now)
+            self.checks.on_loss = lambda since_s, until_s, kept: context.record(
+                WritesLost(began_s=since_s, ended_s=until_s, survivors=values_in(kept))
             )
             self.applications = Applications(
                 context=context,
                 clients=self.clients[0],
-                members=self.names,
+                members=tuple(self.members),
                 access=access,
                 seed=self.seed,
                 new_machine=self.new_machine,
@@ -209,6 +224,7 @@ class World:
             *bad_jobs.limits_of(self.mix, random_source(self.seed, "limits")),
             *bad_jobs.observers(self.mix, self.exercised),
             *greedy_tenant.patches_of(self.mix, self.exercised),
+            *(self.site_checks.observers() if self.standbys else ()),
         )
         with ExitStack() as stack:
             stack.enter_context(apply_patches(patches))
@@ -252,11 +268,14 @@ class World:
             self.nursery.start_soon(self.applications.run)
         self.nursery.start_soon(self._inspect_periodically)
         self.nursery.start_soon(self.operator.run)
+        if self.standbys:
+            self.nursery.start_soon(self.site_operator.run)
 
     def heal(self) -> None:
         """Repair all faults except damaged disks and the permanent ones."""
         self.network.clear()
         self.bucket.heal()
+        self._switched_off, self.site_operator.is_disaster = [], False
         self.start_namesrv()
         for member in self.members.values():
             machine = member.machine
@@ -298,6 +317,30 @@ class World:
     def living_members(self) -> list[Member]:
         return [member for member in self.members.values() if member is not self.dead]
 
+    def members_at(self, site: str) -> list[Member]:
+        return [member for member in self.members.values() if member.site == site]
+
+    def switch_off(self, members: list[Member]) -> None:
+        """Cut the power of these members until `switch_on` is called."""
+        self._switched_off = members
+        for member in members:
+            if member.process is not None:
+                member.process.lose_power()
+
+    def switch_on(self) -> None:
+        members, self._switched_off = self._switched_off, []
+        for member in members:
+            self.faults.start_soon(self.restart, member)
+
+    def has_one_epoch(self) -> bool:
+        """Check whether every living member has applied the latest promotion, if there was one."""
+        epoch = epoch_of(self.checks.highest_term)
+        return all(
+            (ledger := member.ledger) is not None
+            and epoch_of(ledger.parts.applier.applied_term) == epoch_of(ledger.view.term) == epoch
+            for member in self.living_members()
+        )
+
     async def restart(self, member: Member) -> None:
         """Start a member that is not running, after waiting for its previous process to exit."""
         if not member.alive:
@@ -315,8 +358,8 @@ class World:
             await trio.sleep(RESTART_DELAY_S)
 
     def start(self, member: Member) -> None:
-        """Start a member unless it is running or dead."""
-        if member.ended.is_set() and member is not self.dead:
+        """Start a member unless it is running, dead or switched off."""
+        if member.ended.is_set() and member not in (self.dead, *self._switched_off):
             member.ended = trio.Event()
             self.starts += 1
             self.nursery.start_soon(self._run_member, member)
@@ -368,12 +411,14 @@ class World:
         def check_applied() -> None:
             if process is member.process and member.alive:
                 self._guarded(self.checks.check_applied)(member)
+                self.site_checks.check_applied(member)
                 if self.archive is not None:
                     self._guarded(self.archive.checks.check_applied)(member)
 
         def role_changed(view: RoleView) -> None:
             if process is member.process and member.alive:
                 self._guarded(self.checks.role_changed)(member, view)
+                self.site_checks.role_changed(member, view)
 
         broker.context.ledger.after_turn(check_applied)
         broker.context.ledger.on_role_change(role_changed)
@@ -411,8 +456,12 @@ class World:
             await trio.sleep(COMPARE_INTERVAL_S)
             for member in self.members.values():
                 self._guarded(self.checks.compare_state)(member)
+                if member.ledger and member.ledger.sites.state == "standby":
+                    self.exercised.add(Feature.STANDBY)
             if (leader := self.leader()) is not None and leader.broker is not None:
                 context = leader.broker.context
+                if epoch_of(context.ledger.view.term):
+                    self.exercised.add(Feature.PROMOTION)
                 if context.ledger.first_position:
                     self.exercised.add(Feature.TRIMMING)
                 for chunk in context.state.archive.chunks.values():

@@ -5,6 +5,7 @@ A run has few topics, so that its features meet in the same topic.
 
 from __future__ import annotations
 
+import re
 from enum import Enum, auto
 from random import Random
 
@@ -186,3 +187,9 @@ def draw_groups(mix: Mix, random: Random, topics: list[Topic]) -> list[Group]:
         )
         for number, (topic, mode) in enumerate(pairs)
     ]
+
+
+def values_in(content: bytes) -> tuple[str, ...]:
+    """Return the values of the applications' messages in a part of a log or a chunk."""
+    pattern = rf"{PREFIX}[A-Za-z]+-\d{{5}}".encode()
+    return tuple(value.decode() for value in re.findall(pattern, content))
