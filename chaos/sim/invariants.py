@@ -51,6 +51,7 @@ from dledger_py.raft.types import (
     RequestVote,
     RequestVoteNow,
     Send,
+    Switch,
     Term,
     TooFarBehind,
     VoteGranted,
@@ -274,6 +275,8 @@ class Checker:
                 is_done = name not in after.members
             case Replace(old=old, new=new):
                 is_done = new in after.voters and old not in after.members
+            case Switch(voters=voters):
+                is_done = after.voters == voters and node.name in after.learners
         self._require(is_done and not after.is_joint, "I15", node, f"{change} led to {after}")
 
     def check_pending_events(self, pending: int) -> None:

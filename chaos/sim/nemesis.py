@@ -22,6 +22,8 @@ from dledger_py.raft.types import (
     Promote,
     Remove,
     Replace,
+    StandbysChanged,
+    Switch,
 )
 
 
@@ -42,6 +44,7 @@ class Nemesis:
         self._schedule(world.knobs.retention_rate, self._trigger_retention)
         self._schedule(world.knobs.stall_rate, self._stall)
         self._schedule(world.knobs.election_isolation_rate, self._isolate_during_election)
+        self._schedule(world.knobs.switch_rate, self._switch)
 
     def _schedule(self, rate: float, inject: Callable[[], None]) -> None:
         if rate:
@@ -164,6 +167,19 @@ class Nemesis:
         elif chance < 0.95:
             change = Remove(node=voter)
         self._world.change_members(node, change)
+
+    def _switch(self) -> None:
+        """Add another standby member, or exchange the voters for the standby members."""
+        world, node = self._world, self._leader_or_any()
+        if not node.up:
+            return
+        configuration = node.core.configuration
+        world.post(node, StandbysChanged(standbys=configuration.learners))
+        if others := [name for name in world.names if name not in configuration.members]:
+            world.change_members(node, AddLearner(node=others[0]))
+        elif self._random.random() < 0.5:
+            world.count("switches")
+            world.change_members(node, Switch(voters=configuration.learners))
 
     def _trigger_retention(self) -> None:
         """Make a leader decide to trim its log."""

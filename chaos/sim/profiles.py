@@ -12,6 +12,7 @@
   receive copies of other members' logs.
 - *lease* enables lease reads. Clocks run at different rates, and leaders are isolated,
   replaced and stalled.
+- *standby* adds switches of all voters to *change* or *retain*, and feeds learners once per tick.
 """
 
 from collections.abc import Callable
@@ -25,7 +26,7 @@ ELECTION_TIMEOUT_US = 500_000
 HEARTBEATS_PER_TIMEOUT = 5
 """The number of heartbeats per election timeout."""
 
-PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease")
+PROFILES = ("swarm", "hell", "cut", "change", "retain", "lease", "standby")
 
 
 @frozen(kw_only=True)
@@ -81,6 +82,7 @@ class Knobs:
     uncommitted_bytes_max: int
     transfer_rate: float = 0.0
     change_rate: float = 0.0
+    switch_rate: float = 0.0
     spares: int = 0
     """The number of nodes that are not members initially."""
 
@@ -254,6 +256,11 @@ def _lease(random: Random, faulty_us: int) -> Knobs:
     )
 
 
+def _standby(random: Random, faulty_us: int) -> Knobs:
+    base = random.choice((_change, _retain))(random, faulty_us)
+    return evolve(base, switch_rate=random.choice((1.0, 4.0)), spares=random.choice((1, 3)))
+
+
 _KNOB_GENERATORS: dict[str, Callable[[Random, int], Knobs]] = {
     "swarm": _swarm,
     "hell": _hell,
@@ -261,6 +268,7 @@ _KNOB_GENERATORS: dict[str, Callable[[Random, int], Knobs]] = {
     "change": _change,
     "retain": _retain,
     "lease": _lease,
+    "standby": _standby,
 }
 
 
@@ -270,6 +278,7 @@ def healed(knobs: Knobs) -> Knobs:
         knobs,
         transfer_rate=0.0,
         change_rate=0.0,
+        switch_rate=0.0,
         retention_rate=0.0,
         stall_rate=0.0,
         election_isolation_rate=0.0,

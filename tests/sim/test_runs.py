@@ -18,6 +18,7 @@ RUNS = tuple(
         ("change", 1.0),
         ("retain", 0.5),
         ("lease", 0.5),
+        ("standby", 0.5),
     )
     for members, count, seconds in ((3, 70, 12.0), (5, 35, 8.0))
 )

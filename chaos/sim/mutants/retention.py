@@ -74,8 +74,8 @@ def forget_the_term(hard_state: HardState, commit: int, last_term: int) -> HardS
     return HardState(term=last_term, vote=None, commit=commit)
 
 
-def reject_trimmed_entries(self: LogView, index: int, term: int) -> bool:
-    return self.matches(index, term)
+def reject_trimmed_entries(raft: Raft, index: int, term: int) -> bool:
+    return raft.log.matches(index, term)
 
 
 def heartbeat_after_every_rejection(raft: Raft, sender: NodeId, message: AppendRefused) -> None:
@@ -208,7 +208,7 @@ RETENTION: tuple[Mutant, ...] = (
         name="append from before the log start rejected",
         profile="retain",
         seeds=40,
-        patches=((LogView, "matches_or_is_trimmed", reject_trimmed_entries),),
+        patches=((follower_log, "is_consistent", reject_trimmed_entries),),
     ),
     Mutant(
         name="follower acknowledges trimmed entries that it never received",

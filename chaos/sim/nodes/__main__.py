@@ -10,19 +10,22 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
-from itertools import count
+from itertools import chain, count
 
 from attrs import define, field
 
 from chaos.sim.nodes.coverage import Coverage
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.plan import shrink
-from chaos.sim.nodes.run import SECONDS, Result, members_of, plan_of, run
+from chaos.sim.nodes.run import SECONDS, Result, members_of, mix_of, plan_of, run
 
 SHRINK_RUNS = 60
 """The maximum number of times that a failing seed is rerun with fewer faults."""
 
 RUNS_PER_REPORT = 20
+
+EXTRA_RUNS_MAX = 30
+"""How many more seeds `--all-pairs` may run for the pairs that are still missing."""
 
 SUMS = (
     "acknowledged",
@@ -83,7 +86,8 @@ def main() -> int:
     """Run the seeds. At the first violation, shrink the plan and print the last events."""
     options = _parse_arguments()
     totals = Totals()
-    for result in _results(options):
+    extra = _results_for_missing_pairs(options, totals) if options.all_pairs else ()
+    for result in chain(_results(options), extra):
         if result.violation:
             _print_failure(result, options)
             return 1
@@ -148,6 +152,16 @@ def _results(options: argparse.Namespace) -> Iterator[Result]:
         result = run(seed, members, options.seconds, mix=mix)
         simulated_s += result.simulated_s
         yield result
+
+
+def _results_for_missing_pairs(options: argparse.Namespace, totals: Totals) -> Iterator[Result]:
+    """Run those of the following seeds that draw a pair which no run has exercised yet."""
+    seeds = count(options.seed + totals.runs)
+    for _ in range(EXTRA_RUNS_MAX):
+        if not (missing := totals.coverage.missing()):
+            return
+        seed = next(seed for seed in seeds if mix_of(seed).features.issuperset(missing[0]))
+        yield run(seed, members_of(seed), options.seconds)
 
 
 def _print_failure(result: Result, options: argparse.Namespace) -> None:

@@ -2,7 +2,8 @@
 
 None of them has a workload, a plan or a check of its own. They are hunted with the same random runs
 as any other seed. `python -m chaos.sim.nodes.delivery_mutants` runs the seeds that are known to
-find them, and searches on from there if a change in the code has altered those runs.
+find them, without a second site. If a change in the code has altered such a run, it tries other
+task orders, and then other seeds with the same features. It also hunts `site_mutants`.
 """
 
 from __future__ import annotations
@@ -16,7 +17,9 @@ from chaos.doubles.memory_store import MemoryStore
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
 from chaos.sim.nodes.mutants import Mutant, hunt
-from chaos.sim.nodes.run import SECONDS
+from chaos.sim.nodes.run import SECONDS, mix_of
+from chaos.sim.nodes.mix import SITES, Mix
+from chaos.sim.nodes import site_mutants
 from dledger_py.broker.archive import claims, rewriter
 from dledger_py.broker.archive.bucket import parse_object_name
 from dledger_py.broker.archive.claim_format import Claim
@@ -29,6 +32,7 @@ from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.rule_changes import RuleChanges
 
 SEEDS = 100
+SCHEDULES = 10
 
 original_plan, original_stretches = Archiver._plan, Deliveries._stretches
 original_put = MemoryStore.put
@@ -63,8 +67,9 @@ def overwrite(self: MemoryStore, name: str, parts: Sequence[bytes]) -> None:
 
 
 def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
+    mix = mix_of(first_seed)
     return Mutant(
-        name=name, patches=patches, first_seed=first_seed, seeds=SEEDS, seconds=SECONDS, mix=None
+        name=name, patches=patches, first_seed=first_seed, seeds=SEEDS, seconds=SECONDS, schedules=SCHEDULES, mix=Mix(mix.workloads, mix.features.difference(SITES))
     )
 
 
@@ -112,7 +117,7 @@ MUTANTS = (
 def main() -> int:
     """Hunt each mutant. Return 1 if any survives."""
     survivors = 0
-    for mutant in MUTANTS:
+    for mutant in (*MUTANTS, *site_mutants.MUTANTS):
         result = hunt(mutant)
         survivors += result is None
         print(f"{'caught' if result else 'SURVIVED':9} {mutant.name}", flush=True)

@@ -43,14 +43,20 @@ class Mutant:
     """The faults to inject, or None to use the seed's own plan."""
     mix: Mix | None = PLAIN
     """The workloads and features, or None to use the seed's own."""
+    schedules: int = 1
+    """The number of task orders with which the first seed is run."""
+    finding: str = ""
+    """The start of the only violation that counts."""
 
 
 def hunt(mutant: Mutant) -> Result | None:
     """Return the first run that catches the mutant, or None if it survives."""
+    attempts = [(mutant.first_seed, schedule) for schedule in range(mutant.schedules)]
+    attempts += [(mutant.first_seed + number, 0) for number in range(1, mutant.seeds)]
     with apply_patches(mutant.patches):
-        for seed in range(mutant.first_seed, mutant.first_seed + mutant.seeds):
-            result = run(seed, mutant.members, mutant.seconds, mutant.faults, mix=mutant.mix)
-            if result.violation:
+        for seed, schedule in attempts:
+            result = run(seed, mutant.members, mutant.seconds, mutant.faults, mix=mutant.mix, schedule=schedule)
+            if result.violation and result.violation.startswith(mutant.finding):
                 return result
     return None
 

@@ -123,11 +123,12 @@ def run(
     *,
     mix: Mix | None = None,
     crash_at: int | None = None,
+    schedule: int = 0,
 ) -> Result:
     """Run one seed: inject faults for `seconds`, heal the cluster, and let it settle.
 
     `faults` and `mix` default to the seed's own. In an archive run, all members lose power at the
-    file operation `crash_at` (see `crash_points`).
+    file operation `crash_at` (see `crash_points`). Each `schedule` runs the tasks in another order.
     """
     mix = mix_of(seed) if mix is None else mix
     faults = plan_of(seed, members, seconds, mix) if faults is None else faults
@@ -138,7 +139,7 @@ def run(
         folders = DataDirectories(Path(folder))
         with event_log.listening(), folders.watched():
             arguments = seed, names, seconds, faults, mix, event_log, folders, crash_at
-            return scheduling.run(_run, *arguments, seed=f"{seed}/{members}")
+            return scheduling.run(_run, *arguments, seed=f"{seed}/{members}" + "+" * schedule)
 
 
 async def _live(world: World, faults: tuple[Fault, ...], seconds: float) -> None:
