@@ -26,6 +26,7 @@ from dledger_py.remoting.commands.sites import (
     SwitchSite,
 )
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.terms import epoch_of
 
 PROBE_TIMEOUT_S: Final = 1.5
 """How long to wait for a server that may be at a lost site. A promotion waits for a few of them."""
@@ -132,7 +133,8 @@ class SiteAdmin(Requester):
         This **deletes** the messages that only they have. **Raises** Refused if there is no leader.
         """
         nodes = sorted(s.node for s in group.responding_at(site) if s.state == "superseded")
-        if nodes and (group.leader is None or group.leader.site == site):
+        epoch = max(epoch_of(status.term) for status in group.statuses.values())
+        if nodes and (group.leader is None or epoch_of(group.leader.term) < epoch):
             raise Refused("the promoted site has no leader from which to copy the log")
         await map_concurrently(nodes, lambda node: self._rejoin(group.address_of(node)))
         return tuple(nodes)

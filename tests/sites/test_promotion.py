@@ -188,3 +188,15 @@ async def test_a_promotion_undoes_later_commits_recalls_and_verdicts_together(tm
             await mq.send("halves-producer", b"connects the producer")
             received = [await receive(mq, topic) for topic in ("plain", "timers", "halves")]
         assert received == [b"consumed", b"recalled", b"committed"]
+
+
+async def test_a_member_that_was_down_until_after_the_way_back_can_still_rejoin(tmp_path):
+    async with two_sites(tmp_path, 3, 1) as sites:
+        await lose_main(sites)
+        await sites.promote()
+        await sites.start("n0", "n1")
+        await sites.admin.rejoin_site(await sites.wait_state("superseded", "n0", "n1"), "main")
+        await sites.admin.switch_site(await sites.wait_state("standby", "n0", "n1"), "main")
+        await sites.start("n2")
+        await sites.admin.rejoin_site(await sites.wait_state("superseded", "n2"), "main")
+        await sites.wait_state("active", "n2")
