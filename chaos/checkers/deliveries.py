@@ -124,7 +124,9 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
         if (
             message.is_stored
             and message.began_s >= since_s
-            and not any(_overlap(message, loss) and message.value not in loss.survivors for loss in losses)
+            and not any(
+                _overlap(message, loss) and message.value not in loss.survivors for loss in losses
+            )
             and message.value not in ruined
             and message.queue_id not in waiting
             and not (waiting and message.queue_id is None)

@@ -65,6 +65,7 @@ NOT_EXCUSED = {
     "the deleted group subscribed again": [decided(Action.DELETE_GROUP, "g", 3), subscribed(5)],
     "the offsets were reset earlier": [decided(Action.RESET_OFFSETS, "g", 5)],
     "earlier writes were lost": [WritesLost(began_s=4, ended_s=9)],
+    "a promoted site stored it": [WritesLost(began_s=9, ended_s=19, survivors=("m",))],
     "later writes were lost": [WritesLost(began_s=12, ended_s=19)],
     "another queue is ruined": [Ruined(topic="T", queue_ids=(1,), values=("other",))],
     "the chunk before it was given up": [RUINED_QUEUE, GaveUp()],

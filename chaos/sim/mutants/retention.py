@@ -10,7 +10,6 @@ from chaos.sim.mutants.mutant import Mutant
 from chaos.sim.node import Node
 from chaos.sim.retention import Retention
 from dledger_py.raft import far_behind, follower_log, replication, rules
-from dledger_py.raft.log_view import LogView
 from dledger_py.raft.progress import FollowerProgress
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Follower, Leader

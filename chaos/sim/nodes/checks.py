@@ -308,7 +308,9 @@ class Checks:
     def _fork_at(self, position: int, ledger: Ledger) -> None:
         """Accept that a promoted site continues the log from this position."""
         voters = ledger.members.voters
-        holders = [name for name in voters if self._checked_positions[self.members[name]] > position]
+        holders = [
+            name for name in voters if self._checked_positions[self.members[name]] > position
+        ]
         if 2 * len(holders) > len(voters) and not self.is_async:
             raise Violation(f"W32: the promotion lost entries that {holders} had applied")
         now_s = trio.current_time()

@@ -251,7 +251,9 @@ class Clients:
         """Ask the leader to transfer leadership."""
         await self._request(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
 
-    async def change(self, leader: str, change: str, node: str, address: str, site: str | None) -> None:
+    async def change(
+        self, leader: str, change: str, node: str, address: str, site: str | None
+    ) -> None:
         """Ask the leader to add or remove a member. Only adding needs `address` and `site`."""
         request = ChangeMembers(change=change, node=node, address=address, site=site)
         await self._request(leader, request, f"{change} {node}")

@@ -15,11 +15,11 @@ from typing import Any
 
 from chaos.doubles.memory_store import MemoryStore
 from chaos.sim.mutants.mutant import Patch
+from chaos.sim.nodes import site_mutants
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
+from chaos.sim.nodes.mix import SITES, Mix
 from chaos.sim.nodes.mutants import Mutant, hunt
 from chaos.sim.nodes.run import SECONDS, mix_of
-from chaos.sim.nodes.mix import SITES, Mix
-from chaos.sim.nodes import site_mutants
 from dledger_py.broker.archive import claims, rewriter
 from dledger_py.broker.archive.bucket import parse_object_name
 from dledger_py.broker.archive.claim_format import Claim
@@ -69,7 +69,13 @@ def overwrite(self: MemoryStore, name: str, parts: Sequence[bytes]) -> None:
 def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
     mix = mix_of(first_seed)
     return Mutant(
-        name=name, patches=patches, first_seed=first_seed, seeds=SEEDS, seconds=SECONDS, schedules=SCHEDULES, mix=Mix(mix.workloads, mix.features.difference(SITES))
+        name=name,
+        patches=patches,
+        first_seed=first_seed,
+        seeds=SEEDS,
+        seconds=SECONDS,
+        schedules=SCHEDULES,
+        mix=Mix(mix.workloads, mix.features.difference(SITES)),
     )
 
 

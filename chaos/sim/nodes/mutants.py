@@ -55,7 +55,14 @@ def hunt(mutant: Mutant) -> Result | None:
     attempts += [(mutant.first_seed + number, 0) for number in range(1, mutant.seeds)]
     with apply_patches(mutant.patches):
         for seed, schedule in attempts:
-            result = run(seed, mutant.members, mutant.seconds, mutant.faults, mix=mutant.mix, schedule=schedule)
+            result = run(
+                seed,
+                mutant.members,
+                mutant.seconds,
+                mutant.faults,
+                mix=mutant.mix,
+                schedule=schedule,
+            )
             if result.violation and result.violation.startswith(mutant.finding):
                 return result
     return None

@@ -105,7 +105,8 @@ class Operator:
         return (
             not members.changing
             and set(members.names) == set(self.members)
-            and set(members.voters) == {m.name for m in self.members.values() if m.site == leader.site}
+            and set(members.voters)
+            == {m.name for m in self.members.values() if m.site == leader.site}
             and all(
                 members.directory_id_of(name) not in (0, self.lost.get(name, 0))
                 for name in members.names

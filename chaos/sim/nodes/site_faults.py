@@ -25,8 +25,8 @@ STEP_INTERVAL_S = 0.002
 """How often a fault looks for the step of a switch or a promotion that it interrupts."""
 STEP_TIMEOUT_S = 6.0
 SWITCH_RETRY_S = 1.0
-REJOIN_DELAY_S = 3.0
-"""How long the old site runs beside the promoted one before the operator lets it rejoin."""
+REJOIN_DELAYS_S = (0.5, 5.0)
+"""How long the old site may run beside the promoted one before the operator lets it rejoin."""
 COMPLICATION_PROBABILITY = 0.3
 
 
@@ -72,7 +72,7 @@ async def lose_site(world: World, fault: Fault, member: Member, other: Member) -
         for link in links:
             world.network.reconnect(link)
         world.switch_on()
-        await trio.sleep(REJOIN_DELAY_S)
+        await trio.sleep(random.choice(REJOIN_DELAYS_S))
         has_new_log = leader.ledger and epoch_of(leader.ledger.log.last_term) > epoch
         if has_new_log and not is_switching and leader is not world.damaged:
             world.fail(Violation(f"W35: {leader.name} gave up its log before it was told to"))

@@ -77,7 +77,7 @@ MUTANTS = (
     _mutant(
         "a promotion keeps the shortest log",
         "W32",
-        (_fault("cut off", at_s=3.5, for_s=1.5), _fault("dead site", at_s=5.0)),
+        (_fault("cut", for_s=9.0), _fault("dead site", at_s=6.0)),
         (promotion, "choose_log", choose_shortest_log),
     ),
     _mutant(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
-from typing import TypeVar
 
 import trio
 from attrs import define, field, frozen
@@ -17,15 +16,13 @@ from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import NAME_SERVER_ADDRESS, Member, newest_leader
 from dledger_py.admin.sites import GroupSites, SiteAdmin
 from dledger_py.client import ClientError
-from dledger_py.client.transport.connection import Reply, parse_address
+from dledger_py.client.transport.connection import HeaderT, Reply, parse_address
 from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.terms import epoch_of
 
 POLL_INTERVAL_S = 0.3
-
-HeaderT = TypeVar("HeaderT")
 
 
 @frozen

@@ -24,6 +24,7 @@ from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes import bad_jobs, scale
 from chaos.sim.nodes.applications import greedy_tenant
 from chaos.sim.nodes.applications.context import Context
+from chaos.sim.nodes.applications.model import values_in
 from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.archive_run import ArchiveRun
 from chaos.sim.nodes.bucket import UPLOADS_S, Bucket
@@ -52,8 +53,6 @@ from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.nodes.site_checks import SiteChecks
 from chaos.sim.nodes.site_operator import SiteOperator
-from chaos.sim.nodes.applications.model import values_in
-from dledger_py.terms import epoch_of
 from chaos.sim.nodes.steadiness import Steadiness
 from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
@@ -61,6 +60,7 @@ from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.machine import RoleView
+from dledger_py.terms import epoch_of
 
 RESTART_DELAY_S = 0.5
 """The restart delay for a member that exits after the cluster has been healed."""
