@@ -5,7 +5,7 @@ of data, add that data here and its check to `test_data`.
 
 The archive contains two data directories, `killed` and `stopped`, named for how their servers
 exited. Each has an `expected.json`. The servers enforce access control with a key that is generated
-for the archive and included in it.
+for the archive and included in it. A third directory, `promoted`, has a group with two sites.
 """
 
 import json
@@ -25,7 +25,7 @@ from dledger_py.client import Outgoing, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
-from tests.released import level_6
+from tests.released import level_6, level_7
 from tests.released.ordered_pops import pop_one, send_ordered
 
 TOPIC = "Kept"
@@ -197,6 +197,10 @@ def main(archive):
             trio.run(partial(fill, folder, kill=ending == "killed"))
             for kept in ("n0", "n1", "n2", "namesrv", KEY_FILE, "expected.json"):
                 tar.add(folder / kept, f"{ending}/{kept}")
+        folder = Path(temporary) / level_7.FOLDER
+        trio.run(level_7.store, folder, MODULES)
+        for node in ("n0", "n1"):
+            tar.add(folder / node, f"{level_7.FOLDER}/{node}")
 
 
 if __name__ == "__main__":

@@ -8,13 +8,15 @@ import pytest
 import trio
 
 from dledger_py.admin import PolicyEntry, User
+from dledger_py.admin.export_files import read_export
 from dledger_py.admin.groups import settings as group_settings
+from dledger_py.admin.site_export import export_site
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import AccessDenied, SendRefused, TransactionState, connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from tests.polling import wait_next_poll
-from tests.released import level_6
+from tests.released import level_6, level_7
 from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
 from tests.released.ordered_pops import BODIES, pop_one
 
@@ -22,6 +24,7 @@ pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 120
 ARCHIVES = sorted(Path(__file__).parent.glob("*.tar.xz"))
+WITH_SITES = [path for path in ARCHIVES if [*map(int, path.name.split(".")[:2])] >= [0, 9]]
 AS_OLD_AS_IT_IS = {
     "retention_hours": "0",
     "transaction_hours_max": "1000000",
@@ -139,14 +142,18 @@ def pretend_reboot(folder):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "an earlier boot"}))
 
 
+def unpack(archive, folder):
+    with tarfile.open(archive) as tar:
+        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        tar.extractall(folder)
+    pretend_reboot(folder)
+    return folder
+
+
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
 @pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
 async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
-    with tarfile.open(archive) as tar:
-        tar.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
-        tar.extractall(tmp_path)
-    folder = tmp_path / ended
-    pretend_reboot(folder)
+    folder = unpack(archive, tmp_path) / ended
     expected = json.loads((folder / "expected.json").read_text())
     secured = (folder / KEY_FILE).exists()  # since 0.2.0
     settings = AS_OLD_AS_IT_IS | (access_settings(folder) if secured else {})
@@ -200,3 +207,19 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
     assert [b"half"] == bodies(half)
     assert {(3, 4)} == {(queue.read_queue_nums, queue.perm) for queue in route.queue_datas}
     assert 5 == group.config.retry_max_times
+
+
+@pytest.mark.parametrize("archive", WITH_SITES, ids=lambda path: path.name.removesuffix(".tar.xz"))
+async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> None:
+    folder, export = unpack(archive, tmp_path) / level_7.FOLDER, tmp_path / "lost.jsonl"
+    with trio.fail_after(DEADLINE_S):
+        async with level_7.two_sites(folder).running() as cluster:
+            assert "n1" == await cluster.wait_leader()
+            group = await level_7.wait_for(cluster, "n0", lambda s: s.state == "superseded")
+            await export_site(cluster.admin(), [group], "main", export)
+            async with connect(cluster.namesrv_address, timeout_s=30) as mq:
+                kept = await read(mq, "new", level_7.TOPIC, 3)
+
+    assert [b"shared", b"after the gap", b"delayed"] == [message.body for message in kept]
+    assert kept[1].queue_offset > 10**15
+    assert [b"lost"] == [line.body for _, line in list(read_export(export))[:-1]]
