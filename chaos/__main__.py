@@ -34,6 +34,8 @@ from chaos.machines import faults, guide, network
 from chaos.machines import scenario as machines
 from chaos.mixed import release, schedule
 from chaos.mixed import scenario as mixed
+from chaos.sites import network as site_network
+from chaos.sites import scenario as sites
 from chaos.verdict import Verdict, report
 from dledger_py.cluster.layout import node_names
 from dledger_py.runtime import logs
@@ -76,6 +78,7 @@ def _parser() -> argparse.ArgumentParser:
     scenarios = parser.add_subparsers(required=True, metavar="SCENARIO")
     _add_python_client_scenarios(scenarios)
     _add_disk_scenarios(scenarios)
+    _add_sites_scenario(scenarios)
     _add_apache_client_scenarios(scenarios)
     return parser
 
@@ -164,6 +167,14 @@ def _add_disk_scenarios(scenarios: "argparse._SubParsersAction[argparse.Argument
     power_parser.add_argument("--flush", choices=power_failures.POLICIES, help="default: both")
     power_parser.add_argument("--who", choices=power_failures.CASES, help="default: each in turn")
     power_parser.set_defaults(prepare=_power_failures)
+
+
+def _add_sites_scenario(scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = scenarios.add_parser(
+        "sites", parents=[_common(1)], help="follow the runbook of a standby site (needs root)"
+    )
+    parser.add_argument("--fault", choices=sites.CASES, help="default: each in turn")
+    parser.set_defaults(prepare=_sites)
 
 
 def _add_apache_client_scenarios(
@@ -347,6 +358,18 @@ def _machines(options: argparse.Namespace) -> tuple[str, Run]:
         network.isolate()
     title = f"three machines with HAProxy and keepalived, each fault {plan.times} times"
     return title, lambda directory, say: machines.run(directory, plan, say=say)
+
+
+def _sites(options: argparse.Namespace) -> tuple[str, Run]:
+    if options.nodes != 3:
+        sys.exit(f"chaos: --nodes must be 3 for this scenario, got {options.nodes}")
+    try:
+        site_network.isolate()
+    except OSError as error:
+        sys.exit(f"chaos: {error}")
+    cases = ([options.fault] if options.fault else list(sites.CASES)) * options.times
+    title = f"two sites of 3 nodes, cases: {', '.join(cases)}"
+    return title, lambda directory, say: sites.run(directory, cases, say=say)
 
 
 def _mixed(options: argparse.Namespace) -> tuple[str, Run]:

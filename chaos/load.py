@@ -9,9 +9,9 @@ Leaving the block waits until every acknowledged message has been delivered, and
 queues for the checkers.
 """
 
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 from attrs import define
@@ -21,7 +21,6 @@ from chaos.recorder import Recorder, now_ns
 from chaos.workloads.messages import PAUSE_S, Workload
 from dledger_py.admin import Admin
 from dledger_py.client import connect
-from dledger_py.cluster.local import LocalCluster
 
 PRODUCERS: Final = 4
 CONSUMERS: Final = 2
@@ -32,6 +31,24 @@ SENDS_AT_LEAST: Final = 200  # between two faults
 RECOVERY_TIMEOUT_S: Final = 60.0  # A run that makes no progress for this long has failed.
 
 Say = Callable[[str], None]
+
+
+class _Layout(Protocol):
+    @property
+    def broker_names(self) -> Sequence[str]: ...
+
+
+class Cluster(Protocol):
+    """The part of a `LocalCluster` that the workloads need."""
+
+    @property
+    def namesrv_address(self) -> str: ...
+
+    @property
+    def cluster_name(self) -> str: ...
+
+    @property
+    def layout(self) -> _Layout: ...
 
 
 @define(eq=False, kw_only=True)
@@ -64,7 +81,7 @@ class Load:
 
 @asynccontextmanager
 async def under_load(
-    cluster: LocalCluster,
+    cluster: Cluster,
     recorder: Recorder,
     say: Say,
     *,

@@ -18,7 +18,7 @@ from attrs import define, frozen
 
 from chaos.checkers import order, pops, positions, retries, sequences, timers, transactions
 from chaos.checkers.history import History
-from chaos.load import RECOVERY_TIMEOUT_S, Load, Say, under_load
+from chaos.load import RECOVERY_TIMEOUT_S, Cluster, Load, Say, under_load
 from chaos.nemesis.members import hand_over, kill, pause, recover
 from chaos.recorder import Recorder
 from chaos.server_logs import unexpected_errors
@@ -208,7 +208,7 @@ def check(history: History, *, findings: Sequence[str], figures: Sequence[str] =
 
 @asynccontextmanager
 async def feature_workloads(
-    cluster: LocalCluster, recorder: Recorder, say: Say, *, far: bool
+    cluster: Cluster, recorder: Recorder, say: Say, *, far: bool
 ) -> AsyncIterator[trio.Event]:
     """Run the feature workloads for the duration of the block.
 

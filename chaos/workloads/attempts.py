@@ -22,7 +22,7 @@ from dledger_py.client.transport.connection import OnRequest, Reply
 from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import BrokerGroup
-from dledger_py.client.transport.routes import RouteCache
+from dledger_py.client.transport.routes import RouteCache, parse_name_servers
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.send import SendMessage
@@ -173,7 +173,7 @@ async def open_single_attempt_client(
             recorder=recorder,
             brokers=brokers,
             pool=pool,
-            routes=RouteCache(pool, (name_server,)),
+            routes=RouteCache(pool, parse_name_servers(name_server)),
             members=MemberChooser(),
             ids=UniqueIds("127.0.0.1"),
         )

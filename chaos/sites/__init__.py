@@ -1,0 +1,1 @@
+"""Runs two sites in network namespaces, and follows the runbook of a standby site."""

@@ -1,0 +1,50 @@
+"""Reads the steps of the runbook from the manual, so that the scenario tests its exact words."""
+
+import re
+from typing import Final
+
+from attrs import frozen
+
+from chaos.machines.guide import ROOT
+
+PAGE: Final = ROOT / "docs/operations/standby.md"
+DRILL: Final = "A drill"
+DISASTER: Final = "A disaster"
+WAY_BACK: Final = "The way back"
+
+_STATUS: Final = "dledger site status"
+_STEP: Final = re.compile(r"^ *\$ (dledger .*)$|Wait\s+until[^.`]*`(\w+)`", re.MULTILINE)
+
+
+@frozen
+class Command:
+    """A line of a console block."""
+
+    line: str
+
+
+@frozen
+class Wait:
+    """The instruction to wait until the old site's members are in a state."""
+
+    state: str
+
+
+def steps(title: str) -> list[Command | Wait]:
+    """Return the steps of a section. A wait belongs to the next command that shows the status.
+
+    **Raises** ValueError if the section has no steps.
+    """
+    section = PAGE.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    if not (found := _STEP.findall(section)):
+        raise ValueError(f"{PAGE} has no commands under the heading {title!r}")
+    result: list[Command | Wait] = []
+    waits: list[Wait] = []
+    for line, state in found:
+        if state:
+            waits.append(Wait(state))
+            continue
+        if line == _STATUS:
+            result, waits = [*result, *waits], []
+        result.append(Command(line))
+    return [*result, *waits]
