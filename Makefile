@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
-.PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers
+.PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby
 .PHONY: release-check freeze base-image test-quotas test-django test-celery
 
 help:            ## List the targets
@@ -240,6 +240,9 @@ bench-bad-jobs: $(READY)  ## Measure how long healthy messages wait behind a hot
 
 bench-timers: $(READY)  ## Measure how a flood of timers delays the timers of other topics (about five minutes)
 	$(BENCH) timers $(LOAD) $(BENCH_OPTIONS)
+
+bench-standby: $(READY)  ## Measure a standby site against its goals (needs root, cc and Java). Options: LOAD=sends, lag, switch or promotion; FLUSH
+	$(BENCH) standby $(LOAD) $(BENCH_OPTIONS)
 
 bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower forwards (needs cc)
 	$(BENCH) forwarding $(BENCH_OPTIONS)
