@@ -18,7 +18,6 @@ from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.output import columns, print_json, print_table, program, say
 
 if TYPE_CHECKING:
-    from dledger_py.admin import GroupSites
     from dledger_py.admin.records import MemberState
     from dledger_py.cluster.attached import AttachedCluster
 
@@ -391,13 +390,10 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
     from dledger_py.cluster.state import MAIN
 
     members: Sequence[MemberState] = ()
-    sites: Sequence[GroupSites] = ()
     if attached.parent_alive:
         admin = attached.state.security.admin(attached.state.name_servers, 1.0)
         with suppress(ClientError):  # Without a response, no leader is known.
             members = trio.run(admin.cluster_list)
-            if len(attached.state.sites) > 1:
-                sites = trio.run(admin.site_status)
     running_nodes = {server.name for server in attached.servers() if server.state == "running"}
     groups = []
     for name in attached.state.broker_names:
@@ -407,15 +403,10 @@ def _query_groups(attached: "AttachedCluster") -> Sequence["GroupStatus"]:
             node = attached.node_at(member.address)
             if member.broker_name != name or node is None or member.failure is not None:
                 continue
-            roles[node] = (member.role, "" if member.term is None else str(member.term))
+            role = "standby" if member.site_state == "standby" else member.role
+            roles[node] = (role, "" if member.term is None else str(member.term))
             if member.broker_id == 0 and node in running_nodes:
                 leader = node
-        roles |= {
-            node: (status.state, str(status.term))
-            for group in sites
-            for node, status in group.statuses.items()
-            if group.broker_name == name and status.state != "active"
-        }
         site = attached.state.broker(leader).site if leader else MAIN
         addresses = {broker.name: broker.groups[name] for broker in attached.state.brokers}
         groups.append(

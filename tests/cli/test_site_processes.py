@@ -51,8 +51,22 @@ class Rehearsal:
     def wait_states(self, *, main, west):
         block_until(lambda: [main, west] * 2 == self.states(), f"{main}, {west}", interval_s=0.2)
 
-    def stable_addresses(self):
-        return {group["stable_address"] for group in self.json("cluster status")["groups"]}
+    def check_voters(self, options, code=0):
+        (west,) = read_state(self.data).named("namesrv-west")
+        result = self.dledger("health", "-n", west.address, "--voters-at", *options.split())
+        assert code == result.code, result.out
+
+    def stable_addresses(self, *, main, west):
+        """Wait until `cluster status`, whose timeout is short, shows leaders and these roles."""
+
+        def addresses():
+            result = self.dledger("cluster", "status", "--json", "--data", str(self.data))
+            status = json.loads(result.out)
+            roles = [server["role"] for server in status["servers"]]
+            is_complete = (0, ["", main, "", west]) == (result.code, roles)
+            return is_complete and {group["stable_address"] for group in status["groups"]}
+
+        return block_until(addresses, f"{main}, {west}", interval_s=0.2)
 
 
 @pytest.fixture
@@ -65,14 +79,16 @@ def sites(dledger, tmp_path, monkeypatch):
 
 def test_a_local_cluster_rehearses_a_switch_a_promotion_and_the_way_back(sites):
     run = sites.run
-    assert ["leader", "standby"] * 2 == sites.states()
+    sites.wait_states(main="leader", west="standby")
     assert "broker-b: promoting west now would lose" in run("site status")
-    rows = [line.split()[:2] for line in run("cluster status").splitlines()[1:5]]
+    table = sites.dledger("cluster", "status", "--data", str(sites.data)).out
+    rows = [line.split()[:2] for line in table.splitlines()[1:5]]
     assert [["main", "namesrv"], ["main", "n0"], ["west", "namesrv-west"], ["west", "n1"]] == rows
-    at_main = sites.stable_addresses()
+    at_main = sites.stable_addresses(main="leader", west="standby")
     run("send Orders before")
 
     assert "broker-a: west is active, and n1 is the leader" in run("site switch west")
+    run(f"admin brokerStatus -b {min(at_main)}")  # Clients may still have the old route.
     assert ["n0", "n0"] == [group["leader"] for group in sites.json("site switch main")]
     assert "dledger site switch west" in run("site promote west --accept-data-loss", code=1)
 
@@ -80,23 +96,24 @@ def test_a_local_cluster_rehearses_a_switch_a_promotion_and_the_way_back(sites):
     assert "main is not running" in run("cluster kill main", code=3)
     assert "--accept-data-loss" in run("site promote west", code=2)
     assert "west would be promoted with the log of n1" in run("site promote west --dry-run")
-    assert ["down", "standby"] * 2 == sites.states()
+    sites.wait_states(main="down", west="standby")
+    for site, code in (("west", 0), ("main", 1), ("wets", 1)):
+        sites.check_voters(site, code)
     assert "west was promoted" in run("site promote west -b broker-b --accept-data-loss")
     outcomes = sites.json("site promote west --accept-data-loss")
     assert [True, False] == [group["promoted"] for group in outcomes]
     run("send Orders after")
+    sites.check_voters("west --wait 60")
 
     run("cluster start main")
     sites.wait_states(main="superseded", west="leader")
     run("cluster down")
     run(f"cluster up --standby 1 {sites.options}")
-    roles = [server["role"] for server in sites.json("cluster status")["servers"]]
-    assert ["", "superseded", "", "leader"] == roles
-    assert 4 == len(at_main | sites.stable_addresses())
+    assert 4 == len(at_main | sites.stable_addresses(main="superseded", west="leader"))
 
     assert "dledger site export" in run("site rejoin main", code=2)
     assert "broker-b: n0 will copy the log" in run("site rejoin main --accept-data-loss")
     sites.wait_states(main="standby", west="leader")
     run("site switch main")
     assert ["after", "before"] == sorted(run("consume Orders --from first --stored").split())
-    assert at_main == sites.stable_addresses()
+    assert at_main == sites.stable_addresses(main="leader", west="standby")
