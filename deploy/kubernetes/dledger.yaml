@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest aa8de4b998c0).
+# `make manifest` generates this file from deploy/helm/dledger (digest 0c13044c4835).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

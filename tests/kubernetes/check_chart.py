@@ -19,8 +19,8 @@ from tests.kubernetes.manifest import (
 )
 
 
-def render(values):
-    done = helm_template(values)
+def render(values, namespace="dledger"):
+    done = helm_template(values, namespace=namespace)
     assert 0 == done.returncode, done.stderr
     return objects_of(done.stdout)
 
@@ -43,7 +43,7 @@ def test_the_chart_passes_the_linter():
 
 @pytest.mark.parametrize("example", list(read("docs/operations/kubernetes.md").blocks("yaml")))
 def test_the_values_in_the_manual_are_accepted(example):
-    assert render({}) != render(yaml.safe_load(example))
+    assert render({}, "manual") != render(yaml.safe_load(example), "manual")
 
 
 def test_additional_settings_keep_their_types(tmp_path):
@@ -149,7 +149,38 @@ def test_the_optional_values_may_be_missing_as_with_reuse_values():
     names = ("extraEnv", "extraEnvFrom", "extraVolumes", "extraVolumeMounts")
     values = {"broker": dict.fromkeys([*names, "serviceAccount"]), "namesrv": dict.fromkeys(names)}
 
-    assert render({}) == render(values)
+    assert render({}) == render(values | {"site": None})
+
+
+@pytest.mark.parametrize(
+    ("name", "join", "members"),
+    [("main", False, "n0 n1"), ("main", True, "n0 n1 n10"), ("west", False, "n10 n11 n0")],
+)
+def test_only_joining_members_list_a_member_of_the_other_site(name, join, members, tmp_path):
+    values = {
+        "site": {"name": name, "other": {"namespace": "far", "nameServers": 1}},
+        "groups": [{"name": "broker-b", "members": 2, "join": join}],
+    }
+
+    config = broker_config_of(render(values), "broker-b", tmp_path)
+
+    node, _, *remote = members.split()
+    assert (node, members.split()) == (config.node, list(config.members))
+    assert bool(remote) == config.ledger.join
+    assert all(config.members[n] == "broker-b-0.broker-b-members.far.svc:10911" for n in remote)
+    assert ["dledger", "dledger", "far"] == [address.split(".")[2] for address in config.namesrv]
+
+
+def test_the_peer_port_is_open_to_either_the_namespace_or_the_networks_of_the_other_site():
+    def sources(**other):
+        policy = render({"site": {"other": other}})["NetworkPolicy", "broker"]
+        return policy["spec"]["ingress"][1]["from"]
+
+    (own,) = sources()
+    far = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "far"}}}
+    assert [own, own | far] == sources(namespace="far")
+    block = {"ipBlock": {"cidr": "10.2.0.0/16"}}
+    assert [own, block] == sources(namespace="far", networks=["10.2.0.0/16"])
 
 
 NODE_PORTS = {"type": "NodePort"}
@@ -161,6 +192,9 @@ BAD_VALUES = [
     ({"groups": [{"name": "east"}, {"name": "east"}]}, '"east" is already used'),
     ({"groups": [{"name": "east-members"}, {"name": "east"}]}, '"east" is already used'),
     ({"groups": [{"name": "namesrv"}]}, '"namesrv" is already used'),
+    ({"site": {"name": "West"}}, "/site/name"),
+    ({"site": {"name": "west"}}, "site.other.namespace is missing"),
+    ({"site": {"other": {"namespace": "dledger"}}}, "Both sites use the namespace dledger"),
     ({"rollout": {"drainSeconds": 46}}, "/rollout/drainSeconds"),
     ({"access": {"mode": "on"}}, "'disabled', 'permissive', 'enforcing'"),
     ({"broker": {"storage": {"size": "20GB"}}}, "20GB"),

@@ -16,7 +16,7 @@ from tests.dev.running import DLEDGER
 from tests.kubernetes.control_plane import POLLING, WAIT_S
 from tests.kubernetes.kubelet import EXTERNAL_HOST, open_kubelet
 from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, ROOT
-from tests.kubernetes.operations import as_server, health, wait_rolled_out
+from tests.kubernetes.operations import as_server, certificate_files, health, wait_rolled_out
 from tests.kubernetes.sandbox import NODE_ADDRESS, SERVICE_NETWORK, Sandbox, write_hosts
 from tests.polling import block_until
 
@@ -212,13 +212,7 @@ def create_secrets(cluster, namespace, folder):
 
     def create_certificate(name, hosts):
         authority = trustme.CA()
-        issued = authority.issue_cert(*hosts)
-        files = {
-            "tls.crt": issued.cert_chain_pems[0],
-            "tls.key": issued.private_key_pem,
-            "ca.crt": authority.cert_pem,
-        }
-        create(name, {file: blob.bytes().decode() for file, blob in files.items()})
+        create(name, certificate_files(authority, hosts))
         return authority.cert_pem.bytes()
 
     subprocess.run([*DLEDGER, "access", "keygen", folder / "key"], check=True)

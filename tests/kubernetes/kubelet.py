@@ -29,9 +29,11 @@ THREADS_MAX = 64  # Each pod has a thread.
 class Kubelet:
     """Starts the pods that the scheduler has placed, and publishes their names."""
 
-    def __init__(self, cluster, namespace, folder):
+    def __init__(self, cluster, namespace, folder, also_resolves):
         self.cluster = cluster
         self.namespace = namespace
+        self.also_resolves = also_resolves
+        """The other namespaces whose names the pods can resolve."""
         self.folder = folder
         self.names = folder / "names"
         self.pods = {}
@@ -58,16 +60,21 @@ class Kubelet:
                     future.result()
 
     def _publish_names(self, pods):
-        addresses = {EXTERNAL_HOST: NODE_ADDRESS}
-        domain = f"{self.namespace}.svc"
-        for name, service in self.cluster.items(self.namespace, "services").items():
+        addresses = {EXTERNAL_HOST: NODE_ADDRESS} | self._names_in(self.namespace, pods)
+        for namespace in self.also_resolves:
+            addresses |= self._names_in(namespace, self.cluster.items(namespace, "pods"))
+        write_hosts(self.names, addresses)
+
+    def _names_in(self, namespace, pods):
+        addresses, domain = {}, f"{namespace}.svc"
+        for name, service in self.cluster.items(namespace, "services").items():
             if service["spec"]["clusterIP"] != "None":
                 addresses[f"{name}.{domain}"] = service["spec"]["clusterIP"]
                 continue
             for pod_name, pod in pods.items():
                 if pod["spec"].get("subdomain") == name and "podIP" in pod["status"]:
                     addresses[f"{pod_name}.{name}.{domain}"] = pod["status"]["podIP"]
-        write_hosts(self.names, addresses)
+        return addresses
 
 
 class RunningPod:
@@ -240,9 +247,9 @@ class RunningPod:
 
 
 @contextmanager
-def open_kubelet(cluster, namespace, folder):
+def open_kubelet(cluster, namespace, folder, also_resolves=()):
     """Run the pods of a namespace, and kill them when the block ends."""
-    kubelet = Kubelet(cluster, namespace, folder)
+    kubelet = Kubelet(cluster, namespace, folder, also_resolves)
     with ThreadPoolExecutor(THREADS_MAX) as threads:
         running = threads.submit(kubelet.run, threads)
         try:

@@ -23,3 +23,14 @@ def health(kubelet):
     options = ("--broker-config=/etc/dledger/broker.toml", "--wait=100", "--json")
     groups = json.loads(as_server(kubelet, "health", *options))["groups"]
     return {group["brokerName"]: group for group in groups}
+
+
+def certificate_files(authority, hosts):
+    """Issue a certificate, and return the contents of its Secret."""
+    issued = authority.issue_cert(*hosts)
+    files = {
+        "tls.crt": issued.cert_chain_pems[0],
+        "tls.key": issued.private_key_pem,
+        "ca.crt": authority.cert_pem,
+    }
+    return {name: blob.bytes().decode() for name, blob in files.items()}

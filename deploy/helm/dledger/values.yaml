@@ -18,6 +18,14 @@ groups:
     #   port: 10911     This port minus 2 is also opened, for the VIP channel.
     #   annotations: {}
 
+# A standby site is a second release with the same clusterName and group names.
+site:
+  name: main # A release with another name joins the groups of main. Never change the name.
+  other:
+    namespace: "" # The other release's namespace. It must differ from this one, even in another cluster.
+    nameServers: 2 # The other release's namesrv.replicas.
+    networks: [] # If that release is in another cluster, the networks from which its pods connect.
+
 broker:
   # Additional broker settings, such as {retention_hours: 24, ledger: {lease_reads: true}}.
   settings: {}

@@ -29,7 +29,7 @@ of its volumes and members, and its selector is immutable, so these names must n
 {{- toJson $groups }}
 {{- end }}
 
-{{/* Renders the name server addresses as a JSON array. */}}
+{{/* Renders this release's name server addresses as a JSON array. */}}
 {{- define "dledger.nameServers" -}}
 {{- $addresses := list }}
 {{- range until (int .Values.namesrv.replicas) }}

@@ -9,6 +9,8 @@ are optional and it does not use the brokers' service account or extra values.
 
 The groups are passed in an annotation, because `kubectl apply` creates hooks as ordinary pods, and
 cannot change their arguments later.
+
+With two sites, an upgrade depends only on the voters and name servers that it restarts.
 */}}
 {{- define "dledger.healthScript" -}}
 for group in $BROKER_GROUPS; do
@@ -17,7 +19,11 @@ $group
 END
   file=/etc/dledger/$app.toml
   [ -e "$file" ] || continue
-  installed=$(grep -c '^n[0-9][0-9]* *=' "$file")
+  installed=$(grep -v '# other site$' "$file" | grep -c '^{{ (include "dledger.site" . | fromJson).prefix }}[0-9] *=')
+  if [ "$installed" = 0 ]; then
+    echo "site.name has changed, which would rename the members of $name. A site keeps its name after a switch or a promotion."
+    exit 1
+  fi
   if [ "$installed" != "$members" ] && [ "$join" != true ]; then
     printf {{ print (include "dledger.membersChanged" .) "\n" | quote }} "$name" "$installed" "$members"
     exit 1
@@ -28,6 +34,10 @@ done
 if [ -z "$config" ]; then
   echo "No broker group is installed yet."
 elif [ "$REQUIRE_HEALTHY" = true ]; then
+  if [ -n "$ONLY_SITE" ]; then
+    own=$(grep -o 'namesrv-[0-9]*[.]namesrvs[.]{{ .Release.Namespace }}[.]svc:9876' "$config" | paste -s -d ';')
+    set -- "$@" "--voters-at=$ONLY_SITE" "--namesrvAddr=$own"
+  fi
   exec dledger health "--broker-config=$config" "$@"
 fi
 {{- end }}
@@ -36,6 +46,7 @@ fi
 {{- define "dledger.healthPod" -}}
 {{- $hook := .hook }}
 {{- $values := .root.Values }}
+{{- $site := include "dledger.site" .root | fromJson }}
 {{- $groups := list }}
 {{- range include "dledger.groups" .root | fromJsonArray }}
   {{- $groups = append $groups (printf "%s:%s:%d:%t" .name .app (int .members) .join) }}
@@ -73,6 +84,9 @@ spec:
           valueFrom:
             fieldRef: {fieldPath: "metadata.annotations['dledger/groups']"}
         - {name: REQUIRE_HEALTHY, value: {{ or (eq $hook "test") $values.rollout.requireHealthy | quote }}}
+        {{- if and $site.otherNamespace (eq $hook "pre-upgrade") }}
+        - {name: ONLY_SITE, value: {{ quote $site.name }}}
+        {{- end }}
       resources:
         requests: {cpu: 50m, memory: 128Mi}
         limits: {memory: 256Mi}

@@ -73,6 +73,9 @@ kind: PodDisruptionBudget
 metadata: {name: {{ .app }}, namespace: {{ quote $namespace }}}
 spec:
   maxUnavailable: 1
+  {{- if (include "dledger.site" .root | fromJson).otherNamespace }}
+  unhealthyPodEvictionPolicy: AlwaysAllow # No pod of a disconnected or superseded site is ready.
+  {{- end }}
   selector:
     matchLabels: {app: {{ .app }}}
 ---

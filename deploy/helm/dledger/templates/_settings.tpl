@@ -41,12 +41,14 @@ metrics.listen = "0.0.0.0:5558"
 
 {{/* Renders the settings file of one group. The argument is a dict with the keys root and group. */}}
 {{- define "dledger.brokerSettings" -}}
+{{- $site := include "dledger.site" .root | fromJson }}
+{{- $join := or .group.join (not $site.isMain) }}
 {{- $values := .root.Values -}}
 cluster_name = {{ toRawJson $values.clusterName }}
 broker_name = "{{ .group.name }}"
 listen = "0.0.0.0:10911"
 data_dir = "/data/broker"
-namesrv = {{ include "dledger.nameServers" .root }}
+namesrv = {{ include "dledger.allNameServers" .root }}
 ledger.listen = "0.0.0.0:10912"
 metrics.listen = "0.0.0.0:5557"
 {{- include "dledger.securitySettings" .root }}
@@ -55,12 +57,19 @@ ledger.tls_certificate = "/run/dledger/members/tls.crt"
 ledger.tls_key = "/run/dledger/members/tls.key"
 ledger.tls_ca = "/run/dledger/members/ca.crt"
 {{- end }}
-{{- if .group.join }}
+{{- if not $site.isMain }}
+node = "{{ $site.prefix }}0" # For `dledger health`. Each broker's arguments override this.
+{{- end }}
+{{- if $join }}
 ledger.join = true
 {{- end }}
 {{ include "dledger.toml" (dict "table" $values.broker.settings "prefix" "") }}
 [members]
 {{- range until (int .group.members) }}
-n{{ . }} = "{{ $.group.app }}-{{ . }}.{{ $.group.headless }}.{{ $.root.Release.Namespace }}.svc:10911"
+{{ $site.prefix }}{{ . }} = "{{ $.group.app }}-{{ . }}.{{ $.group.headless }}.{{ $.root.Release.Namespace }}.svc:10911"
+{{- end }}
+{{- /* Without ledger.join, this entry would be one of the initial voters. */}}
+{{- if and $join $site.otherNamespace }}
+{{ $site.otherPrefix }}0 = "{{ .group.app }}-0.{{ .group.headless }}.{{ $site.otherNamespace }}.svc:10911" # other site
 {{- end }}
 {{- end }}

@@ -1,6 +1,7 @@
 {{/* These checks involve several values or installed objects. values.schema.json checks the rest. */}}
 {{- define "dledger.validate" -}}
 {{- include "dledger.validateGroups" . }}
+{{- include "dledger.validateSite" . }}
 {{- include "dledger.validateExternal" . }}
 {{- include "dledger.validateSettings" . }}
 {{- include "dledger.validateExtras" . }}
@@ -31,6 +32,16 @@
 {{/* Renders a format for printf, whose arguments are a group's name and its old and new size. */}}
 {{- define "dledger.membersChanged" -}}
 groups: %s has %d members, but the values specify %d. Membership is stored in the group's log. To change it, follow "Change the members of a group" in docs/operations/kubernetes.md.
+{{- end }}
+
+{{- define "dledger.validateSite" -}}
+{{- $site := include "dledger.site" . | fromJson }}
+{{- if and (not $site.otherNamespace) (or (not $site.isMain) $site.otherNetworks) }}
+  {{- fail "site.other.namespace is missing. Set it to the namespace of the other site's release." }}
+{{- end }}
+{{- if eq $site.otherNamespace .Release.Namespace }}
+  {{- fail (printf "Both sites use the namespace %s, so their pods would have the same DNS names. Install the standby site in another namespace." .Release.Namespace) }}
+{{- end }}
 {{- end }}
 
 {{- define "dledger.validateExternal" -}}
@@ -76,7 +87,7 @@ groups: %s has %d members, but the values specify %d. Membership is stored in th
   "stable_address" "Use external.type and the group's external.host instead."
   "drain_ms" "Use rollout.drainSeconds instead."
   "cluster_name" "Use clusterName instead."
-  "namesrv" "Use namesrv.replicas instead."
+  "namesrv" "Use namesrv.replicas and site.other instead."
   "proxy_protocol_from" "Use external.proxyProtocolFrom instead."
   "access" "Use the values under access instead."
   "(tls|ledger\\.tls_\\w+)" "Use the values under tls instead."

@@ -6,7 +6,7 @@ release 0.3 container that restarts during the upgrade reads the new file, and w
 args:
   - broker
   - --config=/etc/dledger/{{ .group.app }}.toml
-  - --set=node=n$(INDEX)
+  - --set=node={{ (include "dledger.site" .root | fromJson).prefix }}$(INDEX)
   - --set=stable_address={{ .group.address }}
   - --set=drain_ms={{ mul .root.Values.rollout.drainSeconds 1000 }}
 {{- end }}
@@ -23,6 +23,7 @@ metadata:
 
 {{- $index := dict "fieldRef" (dict "fieldPath" "metadata.labels['apps.kubernetes.io/pod-index']") }}
 {{- $groups := include "dledger.groups" . | fromJsonArray }}
+{{- $site := include "dledger.site" . | fromJson }}
 {{- range $groups }}
 {{- $context := dict "root" $ "group" . }}
 {{ include "dledger.clientService" (dict
@@ -57,6 +58,15 @@ spec:
       from:
         - podSelector:
             matchLabels: {app: {{ .app }}}
+        {{- range $site.otherNetworks }}
+        - ipBlock: {cidr: {{ quote . }}}
+        {{- end }}
+        {{- if and $site.otherNamespace (not $site.otherNetworks) }}
+        - namespaceSelector:
+            matchLabels: {kubernetes.io/metadata.name: {{ quote $site.otherNamespace }}}
+          podSelector:
+            matchLabels: {app: {{ .app }}}
+        {{- end }}
 {{- end }}
 {{- end }}
 

@@ -31,7 +31,7 @@ spec:
           args:
             - console
             - --listen=0.0.0.0:8180
-            - --namesrvAddr={{ include "dledger.nameServers" . | fromJsonArray | join ";" }}
+            - --namesrvAddr={{ include "dledger.allNameServers" . | fromJsonArray | join ";" }}
             {{- range prepend $console.hostNames (printf "console.%s.svc" .Release.Namespace) }}
             - --host-name={{ . }}
             {{- end }}
