@@ -49,6 +49,9 @@ time.
 TRIM_TIMEOUT_S = 90.0
 """The log must shed all but the last segment that it had at healing within this time."""
 
+LATE_PROMOTION_S = 8.0
+"""How long after healing a command that is in progress may still start a promotion."""
+
 HEALTHY_S = 3.0
 """How long the applications continue to send to the healed cluster, at least."""
 
@@ -63,8 +66,10 @@ async def settle(world: World) -> None:
     """Heal the cluster and apply all final checks. **Raises** Violation."""
     _check_history(world, sequences.SAFETY_CHECKERS)
     world.event_log.add("-", "healed")
+    was_promoting = world.site_operator.is_disaster
     world.heal()
     if Feature.PROMOTION in world.mix:
+        await trio.sleep(LATE_PROMOTION_S if was_promoting else 0)
         await _within(world, REJOIN_TIMEOUT_S, "end of the promotion", world.has_one_epoch)
         world.checks.end_fork()
     await _within(world, RECOVERY_TIMEOUT_S, "acknowledged send", _new_send_condition(world))

@@ -9,7 +9,7 @@ from attrs import evolve
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
-from chaos.sim.nodes.plan import Fault
+from chaos.sim.nodes.plan import LEADER, Fault
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.sites import promotion
 from dledger_py.ledger.driver import Driver
@@ -77,7 +77,10 @@ MUTANTS = (
     _mutant(
         "a promotion keeps the shortest log",
         "W32",
-        (_fault("cut", for_s=9.0), _fault("dead site", at_s=6.0)),
+        (
+            Fault(at_s=4.0, kind="cut", target=LEADER, other="n5", for_s=9.0),
+            _fault("dead site", at_s=6.0),
+        ),
         (promotion, "choose_log", choose_shortest_log),
     ),
     _mutant(
