@@ -3,11 +3,12 @@
 These functions query every broker group that hosts the topic. A message has two ids. The offset
 message id encodes a position in one broker group's log, and the unique id is assigned by the
 producer. The two kinds of id look alike, so an id is treated as an offset message id only if it
-contains a stable address or the address of a registered member.
+contains a stable address or the address of a registered member, or if a stored message has it.
 """
 
 from collections.abc import Iterable, Mapping
 from enum import Enum
+from itertools import compress
 from typing import Final
 
 from attrs import evolve, frozen
@@ -292,7 +293,19 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
     for group, address in (*route_addresses, *member_addresses):
         if await resolves_to(address, host, port):
             return group, position
-    return None, 0
+
+    # The id may contain an address at the other site, which is in no route.
+    async def has_message(group: BrokerData) -> bool:
+        address = preferred_address(group)
+        try:
+            reply = await admin.ask(address, ViewMessage(offset=position))
+            found = messages_in(reply.body, group.broker_name, address).values()
+        except ClientError:
+            return False
+        return any(message.offset_message_id == message_id.upper() for message in found)
+
+    owner = next(compress(groups, await map_concurrently(groups, has_message)), None)
+    return (None, 0) if owner is None else (owner, position)
 
 
 async def _track(admin: Admin, broker: BrokerData, message: Message, group: str) -> Track:

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dledger_py.admin import UnknownName
+from dledger_py.admin import UnknownName, messages
 from dledger_py.client.errors import Refused, ResponseError
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
@@ -49,3 +49,15 @@ async def test_a_switch_that_cannot_work_is_refused_with_the_reason(tmp_path):
         await sites.stop("n0")
         with pytest.raises(Refused, match="dledger site promote west"):
             await sites.admin.switch_site(await sites.status(), "west")
+
+
+async def test_an_offset_message_id_from_the_other_site_finds_its_message(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        async with sites.dial("n0") as connection:
+            message_id = (await send(connection, TOPIC, b"old")).header.msg_id
+        await sites.admin.switch_site(await sites.status(), "west")
+        await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
+
+        assert [b"old"] == [m.body for m in await messages.by_id(sites.admin, TOPIC, message_id)]
+        other_port = f"{message_id[:8]}00000001{message_id[16:]}"
+        assert () == await messages.by_id(sites.admin, TOPIC, other_port)
