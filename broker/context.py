@@ -216,7 +216,7 @@ class BrokerContext:
             config.access,
             keys,
             accounts,
-            is_current=self.has_caught_up,
+            is_current=lambda: self.has_caught_up() and not self.ledger.sites.is_fenced,
             monotonic_ns=self.environment.host.monotonic_ns,
         )
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from dledger_py.cli.connection import name_servers_option, security_options
+from dledger_py.cli.connection import given_key_file, name_servers_option, security_options
 from dledger_py.cli.sections import AdminGroup
 
 if TYPE_CHECKING:
@@ -42,8 +42,12 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
 
     from dledger_py.admin import Admin
 
+    security, key_file = security_options(), given_key_file()
     try:
-        client = Admin(name_servers, **security_options())
+        if key_file is None:
+            client = Admin(name_servers, **security)
+        else:
+            client = Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 

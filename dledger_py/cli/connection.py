@@ -62,6 +62,22 @@ def name_servers_option(command: Callable[..., None]) -> Callable[..., None]:
     )(command)
 
 
+def key_file_option(command: Callable[..., None]) -> Callable[..., None]:
+    """Add --key-file to a command that uses `run_admin`."""
+    return click.option(
+        "--key-file",
+        metavar="FILE",
+        help="Sign requests with the cluster key in FILE instead of a user's credentials.",
+        expose_value=False,
+        callback=_remember_option,
+    )(command)
+
+
+def given_key_file() -> str | None:
+    """Return the value of `key_file_option`, or None if the running command was given none."""
+    return click.get_current_context().meta.get("dledger.key_file")
+
+
 def _remember_option(context: click.Context, option: click.Parameter, value: str | None) -> None:
     context.meta[f"dledger.{option.name}"] = value
 

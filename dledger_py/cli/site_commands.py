@@ -7,6 +7,7 @@ import click
 from attrs import frozen
 
 from dledger_py.cli.admin_group import common_options, run_admin
+from dledger_py.cli.connection import key_file_option
 from dledger_py.cli.exits import DONE, FAILED, describe
 from dledger_py.cli.output import (
     Field,
@@ -77,6 +78,7 @@ def site() -> None:
 
 @site.command()
 @common_options
+@key_file_option
 @BROKER_GROUP
 def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
     """Show both sites, and what a promotion would lose now."""
@@ -91,6 +93,7 @@ def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
 
 @site.command()
 @common_options
+@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str) -> None:
@@ -108,6 +111,7 @@ def switch(name_servers: str, as_json: bool, broker_name: str | None, name: str)
 
 @site.command()
 @common_options
+@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.option("--dry-run", is_flag=True, help="Report what would be lost, and change nothing.")
@@ -152,6 +156,7 @@ def promote(
 
 @site.command()
 @common_options
+@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.option(

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 import click
 
 from dledger_py.cli.admin_group import common_options, run_admin
+from dledger_py.cli.connection import key_file_option
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import Field, hint, print_json, print_records, printable, say
 from dledger_py.cli.progress import progress_reporter
@@ -28,6 +29,7 @@ EXPORTED = (
 
 @click.command("export")
 @common_options
+@key_file_option
 @BROKER_GROUP
 @click.argument("name", metavar="SITE")
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))

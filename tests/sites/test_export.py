@@ -9,8 +9,11 @@ import pytest
 import structlog
 import trio
 
+from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.permissions import RULES, SUB, UPDATE
 from dledger_py.access.policies import EVERY_TOPIC
+from dledger_py.access.settings import AccessSettings
+from dledger_py.admin import Admin, Severity
 from dledger_py.admin.export_files import read_export
 from dledger_py.broker.sites.export import last_shared_index
 from dledger_py.cli.main import main
@@ -290,3 +293,26 @@ def test_an_export_needs_access_to_the_cluster_and_to_every_topic():
     frame, clauses = SimpleNamespace(body=b""), RULES[ExportMessages.code]
     needed = [permission for clause in clauses for permission in clause.permissions_for(frame, "c")]
     assert needed == [("Cluster:c", UPDATE), (EVERY_TOPIC, SUB)]
+
+
+async def test_the_way_back_works_after_the_operators_secret_has_changed(tmp_path, file, run):
+    ClusterKeys.create(key := tmp_path / "key")
+    access = AccessSettings(mode="enforcing", key_file=str(key))
+    async with two_sites(tmp_path, access=access) as sites:
+        await sites.admin.create_user("ops", "old secret", super_user=True)
+        for site in ("west", "main"):  # Only a former follower considers its users current.
+            await sites.admin.switch_site(await sites.status(), site)
+        await sites.wait_replicated()
+        await sites.context("n1").ledger.sites.fence(first_term_of(1))
+        await sites.wait_state("superseded", "n0")
+        await sites.promote()
+        await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
+        await sites.admin.update_user("ops", secret_key="new secret")
+
+        ops = Admin(sites.addresses["west"], access_key="ops", secret_key="new secret")
+        await wait_until(ops.cluster_info, retry_on=ResponseError)
+        assert (await ops.health()).severity is Severity.DEGRADED
+        (exported,), _ = await run(sites, "export", "main", file, "--key-file", key)
+        assert exported["member"] == "n0"
+        await run(sites, "rejoin", "main", "--accept-data-loss", "--key-file", key)
+        await sites.wait_state("standby", "n0")
