@@ -22,6 +22,7 @@ VOTERS: Final = 3
 NAMESRV_PORT: Final = 9876
 BROKER_NAME: Final = "broker-a"
 POLL_INTERVAL_S: Final = 0.25
+COMMAND_TIMEOUT_S: Final = 300.0
 
 
 @frozen
@@ -61,7 +62,7 @@ class TwoSites:
         path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
         return await run_tool(
             ["sh", "-c", f"exec 2>&1; {line}"],
-            timeout_s=READY_TIMEOUT_S,
+            timeout_s=COMMAND_TIMEOUT_S,
             folder=self.directory,
             env={"DLEDGER_NAMESRV": self.namesrv_address, "PATH": path},
         )

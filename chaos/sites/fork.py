@@ -178,11 +178,11 @@ def coverage(history: History) -> Mapping[str, int]:
     stored = set(map(_place, history.of(Stored)))
     cut_ms = max((event.at_ms for event in doubtful.of(Tried)), default=0)
     fired = {e.value for e in after.of(Found) if e.topic == timers.TOPIC and e.stored_ms > cut_ms}
-    ended = {e.value for e in after.of(Ended) if e.by_check and e.outcome is Outcome.DONE}
+    checked = {event.value for event in after.of(Checked)}
     popped_again = {event.value for event in after.of(Popped) if event.times}
     return {
         "timers from before the fork that fired at the new site": len(sent & fired),
-        "transactions from before the fork that the new site resolved": len(sent & ended),
+        "transactions from before the fork that the new site checked": len(sent & checked),
         "pops from before the fork that the new site redelivered": len(
             {event.value for event in before.of(Popped)} & popped_again
         ),
