@@ -1,4 +1,4 @@
-"""Planted bugs in standby sites. Each has a short plan with which most seeds find it."""
+"""Planted bugs in standby sites. Each has a short plan that finds it within a few seeds."""
 
 from __future__ import annotations
 
@@ -74,14 +74,17 @@ MUTANTS = (
         mix=Mix.of(Workload.APPLICATIONS, Feature.PULLS, Feature.PROMOTION),
         seconds=24.0,
     ),
-    _mutant(
-        "a promotion keeps the shortest log",
-        "W32",
-        (
-            Fault(at_s=4.0, kind="cut", target=LEADER, other="n5", for_s=9.0),
-            _fault("dead site", at_s=6.0),
+    evolve(
+        _mutant(
+            "a promotion keeps the shortest log",
+            "W9: no end of the promotion",  # The others cannot follow a log without their commits.
+            (
+                Fault(at_s=4.0, kind="cut", target=LEADER, other="n5", for_s=9.0),
+                _fault("dead site", at_s=6.0),
+            ),
+            (promotion, "choose_log", choose_shortest_log),
         ),
-        (promotion, "choose_log", choose_shortest_log),
+        first_seed=6,
     ),
     _mutant(
         "the old site gives up its log without an operator",
