@@ -7,8 +7,9 @@ from itertools import pairwise
 import trio
 from attrs import define, field
 
+from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import NoLeader, OutcomeUnknown
+from dledger_py.broker.errors import NoLeader, NotPermitted, OutcomeUnknown
 from dledger_py.broker.sites.lag import LagMeter, shared_settings
 from dledger_py.broker.sites.promotion import promote
 from dledger_py.broker.sites.switch import switch
@@ -62,6 +63,7 @@ class SiteHandler:
     @handles(FenceMember)
     async def fence(self, request: FenceMember, context: RequestContext) -> Response[None]:
         """Durably reject the old site, and describe the log, which can then no longer change."""
+        self._require_member(context)
         with _translated_errors():
             await self.broker.ledger.sites.fence(request.term)
         return self._status_response()
@@ -69,6 +71,7 @@ class SiteHandler:
     @handles(TakeOver)
     def take_over(self, request: TakeOver, context: RequestContext) -> Response[None]:
         """Become the first leader of the promoted site."""
+        self._require_member(context)
         with _translated_errors():
             self.broker.ledger.sites.take_over(request.term)
         return self._status_response()
@@ -79,6 +82,12 @@ class SiteHandler:
         if self.broker.ledger.sites.is_superseded:
             self.broker.ledger.sites.rejoin()
         return Response()
+
+    def _require_member(self, context: RequestContext) -> None:
+        """Keep users from skipping the coordinator's checks. An old site still has deleted ones."""
+        guard = self.broker.guard
+        if guard.keys and guard.caller(context).name != SERVER_USER:
+            raise NotPermitted("only servers may send this request; use 'dledger site promote'")
 
     def _status_response(self) -> Response[None]:
         broker, ledger = self.broker, self.broker.ledger

@@ -3,8 +3,8 @@
 The member asks the leader for its commit index and its count of messages, and compares them with
 its own. The result stays readable when the other site is gone.
 
-Invariants: The lag in time is never understated. It keeps growing while there is no contact,
-because the other site may still be accepting writes.
+Invariants: The lag in time is an upper bound that is at most `FRESH_S` old. It keeps growing while
+there is no response, because the other site may still be accepting writes.
 """
 
 from operator import attrgetter
@@ -29,9 +29,10 @@ from dledger_py.remoting.commands.sites import GetSiteStatus, SiteStatus, Standb
 log = structlog.get_logger()
 
 POLL_INTERVAL_S: Final = 0.5
+FRESH_S: Final = 2 * POLL_INTERVAL_S
 
 CONTACT_TIMEOUT_S: Final = 3.0
-"""How long a measurement stays valid. This outlasts an election at the active site."""
+"""How long a response counts as contact. This outlasts an election at the active site."""
 
 _SHARED_SETTINGS: Final = (
     *(name for name in RUNTIME_SETTINGS.values() if name != "disk_floor_bytes"),
@@ -70,9 +71,10 @@ class LagMeter(SupervisedTask):
         broker, last, now = self.broker, self._last, trio.current_time()
         if self._complete_at is None or not self._is_needed():
             return None
-        own_messages, in_contact = broker.state.queues.messages_total, False
-        if last is not None and now < last.at + CONTACT_TIMEOUT_S:
-            now, own_messages, in_contact = last.at, last.own_messages, True
+        own_messages = broker.state.queues.messages_total
+        in_contact = last is not None and now < last.at + CONTACT_TIMEOUT_S
+        if last is not None and now < last.at + FRESH_S:
+            now, own_messages = last.at, last.own_messages
         health, theirs = broker.archive.health, last.leader.settings if last else {}
         # Chunks stay unchecked for as long as the archive's folder cannot be listed.
         unchecked = filter(None, map(broker.state.archive.get, broker.archive.unchecked))

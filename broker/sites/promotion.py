@@ -44,14 +44,19 @@ async def promote(broker: BrokerContext, *, dry_run: bool) -> SiteStatus:
     if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
         return chosen
     if dry_run:
-        return evolve(chosen, state="standby")
+        return _without_contact(evolve(chosen, state="standby"))
     term = promotion_term(site, highest_term)
     fenced, failures = await request_statuses(broker, local, FenceMember(term=term))
     chosen = _choose(broker, fenced, failures, _REPEAT)
     _, failures = await request_statuses(broker, (chosen.node,), TakeOver(term=term))
     if failures:
         raise Refused(f"{chosen.node} did not take over ({failures[chosen.node]}); {_REPEAT}")
-    return chosen
+    return _without_contact(chosen)
+
+
+def _without_contact(status: SiteStatus) -> SiteStatus:
+    """Mark the count of lost messages as incomplete, even if the leader responded a moment ago."""
+    return evolve(status, lag=evolve(status.lag, in_contact=False)) if status.lag else status
 
 
 def _choose(

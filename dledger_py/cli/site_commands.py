@@ -244,6 +244,10 @@ def _rows(group: "GroupSites") -> list[_Row]:
 def _summary(group: "GroupSites") -> str:
     from dledger_py.admin.sites import describe_loss
 
+    if group.leader is None:
+        for reported in group.statuses.values():
+            if reported.state in ("fenced", "switching"):
+                return "a change of site is incomplete; if it stays so, run 'dledger site promote'"
     for reported in group.statuses.values():
         if reported.state == "superseded":
             return f"{reported.site} was superseded; export its messages, and then let it rejoin"

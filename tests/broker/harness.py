@@ -6,6 +6,7 @@ state, the consume queues and the long polls are real. There are no sockets and 
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -158,6 +159,7 @@ class FakeLedger:
     current: bool = True
     commit: Any = None
 
+    sites = SimpleNamespace(is_fenced=False)
     first_index = 1
     first_position = committed_position = 0
 

@@ -363,11 +363,18 @@ async def test_a_stopping_member_rejects_the_next_pull_and_resets_the_connection
 async def test_a_member_isolated_from_its_group_disconnects_its_clients(
     tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(client_listener, "ISOLATION_DRAIN_TIMES_S", (1,))
+    drains = []
+
+    class NextSecond:
+        def __contains__(self, isolated_s):
+            return bool(isolated_s and drains and drains.pop())
+
+    monkeypatch.setattr(client_listener, "ISOLATION_DRAIN_TIMES_S", NextSecond())
     async with brokers(tmp_path, 3, stable_address=STABLE, drain_ms=0, join_wait_ms=0) as group:
         group.ledger_settings["election_timeout_ms"] = 200
         await group.start("n0")
         async with raw_client(group.members["n0"], "GO") as client:
+            drains.append(True)
             with pytest.raises(trio.BrokenResourceError):
                 await client.receive()
         async with raw_client(group.members["n0"], "GO") as client:
