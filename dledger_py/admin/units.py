@@ -94,12 +94,18 @@ def _parse_rule(text: str) -> RetentionRule | None:
         return None
     if text.lower() == "forever":
         return RetentionRule(forever=True)
-    ages, limits, until_consumed = [], [], False
+    ages: list[re.Match[str]] = []
+    limits, until_consumed = [], False
     for part in _RULE_PART.finditer(text):
         if part["consumed"]:
             until_consumed = True
         elif not part["unit"]:
             raise ValueError(f"{part[0]!r} is not a number with a unit, as in {_RULE_EXAMPLES}")
+        elif _may_be_megabytes(part, ages[-1]["unit"] if ages else None):
+            raise ValueError(
+                f"{part[0]!r} is ambiguous, because {part['unit']!r} can mean megabytes, minutes "
+                f"or months; write {part[0].upper()}B for a size, or use hours or days"
+            )
         elif is_duration_unit(part["unit"]):
             ages.append(part)
         else:
@@ -117,3 +123,11 @@ def _parse_rule(text: str) -> RetentionRule | None:
     return RetentionRule(
         age_hours=age_hours, size_bytes=limits[0] if limits else None, until_consumed=until_consumed
     )
+
+
+def _may_be_megabytes(part: re.Match[str], previous_unit: str | None) -> bool:
+    """Recognise the size in `500M` or `7d, 500m`, but not the minutes in `90m` or `1H30M`."""
+    if part["unit"] == "M" and previous_unit != "H":
+        return True
+    is_later_minutes = part["unit"].lower() == "m" and previous_unit is not None
+    return is_later_minutes and parse_duration_s(part[0].lower()) >= 3600

@@ -16,6 +16,8 @@ from dledger_py.remoting.commands.retention_rules import RetentionRule
         ("1.5 GB", RetentionRule(size_bytes=1_500_000_000), "1.5GB"),
         ("1,5GiB", RetentionRule(size_bytes=3 << 29), "1.5GiB"),
         ("90m", RetentionRule(age_hours=2), "2h"),
+        ("1h 30m", RetentionRule(age_hours=2), "2h"),
+        ("1H30M", RetentionRule(age_hours=2), "2h"),
         ("1y", RetentionRule(age_hours=8760), "365d"),
         ("1d12h,10 GB", RetentionRule(age_hours=36, size_bytes=10**10), "36h, 10GB"),
         ("30D", RetentionRule(age_hours=720), "30d"),
@@ -40,6 +42,12 @@ def test_a_rule_is_parsed_and_shown_exactly(text, rule, shown):
 )
 def test_an_ambiguous_or_invalid_rule_is_rejected(text):
     with pytest.raises(ValueError, match="is not a valid"):
+        parse_retention(text)
+
+
+@pytest.mark.parametrize("text", ["500M", "7d, 20M", "7d,500m", "12H, 500M"])
+def test_megabytes_without_their_b_are_not_taken_for_minutes(text):
+    with pytest.raises(ValueError, match=r"can mean megabytes.*write (500|20)MB"):
         parse_retention(text)
 
 
