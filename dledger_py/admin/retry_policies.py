@@ -18,7 +18,7 @@ UNUSED_DELAYS: Final = 2  # As in RocketMQ, the first retry has the third delay 
 
 _EXPONENTIAL_DEFAULTS: Final = {"initial": 5_000, "max": 7_200_000, "multiplier": 2}
 _EXPONENTIAL: Final = re.compile(r"(.+?) to (.+?)(?:,? factor (.+))?")
-_LIST_SEPARATOR: Final = re.compile(r"(?<![0-9]),|,(?![0-9])")
+_LIST_SEPARATOR: Final = re.compile(r"(?<![0-9]),|,(?![0-9]+ ?[A-Za-z])")  # Not the comma in `1,5s`
 
 
 def format_policy(policy: Mapping[str, Any]) -> str:

@@ -91,6 +91,11 @@ def test_an_invalid_retry_policy_is_rejected(typed):
         retry_policies.parse_policy(typed)
 
 
+def test_the_advice_for_delays_without_units_does_not_turn_them_into_one_decimal_number():
+    with pytest.raises(ValueError, match=r"^'10' has no unit"):
+        retry_policies.parse_policy("10,60")
+
+
 async def test_pages_show_sizes_disks_and_how_long_the_default_retention_is():
     async with open_orders() as (visitor, admin):
         async with connect(admin.name_servers, timeout_s=30) as client:
