@@ -119,8 +119,10 @@ def _reset(
         print_records(offsets, NEW_OFFSET_FIELDS, as_json=as_json)
         hint(f"reset {change}")
     for name, count in run_admin(name_servers, lambda admin: _due_retries(admin, group, topic)):
+        is_shared = name == f"%RETRY%{group}"
+        advice = " in all topics of the group; to skip all of" if is_shared else "; to skip"
         hint(
-            f"a reset does not affect retries, of which {count:,} are due; to skip them, run "
+            f"a reset does not affect retries, of which {count:,} are due{advice} them, run "
             f"skipAccumulatedMessage -g {group} -t '{name}'"
         )
 

@@ -100,6 +100,18 @@ def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run
     assert {} == counts(run, "jobs")
 
 
+def test_a_reset_warns_that_skipping_push_retries_affects_other_topics(run, cluster, client):
+    run("admin updateTopic -t Clicks -r 1 -w 1")
+    client.send("Payments", b"x")
+    with client.consumer("audit", ["Clicks", "Payments"], from_="first") as consumer:
+        next(consumer).nack()
+    cluster.clock.advance(HOUR)
+
+    advice = run("admin skipAccumulatedMessage -g audit -t Clicks").err
+
+    assert "1 are due in all topics of the group; to skip all of them, run" in advice
+
+
 def test_a_message_without_attempts_has_no_next_delivery(run, client):
     run("admin updateSubGroup -g once -r 0")
     client.send("Once", b"x", keys="once")
