@@ -46,6 +46,7 @@ async def test_typed_values_are_shown_as_they_were_understood():
         await visitor.submit("/group/attributes?group=billing", **{"lite.sub.client.quota": "2k"})
         text = (await visitor.get("/group?name=billing")).text
         assert "Retry delays 10s, 1h30m" in text
+        assert "Order for gRPC consumers No" in text  # It says nothing about ordered workers.
         assert "lite.sub.client.quota 2000" in text
 
 
