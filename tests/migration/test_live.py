@@ -261,6 +261,11 @@ async def test_users_are_copied_with_the_cluster_key_and_checked_before_writes_m
         await site.ask("old", CreateUser(username=name), UserInfo(password=f"secret of {name}"))
         await site.ask("old", CreateAcl(subject=f"User:{name}"), acl("Allow Pub Topic:T"))
 
+    async def add_bob_while_settling(seconds):
+        if seconds == site.migration.settle_s:  # The client's connections also sleep.
+            await add_user("bob")
+        await trio.sleep(seconds)
+
     async with open_site(tmp_path, secured=True) as site:
         await add_user("alice")
         with pytest.raises(MigrationRefused, match=r"user alice is missing on new.*--key-file"):
@@ -270,7 +275,7 @@ async def test_users_are_copied_with_the_cluster_key_and_checked_before_writes_m
         keys = ClusterKeys.read(tmp_path / "key")
         site.migration = evolve(site.migration, users=UserOptions(keys=keys))
         with monkeypatch.context() as patch:
-            patch.setattr("anyio.sleep", lambda _seconds: add_user("bob"))
+            patch.setattr("anyio.sleep", add_bob_while_settling)
             with pytest.raises(MigrationRefused, match="users bob changed while"):
                 await site.run(steps.switch, is_paused=False)
         assert ["old"] == await site.writers()
