@@ -23,6 +23,7 @@ DESTRUCTIVE: Final = frozenset(
         *("admin resetOffsetByTime", "admin cloneGroupOffset", "admin quota clear"),
         *("access delete-user", "access revoke", "access deny", "dev reset", "log rescue"),
         *("cluster kill-leader", "cluster down", "migrate live switch", "migrate live undo"),
+        *("cluster kill", "site switch", "site promote", "site rejoin"),
     }
 )
 """The commands that delete data, remove access or interrupt service."""

@@ -192,6 +192,9 @@ class FakeLedger:
     def guard_membership(self, guard: Any) -> None:
         """Do nothing, because the members never change."""
 
+    def guard_standby(self, guard: Any) -> None:
+        """Do nothing, because there is only one site."""
+
     def on_members_change(self, callback: Callable[[], None]) -> None:
         """Do nothing, because the members never change."""
 

@@ -5,6 +5,9 @@ from datetime import timedelta
 import pytest
 import trio
 
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.access.settings import AccessSettings
+from dledger_py.admin import Admin
 from dledger_py.broker.environment import Environment
 from dledger_py.client import TransactionState, connect
 from dledger_py.client.errors import ResponseError
@@ -200,3 +203,14 @@ async def test_a_member_that_was_down_until_after_the_way_back_can_still_rejoin(
         await sites.start("n2")
         await sites.admin.rejoin_site(await sites.wait_state("superseded", "n2"), "main")
         await sites.wait_state("active", "n2")
+
+
+async def test_even_a_super_user_cannot_fence_a_member_directly(tmp_path):
+    ClusterKeys.create(tmp_path / "key")
+    access = AccessSettings(mode="enforcing", key_file=str(tmp_path / "key"))
+    async with two_sites(tmp_path, access=access) as sites:
+        await sites.admin.create_user("ops", "a secret", super_user=True)
+        await sites.wait_replicated()
+        ops = Admin(sites.addresses["west"], access_key="ops", secret_key="a secret")
+        with pytest.raises(ResponseError, match="only servers"):
+            await ops.ask(sites.context("n1").config.advertised, FenceMember(term=first_term_of(1)))
