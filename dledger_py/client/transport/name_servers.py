@@ -97,6 +97,8 @@ async def find_name_server(
                 if isinstance(failures.get(address), _PERMANENT_ERRORS):
                     continue
                 try:
+                    if address != addresses[-1]:
+                        await pool.wait_connected(address, RESPONSE_TIMEOUT_S)
                     return await _connect_and_verify(pool, address)
                 except (Unreachable, CallTimedOut, ConnectionLost, *_PERMANENT_ERRORS) as error:
                     failures[address] = error

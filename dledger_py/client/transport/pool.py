@@ -124,6 +124,13 @@ class Pool:
             raise self._failure(address, dial)
         return dial.connection
 
+    async def wait_connected(self, address: str, timeout_s: float) -> None:
+        """Like `get`, for a caller that has other addresses to try. The attempt continues."""
+        with anyio.move_on_after(timeout_s):
+            await self.get(address)
+            return
+        raise Unreachable(address, f"no response within {timeout_s:g} s")
+
     async def open_stream(self, address: str, timeout_s: float) -> ByteStream:
         """Open a raw stream with the pool's network and TLS settings. The caller must close it."""
         return await open_stream(self._dial, *parse_address(address), address, timeout_s, self.tls)

@@ -90,7 +90,8 @@ class RouteCache:
     def __init__(self, pool: Pool, name_servers: Sequence[str]) -> None:
         self._pool = pool
         self._name_servers = tuple(name_servers)
-        self._name_server_index = 0
+        connected = (n for n, address in enumerate(name_servers) if pool.get_if_open(address))
+        self._name_server_index = max(connected, default=0)  # Those before it have just failed.
         self._routes: dict[str, TopicRoute] = {}
         self._route_counts: Counter[str] = Counter()
         """The number of cached routes that contain each broker address."""
@@ -223,9 +224,13 @@ class RouteCache:
         self, query: Callable[[str, str], Awaitable[ResponseT]], topic: str
     ) -> ResponseT:
         failure: ClientError | None = None
-        for _ in self._name_servers:
-            address = self._name_servers[self._name_server_index % len(self._name_servers)]
+        first = self._name_server_index  # Concurrent lookups must not skip servers for each other.
+        last = first + len(self._name_servers) - 1
+        for index in range(first, last + 1):
+            address = self._name_servers[index % len(self._name_servers)]
             try:
+                if index < last:
+                    await self._pool.wait_connected(address, LOOKUP_TIMEOUT_S)
                 return await query(address, topic)
             except ClientClosed:
                 raise
@@ -234,7 +239,7 @@ class RouteCache:
                     failure = (
                         error if isinstance(error, ClientError) else NoRoute(topic, str(error))
                     )
-                self._name_server_index += 1
+                self._name_server_index = max(self._name_server_index, index + 1)
         assert failure is not None
         raise failure
 
