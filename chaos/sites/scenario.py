@@ -26,6 +26,7 @@ from chaos.sites.network import MAIN, WEST
 from chaos.verdict import Verdict, report
 from chaos.workloads.sequences import TOPIC_TYPES
 from chaos.workloads.timers import LEVELS_MS
+from chaos.workloads.topic_reader import TopicReader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 
@@ -103,6 +104,9 @@ async def _disaster(sites: TwoSites, recorder: _ExcusingRecorder, say: Say) -> V
             for step in runbook.steps(runbook.DISASTER):
                 await _follow(sites, load, step)
             await load.wait_for_sends()
+            # What the workloads read just before the fork is in doubt, so read it again.
+            client, topics = load.workload.client, semantics.TOPICS_TO_READ
+            await TopicReader(client=client, recorder=recorder, topics=topics).catch_up()
         findings = await _way_back(sites, load, stranded)
         await _read_idle_offset(load)
         await trio.sleep(max(LEVELS_MS.values()) / 1000)  # Resent timers may still be pending.

@@ -16,6 +16,7 @@ from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter, rese
 from dledger_py.cli.main import cli
 from dledger_py.client import AccessDenied, ResponseError, connect
 from dledger_py.embedded import Options
+from dledger_py.embedded.logs import diverted_logs
 from dledger_py.embedded.threaded import ThreadedCluster
 from dledger_py.remoting.commands.routing import DeleteTopicRoute
 from dledger_py.remoting.commands.send_back import SendBack
@@ -110,6 +111,13 @@ def grants_in(text, scene):
         for name in names:
             grants.setdefault(name, []).extend(actions[-1:] if " or " in listed else actions)
     return grants
+
+
+@pytest.fixture(autouse=True)
+def servers_do_not_print():
+    """Python 3.11 can crash if a thread prints while `CliRunner` replaces `sys.stdout`."""
+    with diverted_logs():
+        yield
 
 
 @pytest.fixture(scope="module")

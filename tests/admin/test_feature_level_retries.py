@@ -14,7 +14,7 @@ TOO_EARLY = ResponseCode.VERSION_NOT_SUPPORTED
 def respond_with(monkeypatch, codes):
     """Fail with each of the codes in turn, and then succeed."""
 
-    async def ask_once(_self, _address, _request, _body, accept):
+    async def ask_once(_self, _address, _request, _body, _accept, _timeout_s):
         if codes:
             raise ResponseError(codes.pop(0), "refused")
         return "done"
