@@ -101,7 +101,7 @@ PARTS: Final = (
         lane=ALONE,
     ),
     _chaos("mixed", 4, needs=(*_NETWORKS, needs.HISTORY, needs.JAVA, needs.SEAWEEDFS), lane=ALONE),
-    _chaos("sites", 2, needs=_NETWORKS, lane=ALONE),
+    _chaos("sites", 4, needs=_NETWORKS, lane=ALONE),
     _chaos("power-failures", 2, needs=_DISKS),
     _chaos("damaged-files", 2, needs=_DISKS),
     _interop(
@@ -143,8 +143,8 @@ PARTS: Final = (
     Part("django", 1, SHARED, "test-django", (needs.DJANGO,)),
     Part("celery", 30, SHARED, "test-celery", (*_NETWORKS, needs.REDIS), inapplicable=CELERY_SKIPS),
     Part("console", 2, SHARED, "test-console", (needs.CHROMIUM, needs.SELENIUM)),
-    Part("monitoring", 3, SHARED, "monitoring", (needs.ROOT, needs.PROMETHEUS)),
-    Part("helm-chart", 4, SHARED, "test-kubernetes", (*_NETWORKS, needs.KUBERNETES)),
+    Part("monitoring", 5, SHARED, "monitoring", (needs.ROOT, needs.PROMETHEUS)),
+    Part("helm-chart", 10, SHARED, "test-kubernetes", (*_NETWORKS, needs.KUBERNETES)),
     Part(
         "container",
         2,

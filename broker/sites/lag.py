@@ -133,7 +133,8 @@ class LagMeter(SupervisedTask):
 
     async def _read_log_time(self) -> None:
         broker = self.broker
-        stamped_ms = await broker.run_in_thread(newest_timestamp, broker.ledger.log)
+        written = max(broker.ledger.applied_index, broker.ledger.log.durable_index)
+        stamped_ms = await broker.run_in_thread(newest_timestamp, broker.ledger.log, written)
         if stamped_ms is not None:
             now_ms = broker.now_ms()
             if not broker.clock.initialised:  # After a reboot, it omits the machine's downtime.

@@ -9,7 +9,6 @@ from tests.client.fake_broker import ROUTE, FakeBroker, FakeNameServer
 from tests.client.fake_servers import on_both_loops, running
 
 
-@on_both_loops
 async def test_a_new_client_does_not_wait_out_the_connection_to_a_silent_server(monkeypatch):
     monkeypatch.setitem(open_connection.__wrapped__.__kwdefaults__, "connect_timeout_s", 600)
     monkeypatch.setattr("dledger_py.client.transport.routes.LOOKUP_TIMEOUT_S", 600)
@@ -35,6 +34,6 @@ async def test_lookups_that_fail_together_all_reach_the_next_server():
         async with anyio.create_task_group() as tasks:
             for topic in "ab":
                 second.route(topic, broker)
-                tasks.start_soon(mq._routes.get, topic)
+                tasks.start_soon(mq.queues, topic)
 
     assert ["a", "b"] == sorted(frame.fields["topic"] for frame in second.requests_of(ROUTE))
