@@ -95,10 +95,12 @@ class SiteControl:
     async def fence(self, term: int) -> None:
         """Accept the fence of a promotion of this member's site.
 
-        **Durability**: the term is on disk on return. **Raises** ChangeRefused if the member has
-        already entered that term or a later one.
+        **Durability**: the term is on disk on return. **Raises** ChangeRefused if the group has
+        only one site, or the member has already entered that term or a later one.
         """
         core, site = self._core, self._members.own_site
+        if all(member.site == site for member in self._members.views()):
+            raise ChangeRefused("the group has no other site from which to take over")
         if not sites.is_promoted_in(site, term) or epoch_of(term) > EPOCH_MAX:
             raise ChangeRefused(f"the site {site!r} cannot be promoted in term {term}")
         if not promotion.may_fence(core, term):
