@@ -124,9 +124,7 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
         if (
             message.is_stored
             and message.began_s >= since_s
-            and not any(
-                _overlap(message, loss) and message.value not in loss.survivors for loss in losses
-            )
+            and not any(_may_include(loss, message) for loss in losses)
             and message.value not in ruined
             and message.queue_id not in waiting
             and not (waiting and message.queue_id is None)
@@ -134,6 +132,12 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
             and message.value not in superseded
         ):
             yield message
+
+
+def _may_include(loss: WritesLost, message: Published) -> bool:
+    if message.value in loss.survivors:
+        return False
+    return message.began_s <= loss.ended_s if message.is_repeated else _overlap(message, loss)
 
 
 def _due_since_s(history: History, group: str, topic: str) -> float:

@@ -21,6 +21,8 @@ class Published:
     ended_s: float
     is_stored: bool | None
     """True after an acknowledgement, False after a refusal or a rollback, and None if unknown."""
+    is_repeated: bool = False
+    """Whether the client repeats an unconfirmed commit, which may be stored after `ended_s`."""
     keeps_order: bool = False
     """Whether the message has a message group, and neither a delay nor a transaction."""
     supersedes: bool = False

@@ -114,3 +114,10 @@ def test_an_ordered_group_handles_each_key_in_order(order, key, findings):
     events = [subscribed(is_ordered=True), published("a", 10), published("b", 20, key=key)]
 
     assert findings == len(deliveries.overtaken(History([*events, *map(handled, order)])))
+
+
+@pytest.mark.parametrize(("lost_at_s", "findings"), [(5, 1), (15, 0)])
+def test_a_repeated_commit_may_be_among_later_lost_writes(lost_at_s, findings):
+    loss = WritesLost(began_s=lost_at_s, ended_s=lost_at_s + 1)
+    history = History((subscribed(), published(is_repeated=True), loss))
+    assert len(deliveries.skipped(history)) == findings

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from random import Random
 from typing import Any
 
@@ -35,6 +35,7 @@ class _Send:
     values: list[str]
     key: str
     is_stored: bool | None = None
+    is_repeated: bool = False
     queue_id: int | None = None
 
 
@@ -111,7 +112,7 @@ class Producer:
             send.is_stored, send.queue_id = True, receipts[0].queue_id
 
     async def _transact(self) -> None:
-        with self._sending(Feature.TRANSACTIONS) as send, suppress(CommitUncertain):
+        with self._sending(Feature.TRANSACTIONS) as send:
             async with self.client.transaction(
                 self.topic.name,
                 self._body(send.values[0]),
@@ -145,6 +146,8 @@ class Producer:
             yield send
         except (SendRefused, NoQueue):
             send.is_stored = False
+        except CommitUncertain:
+            send.is_repeated = True
         except ClientError as error:
             self.context.event_log.add("app", f"{values[0]} may have been stored: {error}")
         is_pending = kind in (Feature.DELAYS, Feature.TRANSACTIONS)
@@ -158,6 +161,7 @@ class Producer:
                     began_s=began_s,
                     ended_s=trio.current_time(),
                     is_stored=send.is_stored,
+                    is_repeated=send.is_repeated,
                     keeps_order=topic.has_keys and not is_pending,
                     supersedes=topic.shape is Shape.COMPACTED,
                 )
