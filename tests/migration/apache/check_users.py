@@ -2,7 +2,7 @@
 
 import json
 import socket
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from itertools import permutations
 
 import pytest
@@ -14,7 +14,7 @@ from dledger_py.access.policies import parse_acl
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
 from dledger_py.client.credentials import Credentials
-from dledger_py.client.errors import AccessDenied
+from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.migration.live.rights import Dialect, Rights
 from dledger_py.proxy.app import serve_in_broker
 from dledger_py.remoting.commands.access import (
@@ -25,7 +25,7 @@ from dledger_py.remoting.commands.access import (
     UserInfo,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
-from dledger_py.remoting.commands.operations import GetTopicStats
+from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetTopicStats
 from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.statistics import TopicStats
@@ -93,6 +93,17 @@ class Site:
         for broker in brokers:
             self.apache.start(broker)
         await self.apache.wait_registered(*brokers)
+
+    async def wait_for_statistics(self, address):
+        """Wait for a broker's first sample. Release 4.9 fails `GetBrokerRuntime` until then."""
+
+        async def has_statistics():
+            with suppress(ResponseError):
+                await self.admin().ask(address, GetBrokerRuntime())
+                return True
+            return False
+
+        await wait_until(has_statistics, timeout_s=TIMEOUT_S)
 
     async def start_ours(self, name, mode, **settings):
         """Start a group with one member. Return the group and its address."""
@@ -328,6 +339,7 @@ async def test_the_users_of_plain_acl_are_compared_with_the_running_broker(tmp_p
         stale.write_text(PLAIN_ACL.replace("of shop-user", "of last year"))
         old = site.apache.configure("old", aclEnable="true")
         await site.start_apache(old)
+        await site.wait_for_statistics(old.address)
         await site.create_topics(old.address)
         new, address = await site.start_ours("broker-a", "enforcing")
         with trio.fail_after(TIMEOUT_S):  # This name server never responds to `RegisterUsers`.
