@@ -10,10 +10,12 @@ from dledger_py.broker.archive import channel, copying, peer_server, standby_chu
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
+from dledger_py.client.errors import ResponseError
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.pop.pop_harness import pop
 from tests.broker.running_brokers import bodies, send
 from tests.broker.transaction.transaction_requests import half_send, verdict
@@ -178,7 +180,12 @@ async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path
                 return sorted(await sites.read(name)) == [b"half", b"level", b"timer"]
 
             async def pop_again():
-                return bodies(await connection.call(pop_job))
+                try:
+                    return bodies(await connection.call(pop_job))
+                except ResponseError as error:
+                    if error.code != ResponseCode.POLLING_TIMEOUT:
+                        raise
+                    return []
 
             await wait_until(are_delivered, interval_s=0.05)
             assert await wait_until(pop_again, interval_s=0.05) == [b"popped"]
