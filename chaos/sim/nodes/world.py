@@ -293,9 +293,10 @@ class World:
                 member.process.die()
         if self.namesrv_machine.process is not None:
             self.namesrv_machine.process.die()
+        # Cancel first, because workloads run on the clients' machines and do not expect PowerCut.
+        self.nursery.cancel_scope.cancel()
         for clients in self.clients:
             clients.die()
-        self.nursery.cancel_scope.cancel()
 
     # ---- the network
 
