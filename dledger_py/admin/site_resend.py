@@ -17,6 +17,7 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import Requester, preferred_address
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection, HeaderT
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, DEFAULT_TOPIC_QUEUES
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.commands.transactions import COMMIT, EndTransaction
@@ -27,8 +28,6 @@ from dledger_py.remoting.wire.schema import Request
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
 PRODUCER_GROUP: Final = "dledger-site-resend"
-TEMPLATE_TOPIC: Final = "TBW102"
-NEW_TOPIC_QUEUES: Final = 4  # Producers request this number for a topic that does not exist.
 
 SEND_TIMEOUT_S: Final = 30.0
 RETRIES_MAX: Final = 40
@@ -82,7 +81,7 @@ class Resender:
             elif self._selects(number, value):
                 total += 1
                 topic = value.broker_name, value.topic
-                count = self._queue_counts.get(topic, NEW_TOPIC_QUEUES)
+                count = self._queue_counts.get(topic, DEFAULT_TOPIC_QUEUES)
                 self._queue_counts[topic] = max(count, value.queue_id + 1)
             elif number >= self.from_line:
                 self.skipped_undecided += 1
@@ -108,7 +107,7 @@ async def _send(connection: Connection, message: ExportedMessage, queue_count: i
         producer_group=group,
         topic=message.topic,
         queue_id=message.queue_id,
-        default_topic=TEMPLATE_TOPIC,
+        default_topic=DEFAULT_TOPIC,
         default_topic_queue_nums=queue_count,
         sys_flag=message.sys_flag,
         born_timestamp=message.born_timestamp,
