@@ -253,6 +253,8 @@ class RouteTable:
         self, broker_name: str, origin: RegistrationOrigin, term: int
     ) -> tuple[RemovedMember, ...]:
         """Remove the members of a group that registered in an epoch before that of `term`."""
+        if not epoch_of(term):
+            return ()
         return self._remove(
             lambda member: (
                 member.broker_name == broker_name
