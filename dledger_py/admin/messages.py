@@ -43,6 +43,7 @@ from dledger_py.remoting.commands.statistics import (
 )
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import (
+    PORT_MAX,
     MalformedRecord,
     decode_records,
     parse_offset_message_id,
@@ -279,7 +280,7 @@ async def locate_message(admin: Admin, message_id: str) -> tuple[BrokerData | No
         host, port, position = parse_offset_message_id(message_id)
     except MalformedRecord:
         return None, 0
-    if position > LOG_POSITION_MAX:
+    if port > PORT_MAX or position > LOG_POSITION_MAX:
         return None, 0
     groups = (await admin.cluster_routes()).broker_addr_table.values()
     route_addresses = [

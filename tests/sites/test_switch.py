@@ -1,5 +1,7 @@
 """A planned switch moves a broker group between its sites without a loss."""
 
+from unittest.mock import Mock
+
 import pytest
 import trio
 
@@ -61,3 +63,8 @@ async def test_an_offset_message_id_from_the_other_site_finds_its_message(tmp_pa
         assert [b"old"] == [m.body for m in await messages.by_id(sites.admin, TOPIC, message_id)]
         other_port = f"{message_id[:8]}00000001{message_id[16:]}"
         assert () == await messages.by_id(sites.admin, TOPIC, other_port)
+
+
+async def test_a_producers_id_is_recognised_without_a_request():
+    admin = Mock(spec=[])  # Any request raises AttributeError.
+    assert await messages.locate_message(admin, "7F00000136805C134C3D680DCEDE2DDC") == (None, 0)
