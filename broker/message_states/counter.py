@@ -22,6 +22,7 @@ from dledger_py.broker.message_states.positions import (
     consumed_topics,
     is_broadcasting,
     is_unread,
+    may_consume,
     pull_offsets,
 )
 from dledger_py.broker.message_states.summaries import Stretch
@@ -104,6 +105,10 @@ class _Row:
             self.counts[MessageState.READY] += count
             self.first_ready.append(first)
 
+    def block_ready(self) -> None:
+        self.counts[MessageState.BLOCKED] += self.counts.pop(MessageState.READY, 0)
+        self.first_ready, self.ready_since_ms = [], []
+
     def extend(self, other: "_Row") -> None:
         self.counts.update(other.counts)
         self.first_ready += other.first_ready
@@ -156,21 +161,21 @@ class _GroupCount:
         state, (group, topic, queue_id) = self.broker.state, group_queue
         end, gaps = state.queues.next_offset(topic, queue_id), state.queues.gaps(topic, queue_id)
         offset, pulled = pull_offsets(self.broker, group_queue)
-        row = _Row()
+        row, is_allowed = _Row(), may_consume(self.broker, group, topic)
         if (queue := state.pops.get(group_queue)) is not None:
             await self._add_popped(row, group_queue, queue, end)
         elif topic == names.retry_topic_name(group):
             await self._add_copies(MessageState.IN_FLIGHT, Stretch(topic, queue_id, offset, pulled))
-            await self._add_copies(MessageState.READY, Stretch(topic, queue_id, pulled, end))
+            waiting = MessageState.READY if is_allowed else MessageState.BLOCKED
+            await self._add_copies(waiting, Stretch(topic, queue_id, pulled, end))
             return
         elif offset < end:
             row.counts[MessageState.IN_FLIGHT] += gaps.count(offset, pulled)
             row.add_ready(gaps.count(pulled, end), (topic, queue_id, pulled))
         else:
             return
-        if is_unread(self.broker, topic, queue_id):
-            row.counts[MessageState.BLOCKED] += row.counts.pop(MessageState.READY, 0)
-            row = _Row(row.counts)
+        if is_unread(self.broker, topic, queue_id) or not is_allowed:
+            row.block_ready()
         self._rows[names.popped_topic(group, topic)].extend(row)
 
     async def _add_popped(
@@ -235,6 +240,8 @@ class _GroupCount:
         del popped.counts[MessageState.READY]
         row.counts.update(popped.counts)
         row.counts[MessageState.READY] += max(0, lag - popped.counts.total())
+        if not may_consume(self.broker, group, parent):
+            row.block_ready()
         if row.counts[MessageState.READY] and state.lite_topics.count <= LITE_TOPICS_SCANNED_MAX:
             row.ready_since_ms += popped.ready_since_ms
             if (index_offset := await self._first_ready_lite_message(parent)) is not None:

@@ -30,6 +30,13 @@ def is_unread(broker: BrokerContext, topic: str, queue_id: int) -> bool:
     return config is not None and queue_id >= config.read_queues and not names.is_retry_topic(topic)
 
 
+def may_consume(broker: BrokerContext, group: str, topic: str) -> bool:
+    """Check that a group is enabled and a topic is readable. Pop retries follow their topic."""
+    settings = broker.state.groups.get(group)
+    config = broker.state.topics.get(names.popped_topic(group, topic))
+    return (settings is None or settings.consume_enable) and (config is None or config.readable)
+
+
 def is_broadcasting(broker: BrokerContext, group: str) -> bool:
     """Check whether a group's consumers store their offsets themselves."""
     online_group = broker.client_table.consumer_group(group)

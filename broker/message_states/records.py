@@ -6,7 +6,12 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_states import leases
 from dledger_py.broker.message_states.delayed import destination
-from dledger_py.broker.message_states.positions import is_broadcasting, is_unread, pull_offsets
+from dledger_py.broker.message_states.positions import (
+    is_broadcasting,
+    is_unread,
+    may_consume,
+    pull_offsets,
+)
 from dledger_py.broker.message_states.unadmitted import is_unreachable
 from dledger_py.broker.pop.key_scan import key_of
 from dledger_py.broker.state import names
@@ -22,7 +27,10 @@ from dledger_py.remoting.wire.message import Record
 def record_state(broker: BrokerContext, group: str, record: Record, unit: Units) -> RecordState:
     """Return the state of the record that this unit refers to."""
     result = _record_state(broker, group, record, unit)
-    if result.state is MessageState.READY and is_unread(broker, record.topic, record.queue_id):
+    if result.state is MessageState.READY and (
+        is_unread(broker, record.topic, record.queue_id)
+        or not may_consume(broker, group, record.topic)
+    ):
         return evolve(result, state=MessageState.BLOCKED)
     return result
 

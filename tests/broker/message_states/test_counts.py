@@ -2,12 +2,14 @@
 
 import pytest
 import trio
+from attrs import evolve
 
 from dledger_py.broker.message_states import summaries
 from dledger_py.broker.monitoring.lag import OTHER
 from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.settings.config import BrokerMetricsSettings
 from dledger_py.broker.state.commands.offsets import ResetOffsets
+from dledger_py.broker.state.commands.topics_and_groups import PutGroup
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.message_states import (
@@ -17,7 +19,7 @@ from dledger_py.remoting.commands.message_states import (
     StateCounts,
 )
 from dledger_py.remoting.commands.send import RecallMessage, SendMessage
-from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.router import Refused
 from tests.broker.harness import header
 from tests.broker.message_states.consumers import (
@@ -28,6 +30,7 @@ from tests.broker.message_states.consumers import (
     PullConsumer,
     counts_of,
     record_state,
+    record_states,
 )
 from tests.broker.pop.pop_harness import GROUP
 from tests.broker.pop.work_queue_harness import WorkQueueHarness
@@ -182,3 +185,27 @@ async def test_messages_in_a_queue_that_nobody_reads_are_blocked(harness):
 
     assert StateCounts(blocked=1) == await total(harness)
     assert MessageState.BLOCKED == (await record_state(PopConsumer(harness), "orders", 1, 0)).state
+
+
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("closed", ["group", "topic"])
+async def test_messages_that_a_group_may_not_consume_are_blocked(harness, kind, closed):
+    consumer = KINDS[kind](harness)
+    consumer.receive(1)
+    consumer.send(b"a1")
+    consumer.fail(*consumer.receive(1))
+    consumer.wait(RETRY_MS + 2000)
+    consumer.send(b"b1")
+
+    if closed == "group":
+        group = evolve(harness.machine.groups.get(consumer.group), consume_enable=False)
+        harness.apply(PutGroup(stamped_ms=harness.now_ms, config=group))
+    else:
+        request = CreateTopic(topic=consumer.topic, read_queue_nums=2, write_queue_nums=2, perm=2)
+        assert 0 == harness.answer(request).code
+
+    ready = int((kind, closed) == ("pull", "topic"))  # It can still pull from its retry topic.
+    counts, states = await total(harness, consumer.group), await record_states(consumer)
+    assert (ready, 2 - ready) == (counts.ready, counts.blocked)
+    assert (ready, 2 - ready) == (states["ready"], states["blocked"])
+    assert bool(ready) == (counts.oldest_ready_ms is not None)
