@@ -306,7 +306,13 @@ def consumer_progress(
         results = []
         for name in await groups.names(admin):
             try:
-                results.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
+                progress = await admin.consumer_progress(name, cluster=cluster)
+                if topic is not None:
+                    # Brokers report a lag in a requested topic even if the group never read it.
+                    if all(queue.topic != topic for queue in progress.queues):
+                        continue
+                    progress = await admin.consumer_progress(name, topic=topic, cluster=cluster)
+                results.append(progress)
             except UnknownName:  # The group has consumed nothing, or only its retry topic remains.
                 continue
         return tuple(results)

@@ -133,3 +133,12 @@ def test_a_key_that_is_common_in_other_topics_is_found_in_its_topic(run, client,
 
 def test_an_unknown_id_is_reported(run):
     assert "has the id or key 'nothing'" in run("admin locateMessage nothing", code=1).err
+
+
+def test_the_progress_of_a_topic_lists_only_the_groups_that_read_it(run):
+    run("admin updateTopic -t Visits")
+    run("admin updateSubGroup -g visits")
+    run("admin skipAccumulatedMessage -g visits -t Visits")
+
+    rows = run("admin consumerProgress -t Visits").out.splitlines()[1:]
+    assert ["visits"] == [row.split()[0] for row in rows]
