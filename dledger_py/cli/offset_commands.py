@@ -106,7 +106,7 @@ def _reset(
     from dledger_py.admin import groups, reset_preview
 
     target = {"at_ms": groups.END_OF_QUEUE_MS} | target
-    change = f"{group} in {topic} to {_describe(target)}"
+    change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
 
     async def preview(admin: "Admin") -> "tuple[OffsetMove, ...]":
         await groups.settings(admin, group)  # This raises if the group does not exist.
@@ -146,6 +146,12 @@ def _describe(target: dict[str, Any]) -> str:
     if target["at_ms"] < 0:
         return "the end"
     return "the oldest message" if target["at_ms"] <= MARKER_MAX else format_time(target["at_ms"])
+
+
+def _describe_scope(target: dict[str, Any]) -> str:
+    labels = {"lite_topic": "lite topic", "queue_id": "queue", "broker_name": "broker group"}
+    parts = [f"{label} {target[key]}" for key, label in labels.items() if key in target]
+    return f", only in {' of '.join(parts)}" if parts else ""
 
 
 def _show_moves(moves: "tuple[OffsetMove, ...]", change: str, *, as_json: bool) -> None:

@@ -142,3 +142,17 @@ def test_the_progress_of_a_topic_lists_only_the_groups_that_read_it(run):
 
     rows = run("admin consumerProgress -t Visits").out.splitlines()[1:]
     assert ["visits"] == [row.split()[0] for row in rows]
+
+
+def test_the_summary_of_a_reset_names_the_part_of_the_topic_that_it_affects(run, client):
+    run("admin updateTopic -t Chats -a +message.type=LITE")
+    run("admin updateSubGroup -g chats --attributes +lite.bind.topic=Chats")
+    run("admin updateSubGroup -g archive")
+    client.send("Chats", b"x", lite_topic="ada")
+
+    for options, scope in [
+        ("-g chats -l ada", "lite topic ada"),
+        ("-g archive -q 0 -b broker-a --dry-run", "queue 0 of broker group broker-a"),
+    ]:
+        summary = run(f"admin resetOffsetByTime -t Chats -s -1 {options}").err
+        assert f"in Chats to the end, only in {scope}" in summary
