@@ -156,3 +156,13 @@ def test_the_summary_of_a_reset_names_the_part_of_the_topic_that_it_affects(run,
     ]:
         summary = run(f"admin resetOffsetByTime -t Chats -s -1 {options}").err
         assert f"in Chats to the end, only in {scope}" in summary
+
+
+def test_a_message_that_has_not_reached_its_topic_is_reported_without_any_group(run, client):
+    client.send("Unread", b"x", keys="unread-now")
+    client.send("Unread", b"x", keys="unread-later", delay=100 * HOUR)
+
+    assert "not reached" not in run("admin locateMessage unread-now").out
+    assert "it is scheduled" in run("admin locateMessage unread-later").out
+    with client.transaction("Unread", b"x", keys="unread-open"):
+        assert "its transaction is open" in run("admin locateMessage unread-open").out
