@@ -13,7 +13,7 @@ _MILLISECOND: Final = timedelta(milliseconds=1)
 _YEAR_MS: Final = 365 * 86_400_000
 
 MARKER_MAX: Final = 1000
-"""Scripts use small numbers for the oldest message, and negative numbers for the end of a queue."""
+"""Scripts use small numbers for the oldest message, and -1 for the end of a queue."""
 _SECONDS: Final = range(10**9, 10**10)  # from 2001 to 2286
 _MILLISECONDS: Final = range(10**11, NUMBER_MAX + 1)  # from 1973
 
@@ -37,7 +37,7 @@ _EXAMPLES: Final = (
 
 
 def parse_time_ms(value: str | int, *, now_ms: int, zone: tzinfo | None = None) -> int:
-    """Return a time in milliseconds since 1970. Numbers up to `MARKER_MAX` are unchanged.
+    """Return a time in milliseconds since 1970. Numbers from -1 to `MARKER_MAX` are unchanged.
 
     `zone` applies to a time without an offset. None means the local time zone.
 
@@ -75,7 +75,12 @@ def format_time(time_ms: int, *, zone: tzinfo | None = None) -> str:
 
 def _from_number(text: str, number: re.Match[str], now_ms: int, zone: tzinfo | None) -> int:
     whole = int(number[1])
-    if whole <= MARKER_MAX and not number[2] and whole >= -NUMBER_MAX:
+    if whole < -1:
+        raise ValueError(
+            f"{text!r} is ambiguous, because it is negative; write a time such as '2h ago', 0 for "
+            "the oldest message, or -1 to reset offsets to the end"
+        )
+    if whole <= MARKER_MAX and not number[2]:
         return whole
     date = _COMPACT.fullmatch(text)
     is_date = date is not None and _calendar_time(date) is not None

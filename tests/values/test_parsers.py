@@ -61,6 +61,7 @@ def test_each_spelling_gives_the_intended_value(parse, value, texts):
         (time_ms, "no such day", ["20262712", "2026-02-30", "2026-12-27 25:00"]),
         (time_ms, "order the day and the month", ["01/02/2026", "27.12.2026 10:00"]),
         (time_ms, "a date with an hour or seconds", ["2026122710"]),
+        (time_ms, "is negative", ["-2", "-3600"]),
         (time_ms, "invalid offset", ["2026-12-27T10:00+99"]),
         (time_ms, "not a valid time", ["", "2h", "yesterday"]),
         (berlin_ms, "clocks change", ["2026-10-25 02:30", "2026-03-29 02:30"]),
