@@ -27,6 +27,10 @@ class Integer(click.IntRange):
         checked: int = super().convert(number, param, ctx)
         return checked
 
+    def _describe_range(self) -> str:
+        # Without any limit, click's help would show "x<=None".
+        return "" if self.min is None and self.max is None else super()._describe_range()
+
 
 class Attributes(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
     """Attribute changes, as `+key=value,-key`. The command receives numbers without units."""

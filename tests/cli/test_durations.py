@@ -97,3 +97,8 @@ def test_send_passes_the_delay_to_the_client(dledger, monkeypatch) -> None:
     assert 0 == result.code
     assert "delivery is delayed by 1h30m, until about 20" in result.err
     assert [timedelta(minutes=90)] == delays
+
+
+def test_the_help_shows_no_range_for_a_number_without_limits(dledger):
+    text = dledger("admin", "updateSubGroup", "--help").out
+    assert ("x>=0" in text, "None" in text) == (True, False)
