@@ -304,7 +304,7 @@ def _note(current: RecordState, newest: Message) -> str:
     if current.is_exhausted:
         return "no attempts are left, so it becomes a dead letter when its delay ends"
     if current.state is MessageState.FINISHED and newest.queue.topic in _STAGING_TOPICS:
-        return "dropped: it was recalled or rolled back, or its topic was deleted"
+        return "not in its topic: it was recalled, rolled back or deleted, or has expired"
     return ""
 
 

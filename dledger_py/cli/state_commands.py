@@ -20,9 +20,9 @@ STATE_COLUMNS = (
 )
 
 WAITING_REASONS = {
-    "SCHEDULE_TOPIC_XXXX": "it is scheduled, or was dropped",
-    "rmq_sys_wheel_timer": "it is scheduled, or was recalled or dropped",
-    "RMQ_SYS_TRANS_HALF_TOPIC": "its transaction is open, or was rolled back",
+    "SCHEDULE_TOPIC_XXXX": "it is scheduled or was deleted",
+    "rmq_sys_wheel_timer": "it is scheduled, was recalled or was deleted",
+    "RMQ_SYS_TRANS_HALF_TOPIC": "its transaction is open or was rolled back",
 }
 """Why a message is stored only in this topic. Brokers report its exact state only for a group."""
 
@@ -68,7 +68,7 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
             )
         else:
             if reason := WAITING_REASONS.get(message.queue.topic):
-                say(f"The message has not reached its topic: {reason}.")
+                say(f"The message is not in its topic: {reason}, or it has expired.")
             say("No consumer group that you may inspect reads this topic.")
 
 

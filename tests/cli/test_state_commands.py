@@ -162,7 +162,19 @@ def test_a_message_that_has_not_reached_its_topic_is_reported_without_any_group(
     client.send("Unread", b"x", keys="unread-now")
     client.send("Unread", b"x", keys="unread-later", delay=100 * HOUR)
 
-    assert "not reached" not in run("admin locateMessage unread-now").out
+    assert "not in its topic" not in run("admin locateMessage unread-now").out
     assert "it is scheduled" in run("admin locateMessage unread-later").out
     with client.transaction("Unread", b"x", keys="unread-open"):
         assert "its transaction is open" in run("admin locateMessage unread-open").out
+
+
+def test_a_committed_message_that_has_expired_is_not_called_dropped(run, cluster, client):
+    run("admin updateTopic -t Brief -r 1 -w 1 --retention 1h")
+    with client.transaction("Brief", b"x", keys="brief"):
+        pass
+    with client.pop_consumer("brief", "Brief", from_="first") as consumer:
+        next(consumer).ack()
+
+    cluster.clock.advance(3 * HOUR)
+
+    assert "has expired" in run("admin locateMessage brief").out
