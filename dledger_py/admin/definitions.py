@@ -241,6 +241,11 @@ async def check(admin: Admin, import_plan: Plan) -> None:
         raise
 
 
+async def check_topic(admin: Admin, address: str, config: TopicConfig) -> None:
+    """Like `check`, but for one topic. The keys of its attributes start with `+` or `-`."""
+    await _try_batch(admin, address, CreateTopics(), TopicConfigs(check_only=(config,)))
+
+
 async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
     """Apply the planned changes.
 

@@ -2,6 +2,7 @@
 
 import difflib
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -226,6 +227,8 @@ def update_topic(
     _check_rule(settings["rule"], settings["attributes"])
     update = run_admin(name_servers, prepare)
     addresses = list(update.attributes)
+    if dry_run:
+        run_admin(name_servers, lambda admin: _check_update(admin, topic, update, settings))
     confirm_shortenings(update.shortenings, ask=not (force or dry_run))
     similar = (
         None
@@ -254,6 +257,29 @@ def update_topic(
     if dry_run:
         messages = _deletions(update)["deletedMessages"]
         say(f"This was a dry run. Nothing was changed (messages to delete: {messages:,}).")
+
+
+async def _check_update(
+    admin: "Admin", topic: str, update: "TopicUpdate", settings: dict[str, Any]
+) -> None:
+    """Ask the brokers to validate a topic's name, queues and attributes without storing them."""
+    from dledger_py.admin import definitions
+    from dledger_py.client.errors import AccessDenied
+    from dledger_py.remoting.commands.topics import TopicConfig
+
+    new = TopicConfig(topic_name=topic, read_queue_nums=8, write_queue_nums=8)
+    read, write = settings["read"], settings["write"]
+    for address, changes in update.attributes.items():
+        pairs = (change.partition("=") for change in changes.split(",") if change)
+        with suppress(AccessDenied):  # A preview does not need the permission to make the change.
+            old = await admin.topic_config(address, topic) or new
+            config = TopicConfig(
+                topic_name=topic,
+                read_queue_nums=old.read_queue_nums if read is None else read,
+                write_queue_nums=old.write_queue_nums if write is None else write,
+                attributes={key: value for key, _, value in pairs},
+            )
+            await definitions.check_topic(admin, address, config)
 
 
 async def _similar_topic(admin: "Admin", topic: str) -> str | None:

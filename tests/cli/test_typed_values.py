@@ -131,3 +131,8 @@ def test_a_dry_run_covers_lite_groups(run):
     )
 
     assert "does not exist" in run(f"admin {reset} -l z -s 0 --dry-run", code=1).err
+
+
+def test_a_dry_run_rejects_a_topic_that_the_broker_would_reject(run):
+    for options, cause in [("-t a.b", "invalid topic name"), ("-t New -a +typo=1", "'typo'")]:
+        assert cause in run(f"admin updateTopic {options} --dry-run", code=1).err
