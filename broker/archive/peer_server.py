@@ -86,7 +86,8 @@ class PeerServer:
                 return b""
 
     def _recorded_after(self, names: Sequence[str]) -> list[str]:
-        if not self.broker.leadership.leads:
+        # A new leader may be unable to commit, and become ready, until the sender has its copy.
+        if self.broker.ledger.view.role != "leader":
             raise FetchFailed("it is not the leader")
         chunks = self.broker.state.archive.chunks
         last_id = max(filter(None, map(parse_name, names)), default=(0, 0))

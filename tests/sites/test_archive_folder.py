@@ -96,6 +96,31 @@ async def test_a_standby_keeps_a_message_in_its_log_until_it_has_the_chunk(
         assert await sites.read("n1") == [b"old"]
 
 
+@pytest.mark.parametrize("move", ["promotion", "switch"])
+async def test_a_new_leader_supplies_the_copy_that_its_majority_needs(tmp_path, monkeypatch, move):
+    monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0)
+    async with two_sites(tmp_path, 1, 3, **SMALL_LOG) as sites:
+        await sites.stop("n2")
+        end = sites.context("n0").ledger.log.last_index
+        async with sites.dial("n0") as connection:
+            await connection.call(half_send(), b"half")
+        await trim_log(sites)
+        await wait_until(lambda: sites.context("n1").ledger.log.first_index > end + 1)
+        if move == "switch":
+            await sites.admin.switch_site(await sites.status(), "west")
+        await sites.wait_replicated()
+        await sites.stop("n0", "n1", "n3")
+        await sites.start("n1", "n2")
+        with trio.fail_after(30):
+            if move == "promotion":
+                await sites.wait_state("standby", "n1", "n2")
+                await sites.promote()
+            await sites.send(b"new")
+        await sites.wait_replicated()
+        assert await sites.read("n2") == [b"new"]
+        await wait_until(lambda: sites.context("n2").archive.held)
+
+
 async def test_a_chunk_that_no_member_has_does_not_stop_the_log_and_is_reported(tmp_path):
     async with two_sites(tmp_path) as sites:
         await sites.stop("n1")
