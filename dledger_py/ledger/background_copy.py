@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Final
 
 import trio
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.actors import SupervisedTask
 from dledger_py.ledger.driver import Driver
@@ -90,6 +90,11 @@ class BackgroundCopy(SupervisedTask):
         sources = FetchSources.of(
             config, self._members.own.directory_id, encode(core.configuration), core.log.last_term
         )
+        if core.is_fenced:  # The others may have entries that the promotion has lost.
+            leader_first = sorted(
+                sources.addresses.items(), key=lambda item: item[0] != core.leader
+            )
+            sources = evolve(sources, addresses=dict(leader_first))
         return LogInstaller(
             config=config,
             identity=Identity(cluster=config.cluster, group=config.group, member=config.node),

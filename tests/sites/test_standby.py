@@ -126,3 +126,25 @@ async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path
         await sites.send(b"new")
         assert await sites.read("n1") == [b"old", b"new"]
         await wait_until(lambda: not list((tmp_path / "n1/incoming").glob("*.log")))
+
+
+async def test_a_copy_during_a_promotion_does_not_come_from_the_old_site(tmp_path, monkeypatch):
+    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
+    async with two_sites(tmp_path, 2, 2, **SMALL_LOG) as sites:
+        await sites.stop("n3")
+        logs = [sites.context(name).ledger.log for name in ("n0", "n1", "n2")]
+        end = max(log.last_index for log in logs)
+        while min(log.first_index for log in logs) <= end + 1:
+            await sites.send(bytes(1000))
+        await sites.stop("n2")
+        await sites.send(b"lost")
+        await sites.wait_replicated()
+        await sites.stop("n0", "n1")
+        await sites.start("n0", "n2", "n3")  # `main` is reachable, but has no majority.
+        await sites.wait_state("standby", "n2", "n3")
+        with trio.fail_after(30):
+            await sites.promote()
+        await sites.stop("n0")
+        await sites.send(b"new")
+        await sites.wait_replicated()
+        assert {b"lost", b"new"}.intersection(await sites.read("n3")) == {b"new"}
