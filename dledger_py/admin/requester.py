@@ -290,9 +290,25 @@ class Requester:
         raise failure
 
     async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
-        """Send a request to all name servers, and return their responses."""
-        addresses = await expand_names(self.name_servers)
-        return await map_concurrently(addresses, lambda address: self.ask(address, request))
+        """Send a change to all name servers, and return their responses.
+
+        If only some of them fail, the error's hint names those that have applied the change.
+        """
+        applied: list[str] = []
+
+        async def change(address: str) -> Reply[HeaderT]:
+            reply = await self.ask(address, request)
+            applied.append(address)
+            return reply
+
+        try:
+            return await map_concurrently(await expand_names(self.name_servers), change)
+        except ClientError as error:
+            if applied:
+                advice = error.hint or "repeat it"
+                servers = ", ".join(sorted(applied))
+                error.hint = f"the change took effect at {servers}; for the rest: {advice}"
+            raise
 
     async def ask(
         self,

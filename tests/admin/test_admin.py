@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from dledger_py.admin import Admin, QueueLag, QueueState, UnknownName
+from dledger_py.admin.groups import delete as delete_group
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, raft_states
 from dledger_py.client.errors import CallTimedOut, NoRoute, ResponseError, Unreachable
 from dledger_py.remoting.commands.routes import ClusterInfo
@@ -178,6 +179,29 @@ async def test_another_name_server_is_used_when_one_is_down(tmp_path: Path) -> N
         assert await admin.topic_list() == TOPICS
         with pytest.raises(Unreachable):  # A change must reach every name server.
             await admin.delete_topic("Orders", cluster="DefaultCluster")
+
+
+async def test_a_change_that_misses_a_name_server_reports_where_it_applied(tmp_path: Path) -> None:
+    async with fake_cluster(tmp_path) as fake:
+        admin = Admin(f"{DOWN_1};{fake.name_server}")
+        applied = f"{DOWN_1} cannot be reached.*took effect at {fake.name_server};"
+
+        with pytest.raises(Unreachable, match=applied):
+            await admin.wipe_write_perm("broker-a")
+        with pytest.raises(Unreachable, match=applied):
+            await admin.delete_topic("Orders")
+        with pytest.raises(Unreachable) as caught:
+            await Admin(DOWN_1).wipe_write_perm("broker-a")
+
+    assert "took effect" not in str(caught.value)
+
+
+async def test_dead_letters_are_deleted_although_a_name_server_is_down(tmp_path: Path) -> None:
+    async with fake_cluster(tmp_path) as fake:
+        with pytest.raises(Unreachable, match="took effect"):
+            await delete_group(Admin(f"{DOWN_1};{fake.name_server}"), "billing", clean=True)
+
+    assert DeleteTopic(topic="%DLQ%billing") in fake.broker.changes
 
 
 async def test_unreachable_is_raised_if_no_name_server_responds() -> None:
