@@ -47,7 +47,7 @@ def test_reload_survives_a_mistake_and_runs_the_corrected_code(start, rocketmq, 
     program.expect("is consuming")
 
     (tmp_path / "shop.py").write_text("1 / 0")
-    program.expect("ZeroDivisionError.*\nWaiting for a file to change")
+    program.expect(r"ZeroDivisionError.*\n  \| Waiting for a file to change")
     (tmp_path / "shop.py").write_text(SHOP.replace("version 1", "version 2"))
     send(rocketmq, b"quick")
 
