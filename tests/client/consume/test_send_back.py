@@ -124,6 +124,7 @@ async def test_a_pending_send_back_counts_towards_concurrency_and_delays_the_com
         returns = Returns(cluster, answers=False)
         async with mq.consumer("g", "t", from_="first", concurrency=1) as messages:
             (await anext(messages)).nack()
+            await cluster.broker.wait_for(lambda: bool(returns.fields))
             with anyio.move_on_after(0.02) as scope:
                 await anext(messages)
             assert scope.cancelled_caught
