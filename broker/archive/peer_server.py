@@ -81,14 +81,18 @@ class PeerServer:
                 archive.suspects.update(dict.fromkeys(filter(None, map(parse_name, held))))
                 return b""
             case Kind.LIST:
-                return "\n".join(self._recorded_after(request.names)).encode()
+                return "\n".join(self._recorded_after(sender, request.names)).encode()
             case _:
                 return b""
 
-    def _recorded_after(self, names: Sequence[str]) -> list[str]:
-        # A new leader may be unable to commit, and become ready, until the sender has its copy.
-        if self.broker.ledger.view.role != "leader":
+    def _recorded_after(self, sender: str, names: Sequence[str]) -> list[str]:
+        ledger = self.broker.ledger
+        if ledger.view.role != "leader":
             raise FetchFailed("it is not the leader")
+        # A new leader may not have applied the latest chunks yet. A voter cannot wait for that,
+        # because the leader may be unable to commit until this voter has its copy.
+        if not ledger.view.ready and sender in ledger.members.standbys:
+            raise FetchFailed("it is a new leader, and is not ready yet")
         chunks = self.broker.state.archive.chunks
         last_id = max(filter(None, map(parse_name, names)), default=(0, 0))
         later = nsmallest(NAMES_MAX, (chunk_id for chunk_id in chunks if chunk_id > last_id))

@@ -5,6 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 import trio
+from attrs import evolve
 
 from dledger_py.broker.archive import channel, copying, peer_server, standby_chunks
 from dledger_py.broker.archive.open_chunks import file_name
@@ -16,6 +17,7 @@ from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.storage.chunk_format import ChunkId
 from tests.broker.pop.pop_harness import pop
 from tests.broker.running_brokers import bodies, send
 from tests.broker.transaction.transaction_requests import half_send, verdict
@@ -119,6 +121,17 @@ async def test_a_new_leader_supplies_the_copy_that_its_majority_needs(tmp_path, 
         await sites.wait_replicated()
         assert await sites.read("n2") == [b"new"]
         await wait_until(lambda: sites.context("n2").archive.held)
+
+
+async def test_a_leader_lists_its_chunks_for_a_standby_only_once_it_is_ready(tmp_path, monkeypatch):
+    async with two_sites(tmp_path) as sites:
+        chunk = await ActiveSite(sites).archive(b"old", local=True)
+        driver = sites.context("n0").ledger.parts.driver
+        async with channel.open_peer(sites.context("n1").ledger, "n0") as leader:
+            assert await leader.recorded_after(ChunkId(0, 0)) == [file_name(chunk)]
+            monkeypatch.setattr(driver, "view", evolve(driver.view, ready=False))
+            with pytest.raises(FetchFailed, match="not ready"):
+                await leader.recorded_after(ChunkId(0, 0))
 
 
 async def test_a_chunk_that_no_member_has_does_not_stop_the_log_and_is_reported(tmp_path):
