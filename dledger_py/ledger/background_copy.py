@@ -1,8 +1,11 @@
-"""Copies another member's log while a standby member keeps running with its old one.
+"""Copies another member's log while a standby or fenced member keeps running with its old one.
 
 A voter that has fallen behind stops, and copies the log when it reopens. A standby member must stay
 ready for a promotion instead, because the other site may fail during a copy that takes hours. It
 stops only when the copy is complete, and needs no other member to install it.
+
+A fenced member also keeps running, because it has acknowledged no entry of the promoted site, whose
+leader may need its vote. That leader may even be unable to commit until this member has its copy.
 
 See also: `log_installer` for the copy and the conditions under which it may replace the log.
 """
@@ -33,7 +36,7 @@ CHECK_INTERVAL_S: Final = 0.5
 
 @define(eq=False)
 class BackgroundCopy(SupervisedTask):
-    """Copies the log whenever the driver reports that this standby member has fallen behind."""
+    """Copies the log whenever the driver reports that this member has fallen behind."""
 
     _core: Raft
     _driver: Driver
@@ -87,19 +90,20 @@ class BackgroundCopy(SupervisedTask):
 
     def _new_installer(self) -> LogInstaller:
         config, core = self._members.config, self._core
+        leader = core.leader if core.is_fenced else None
+        # A fenced member's last entries may belong to a promotion that was never completed.
+        term = core.log.term_at(core.commit) if core.is_fenced else core.log.last_term
         sources = FetchSources.of(
-            config, self._members.own.directory_id, encode(core.configuration), core.log.last_term
+            config, self._members.own.directory_id, encode(core.configuration), term
         )
-        if core.is_fenced:  # The others may have entries that the promotion has lost.
-            leader_first = sorted(
-                sources.addresses.items(), key=lambda item: item[0] != core.leader
-            )
-            sources = evolve(sources, addresses=dict(leader_first))
+        # The others may have entries that the promotion has lost.
+        leader_first = sorted(sources.addresses.items(), key=lambda item: item[0] != leader)
         return LogInstaller(
             config=config,
             identity=Identity(cluster=config.cluster, group=config.group, member=config.node),
             files=self._files,
             host=self._host,
-            others=sources,
+            others=evolve(sources, addresses=dict(leader_first)),
             local_log=core.log,
+            promoted_leader=leader,
         )

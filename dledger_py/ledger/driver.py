@@ -395,7 +395,7 @@ class Driver:
         return not self._standby_guard.accepts(entries)
 
     async def wait_fallen_behind(self) -> None:
-        """Wait until a leader reports that this standby member needs a copy of the log."""
+        """Wait until a leader reports that this standby or fenced member must copy the log."""
         self._fallen_behind = trio.Event()
         self._core.fell_behind_term = 0  # Otherwise the core reports it only once per term.
         await self._fallen_behind.wait()
@@ -604,7 +604,8 @@ class Driver:
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
         error = outcomes.report_fell_behind(self._node, self._log.last_index, effect)
-        if self._members.is_standby and self._members.is_recorded and not effect.diverged:
+        keeps_running = self._core.is_fenced or (self._members.is_standby and not effect.diverged)
+        if keeps_running and self._members.is_recorded:
             self._fallen_behind.set()
         else:
             self.fail(error)

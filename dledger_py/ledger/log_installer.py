@@ -7,8 +7,8 @@ member. The copy extends from the first retained entry to the last committed ent
 Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
 entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
 defines the condition under which the log may safely be replaced. The condition is checked for each
-source member, and the local log stays unchanged until it is replaced. A standby member, which never
-votes, keeps running during the copy (see `background_copy`).
+source member, and the local log stays unchanged until it is replaced. A standby or fenced member
+keeps running during the copy (see `background_copy`).
 
 That check is impossible if the local log is corrupt. In that case, the copy must extend past the
 furthest position that the corrupt log ever reached. Each old entry then has a committed counterpart
@@ -110,6 +110,8 @@ class LogInstaller:
     host: Host
     others: FetchSources
     local_log: LogView | DamagedLog
+    promoted_leader: str | None = None
+    """A leader of a later epoch than `local_log`. What it has committed survives the promotion."""
     _incoming: IncomingLog | None = field(init=False, default=None)
     _reasons: list[str] = field(init=False, factory=list)
     _snapshot_id: tuple[int, int] | None = field(init=False, default=None)
@@ -210,7 +212,7 @@ class LogInstaller:
 
     async def _copy_from(self, fetch: FetchConnection) -> Outcome:
         remote_log = await fetch.describe()
-        if not self._may_replace(remote_log):
+        if fetch.peer != self.promoted_leader and not self._may_replace(remote_log):
             return Outcome.NOT_BEHIND
         await self._discard_if_forked(fetch, remote_log)
         if self._incoming is None:

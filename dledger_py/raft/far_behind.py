@@ -34,7 +34,8 @@ not at the time of `FellBehind`.
 
 A follower also replaces its log if the leader has lost one of its committed entries (see
 `LossRisk` and promotion.py). The copy must then end in a later term than the local log. No local
-entry that is missing from such a copy can ever be committed again.
+entry that is missing from such a copy can ever be committed again. A fenced member may also copy
+the committed entries of a leader in its new epoch, because it has acknowledged nothing in that one.
 
 See also: replication.py for ordinary replication, `Raft` and `LogView.trim_before` for trimming,
 and `ledger.log_installer` for copying the log.

@@ -110,6 +110,37 @@ async def test_an_interrupted_promotion_is_completed_by_repeating_it(tmp_path, t
         assert await sites.read("n3") == [b"shared", b"new"]
 
 
+async def interrupt_promotion(sites, epoch, *, leader, stopped):
+    """Let `leader` take over, after stopping the only other member that has accepted the fence."""
+    for name in (leader, stopped):
+        async with sites.dial(name) as connection:
+            await connection.call(FenceMember(term=first_term_of(epoch)))
+    await sites.stop(stopped)
+    async with sites.dial(leader) as connection:
+        await connection.call(TakeOver(term=first_term_of(epoch)))
+    await wait_until(lambda: epoch_of(sites.context(leader).ledger.log.last_term) == epoch)
+
+
+@pytest.mark.parametrize("took_over_before", [False, True])
+async def test_a_member_with_lost_entries_completes_the_majority_of_a_promotion(
+    tmp_path, took_over_before
+):
+    async with two_sites(tmp_path, 1, 3) as sites:
+        await lose_main(sites, running=["n3"])
+        if took_over_before:
+            await sites.stop("n1")
+            await sites.start("n3")
+            await interrupt_promotion(sites, 1, leader="n3", stopped="n2")
+            await sites.stop("n3")
+            await sites.start("n1", "n2")
+        await interrupt_promotion(sites, 3, leader="n1", stopped="n2")
+        await sites.start("n3")
+        with trio.fail_after(30):
+            await sites.send(b"new", at=["n1"])
+        await sites.wait_replicated()
+        assert await sites.read("n3") == [b"shared", b"new"]
+
+
 @pytest.mark.parametrize("informant", ["member", "name server"])
 async def test_the_old_site_stops_serving_when_it_learns_of_the_promotion(tmp_path, informant):
     async with two_sites(tmp_path) as sites:
