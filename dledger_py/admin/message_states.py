@@ -145,7 +145,8 @@ async def _count(
 async def locate(admin: Admin, id_or_key: str, *, topic: str | None = None) -> Locations:
     """Find the messages with this unique id, offset message id or key, and report their states.
 
-    *topic* limits the result to the messages that were sent to that topic.
+    *topic* limits the result to the messages that were sent to that topic. A retry or dead-letter
+    topic selects the messages that have a copy in it.
     """
     id_or_key = id_or_key.strip()
     if (await lookups.locate_message(admin, id_or_key))[0] is not None:
@@ -158,7 +159,11 @@ async def locate(admin: Admin, id_or_key: str, *, topic: str | None = None) -> L
     by_id = defaultdict[tuple[str, str], list[Message]](list)
     for record in sorted(found, key=_log_order):
         by_id[record.message_id, _original_topic(record)].append(record)
-    wanted = [records for key, records in reversed(by_id.items()) if topic in (None, key[1])]
+    wanted = [
+        records
+        for key, records in reversed(by_id.items())
+        if topic in (None, key[1], *map(_destination, records))
+    ]
     messages: list[LocatedMessage] = []
     resent_ids: set[str] = set()
     for records in reversed(wanted[:MESSAGES_MAX]):

@@ -33,7 +33,7 @@ ERROR_CHARACTERS_MAX = 100
 @admin.command("locateMessage")
 @common_options
 @click.argument("id_or_key")
-@click.option("-t", "--topic", help="Show only messages that were sent to this topic.")
+@click.option("-t", "--topic", help="Show only messages of this topic, which can be %DLQ%group.")
 def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str | None) -> None:
     """Show where a message is for each consumer group.
 

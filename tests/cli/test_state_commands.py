@@ -178,3 +178,15 @@ def test_a_committed_message_that_has_expired_is_not_called_dropped(run, cluster
     cluster.clock.advance(3 * HOUR)
 
     assert "has expired" in run("admin locateMessage brief").out
+
+
+def test_a_message_is_found_in_its_dead_letter_topic(run, client):
+    receipt = client.send("Refunds", b"x", keys="refund")
+    with client.pop_consumer("refunds", "Refunds", from_="first") as consumer:
+        next(consumer).reject("no account")
+    client.send("Refunds", b"not dead", keys="refund")
+
+    for query in ("refund", receipt.message_id):
+        (message,) = json.loads(run(f"admin locateMessage {query} -t %DLQ%refunds --json").out)
+        assert ("Refunds", "dead") == (message["topic"], message["groups"][0]["state"])
+    run("admin locateMessage refund -t %DLQ%others", code=1)
