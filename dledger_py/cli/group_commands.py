@@ -33,7 +33,7 @@ from dledger_py.cli.state_commands import (
     warn_if_incomplete,
 )
 from dledger_py.cli.timestamps import format_timestamp
-from dledger_py.cli.topic_commands import similar_name, warn_about_unread
+from dledger_py.cli.topic_commands import similar_name, warn_about_unread, warn_if_missing
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin, GroupProgress
@@ -318,11 +318,18 @@ def consumer_progress(
         return tuple(results)
 
     async def request(admin: "Admin") -> "list[tuple[GroupProgress, MessageCounts | None]]":
-        from dledger_py.admin import message_states
+        from dledger_py.admin import UnknownName, message_states
         from dledger_py.admin.topics import unread_lagging_queues
 
-        groups = await fetch_progress(admin)
+        try:
+            groups = await fetch_progress(admin)
+        except UnknownName:
+            if topic:
+                await warn_if_missing(admin, topic)
+            raise
         queues = [queue for progress in groups for queue in progress.queues]
+        if topic and not queues:
+            await warn_if_missing(admin, topic)
         warn_about_unread(await unread_lagging_queues(admin, queues))
         return [
             (entry, await message_states.counts(admin, entry.group, topic=topic, cluster=cluster))

@@ -282,6 +282,20 @@ async def _check_update(
             await definitions.check_topic(admin, address, config)
 
 
+async def warn_if_missing(admin: "Admin", topic: str) -> None:
+    """Tell the user if a topic does not exist, and name a similar one."""
+    from dledger_py.client.errors import ClientError, NoRoute
+
+    try:
+        await admin.topic_route(topic)
+    except NoRoute:
+        similar = await _similar_topic(admin, topic)
+        suggestion = "" if similar is None else f"; did you mean {similar!r}?"
+        hint(f"topic {topic!r} does not exist{suggestion}")
+    except ClientError:  # The command itself may not need the permission to read the route.
+        pass
+
+
 async def _similar_topic(admin: "Admin", topic: str) -> str | None:
     """Return the existing topic whose name is most like this one, if any is close."""
     from dledger_py.client.errors import ClientError
