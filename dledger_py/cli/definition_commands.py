@@ -27,6 +27,9 @@ WRITE_QUEUES: Final = "writeQueueNums"
 NAMES_MAX: Final = 5
 """The maximum number of names to list in a message, so that it fits on one or two lines."""
 
+OTHER_FORMATS: Final = (".toml", ".yaml", ".yml", ".xml", ".csv", ".ini", ".properties")
+"""The file name extensions from which a user would expect a format other than JSON."""
+
 _cluster = click.option(
     "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
 )
@@ -57,6 +60,7 @@ def export_definitions(
         click.echo(cluster_definitions.as_text(), nl=False)
         return
     file.write_text(cluster_definitions.as_text(), encoding="utf-8")
+    _warn_about_extension(file)
     topics, groups = len(cluster_definitions.topics), len(cluster_definitions.groups)
     if as_json:
         quotas = len(cluster_definitions.users)
@@ -108,6 +112,7 @@ def import_definitions(
         with progress_reporter(as_json=as_json) as progress:
             plan, shortenings = run_admin(name_servers, prepare)
     except (NotText, definition_files.DefinitionsError) as error:
+        _warn_about_extension(file)
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
     confirm_shortenings(shortenings, ask=not (force or dry_run))
     if not dry_run:
@@ -126,6 +131,11 @@ def import_definitions(
     else:
         say("all definitions already exist with these settings")
     _warn(plan)
+
+
+def _warn_about_extension(file: Path) -> None:
+    if file.suffix.lower() in OTHER_FORMATS:
+        hint(f"{file}: definitions are always JSON, even if the file name ends in {file.suffix}")
 
 
 def _change_documents(plan: "Plan") -> list[dict[str, Any]]:

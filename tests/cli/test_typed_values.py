@@ -136,3 +136,15 @@ def test_a_dry_run_covers_lite_groups(run):
 def test_a_dry_run_rejects_a_topic_that_the_broker_would_reject(run):
     for options, cause in [("-t a.b", "invalid topic name"), ("-t New -a +typo=1", "'typo'")]:
         assert cause in run(f"admin updateTopic {options} --dry-run", code=1).err
+
+
+@pytest.mark.parametrize("name", ["x.toml", "x.YAML"])
+def test_a_file_name_that_suggests_another_format_is_reported(run, tmp_path, name):
+    file, expected = tmp_path / name, "definitions are always JSON"
+
+    assert expected in run(f"export {file}").err
+    assert expected not in run(f"export {tmp_path / 'x.json'}").err
+    assert "already exist" in run(f"import {file}").out
+
+    file.write_text("[topicConfigTable.Orders]\nreadQueueNums = 4\n")
+    assert expected in run(f"import {file}", code=2).err
