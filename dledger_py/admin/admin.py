@@ -207,9 +207,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
 
         async def change(address: str) -> None:
             current_config = await self.topic_config(address, topic)
-            config = current_config or TopicConfig(
-                topic_name=topic, read_queue_nums=8, write_queue_nums=8
-            )
+            config = current_config or new_topic_config(topic)
             request = CreateTopic(
                 topic=topic,
                 default_topic="TBW102",
@@ -395,6 +393,11 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
                 return ConsumerConnections()
             raise
         return decode_response(ConsumerConnections, reply.body, address)
+
+
+def new_topic_config(topic: str) -> TopicConfig:
+    """Return the default settings of a topic that `Admin.update_topic` creates."""
+    return TopicConfig(topic_name=topic, read_queue_nums=8, write_queue_nums=8)
 
 
 def _or_current(new_value: ValueT | None, current: ValueT) -> ValueT:

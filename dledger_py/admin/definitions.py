@@ -13,12 +13,13 @@ See also: `definition_files` parses the file.
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from attrs import field, frozen
 
 from dledger_py.admin import quota_definitions
-from dledger_py.admin.admin import Admin
+from dledger_py.admin.admin import Admin, new_topic_config
 from dledger_py.admin.config_tables import read_groups, read_topics
 from dledger_py.admin.definition_files import (
     GROUP,
@@ -30,7 +31,7 @@ from dledger_py.admin.definition_files import (
     Settings,
 )
 from dledger_py.admin.requester import decode_response, map_concurrently
-from dledger_py.client.errors import ResponseError
+from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     CreateGroups,
@@ -241,9 +242,31 @@ async def check(admin: Admin, import_plan: Plan) -> None:
         raise
 
 
-async def check_topic(admin: Admin, address: str, config: TopicConfig) -> None:
-    """Like `check`, but for one topic. The keys of its attributes start with `+` or `-`."""
-    await _try_batch(admin, address, CreateTopics(), TopicConfigs(check_only=(config,)))
+async def check_topic_update(
+    admin: Admin,
+    topic: str,
+    attributes_by_address: Mapping[str, str],
+    *,
+    read_queues: int | None,
+    write_queues: int | None,
+) -> None:
+    """Ask brokers to validate the name, queues and attributes of an `Admin.update_topic` call.
+
+    Nothing is stored. Brokers that cannot validate a change, such as RocketMQ's, report no error.
+
+    **Raises** ResponseError if a broker rejects the change.
+    """
+    for address, changes in attributes_by_address.items():
+        pairs = (change.partition("=") for change in changes.split(",") if change)
+        with suppress(AccessDenied):  # A preview does not need the permission to make the change.
+            old = await admin.topic_config(address, topic) or new_topic_config(topic)
+            config = TopicConfig(
+                topic_name=topic,
+                read_queue_nums=old.read_queue_nums if read_queues is None else read_queues,
+                write_queue_nums=old.write_queue_nums if write_queues is None else write_queues,
+                attributes={key: value for key, _, value in pairs},
+            )
+            await _try_batch(admin, address, CreateTopics(), TopicConfigs(check_only=(config,)))
 
 
 async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:

@@ -65,8 +65,15 @@ COPIES_MAX: Final = 1_000
 RESENDS_MAX: Final = 8
 """How many dead letters of one message are searched for resent copies."""
 
-_STAGING_TOPICS: Final = ("SCHEDULE_TOPIC_XXXX", "rmq_sys_wheel_timer", "RMQ_SYS_TRANS_HALF_TOPIC")
-"""The topics in which a message waits for its delivery time or the end of its transaction."""
+STAGING_TOPICS: Final = {
+    "SCHEDULE_TOPIC_XXXX": "it is scheduled or was deleted",
+    "rmq_sys_wheel_timer": "it is scheduled, was recalled or was deleted",
+    "RMQ_SYS_TRANS_HALF_TOPIC": "its transaction is open or was rolled back",
+}
+"""The topics in which a message waits for its delivery time or the end of its transaction.
+
+Each value says why a message is stored only there. Brokers report the exact state only for a group.
+"""
 
 
 @frozen(kw_only=True)
@@ -308,7 +315,7 @@ def _note(current: RecordState, newest: Message) -> str:
         return "the consumers keep their own offsets, or the broker cannot read the message"
     if current.is_exhausted:
         return "no attempts are left, so it becomes a dead letter when its delay ends"
-    if current.state is MessageState.FINISHED and newest.queue.topic in _STAGING_TOPICS:
+    if current.state is MessageState.FINISHED and newest.queue.topic in STAGING_TOPICS:
         return "not in its topic: it was recalled, rolled back or deleted, or has expired"
     return ""
 
@@ -316,7 +323,7 @@ def _note(current: RecordState, newest: Message) -> str:
 def _destination(record: Message) -> str:
     """Return the topic in which a record is stored, or for which it is waiting."""
     topic = record.queue.topic
-    return record.properties.get(props.REAL_TOPIC, topic) if topic in _STAGING_TOPICS else topic
+    return record.properties.get(props.REAL_TOPIC, topic) if topic in STAGING_TOPICS else topic
 
 
 def _is_copy(record: Message) -> bool:

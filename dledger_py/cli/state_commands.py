@@ -19,13 +19,6 @@ STATE_COLUMNS = (
     ">Oldest Ready",
 )
 
-WAITING_REASONS = {
-    "SCHEDULE_TOPIC_XXXX": "it is scheduled or was deleted",
-    "rmq_sys_wheel_timer": "it is scheduled, was recalled or was deleted",
-    "RMQ_SYS_TRANS_HALF_TOPIC": "its transaction is open or was rolled back",
-}
-"""Why a message is stored only in this topic. Brokers report its exact state only for a group."""
-
 ERROR_CHARACTERS_MAX = 100
 """How much of an error fits in a table. The JSON output has all of it."""
 
@@ -67,7 +60,7 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
                 [_group_row(group) for group in located.groups],
             )
         else:
-            if reason := WAITING_REASONS.get(message.queue.topic):
+            if reason := message_states.STAGING_TOPICS.get(message.queue.topic):
                 say(f"The message is not in its topic: {reason}, or it has expired.")
             say("No consumer group that you may inspect reads this topic.")
 

@@ -2,7 +2,6 @@
 
 import difflib
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -198,7 +197,7 @@ def update_topic(
     Unlike in mqadmin, settings that you do not specify keep their current values. If a new
     retention rule would delete messages, the command asks for confirmation.
     """
-    from dledger_py.admin import retention
+    from dledger_py.admin import definitions, retention
     from dledger_py.admin.requester import map_concurrently
 
     check_single_target(broker, cluster)
@@ -207,6 +206,15 @@ def update_topic(
         addresses = await admin.masters(cluster, broker)
         return await retention.preview_update(
             admin, addresses, topic, attributes=settings["attributes"], rule=settings["rule"]
+        )
+
+    async def check(admin: "Admin") -> None:
+        await definitions.check_topic_update(
+            admin,
+            topic,
+            update.attributes,
+            read_queues=settings["read"],
+            write_queues=settings["write"],
         )
 
     async def change(admin: "Admin", address: str) -> None:
@@ -228,7 +236,7 @@ def update_topic(
     update = run_admin(name_servers, prepare)
     addresses = list(update.attributes)
     if dry_run:
-        run_admin(name_servers, lambda admin: _check_update(admin, topic, update, settings))
+        run_admin(name_servers, check)
     confirm_shortenings(update.shortenings, ask=not (force or dry_run))
     similar = (
         None
@@ -257,29 +265,6 @@ def update_topic(
     if dry_run:
         messages = _deletions(update)["deletedMessages"]
         say(f"This was a dry run. Nothing was changed (messages to delete: {messages:,}).")
-
-
-async def _check_update(
-    admin: "Admin", topic: str, update: "TopicUpdate", settings: dict[str, Any]
-) -> None:
-    """Ask the brokers to validate a topic's name, queues and attributes without storing them."""
-    from dledger_py.admin import definitions
-    from dledger_py.client.errors import AccessDenied
-    from dledger_py.remoting.commands.topics import TopicConfig
-
-    new = TopicConfig(topic_name=topic, read_queue_nums=8, write_queue_nums=8)
-    read, write = settings["read"], settings["write"]
-    for address, changes in update.attributes.items():
-        pairs = (change.partition("=") for change in changes.split(",") if change)
-        with suppress(AccessDenied):  # A preview does not need the permission to make the change.
-            old = await admin.topic_config(address, topic) or new
-            config = TopicConfig(
-                topic_name=topic,
-                read_queue_nums=old.read_queue_nums if read is None else read,
-                write_queue_nums=old.write_queue_nums if write is None else write,
-                attributes={key: value for key, _, value in pairs},
-            )
-            await definitions.check_topic(admin, address, config)
 
 
 async def warn_if_missing(admin: "Admin", topic: str) -> None:
