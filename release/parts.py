@@ -84,7 +84,7 @@ def _interop(name: str, minutes: float, *runs: str) -> Part:
 
 PARTS: Final = (
     Part("tests", 10, ALONE, "test-all", (needs.GCC, needs.HISTORY, needs.ROOT)),
-    Part("simulators", 20, BACKGROUND, "sim WHOLE_RUNS=120 ALL_PAIRS=1 MUTANTS=1"),
+    Part("simulators", 40, BACKGROUND, "sim WHOLE_RUNS=120 ALL_PAIRS=1 MUTANTS=1"),
     _chaos("leader-kills", 0.7, "TIMES=3", "TIMES=2 ALL=1"),
     _chaos("cut-off", 0.7, "TIMES=2", "TIMES=2 ONE_WAY=1"),
     _chaos("pauses", 0.5, "TIMES=6"),

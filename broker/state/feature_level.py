@@ -13,7 +13,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 4 | 0.5.0 | order per message group; priority topics; lite topics |
 | 5 | 0.6.0 | many transaction verdicts in one entry |
 | 6 | 0.8.0 | retention rules and the archive; compaction; quotas |
-| 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims checked per topic |
+| 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.

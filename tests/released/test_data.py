@@ -17,7 +17,7 @@ from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from tests.polling import wait_next_poll
 from tests.released import level_6, level_7
-from tests.released.make_data import KEY_FILE, MODULES, POPPED_PAIRS, access_settings, keys_of
+from tests.released.make_data import KEY_FILE, POPPED_PAIRS, access_settings, keys_of
 from tests.released.ordered_pops import BODIES, pop_one
 
 pytestmark = pytest.mark.e2e
@@ -209,14 +209,9 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
     assert 5 == group.config.retry_max_times
 
 
-@pytest.mark.parametrize("archive", WITH_SITES or [None], ids=lambda path: path and path.name)
+@pytest.mark.parametrize("archive", WITH_SITES, ids=lambda path: path.name)
 async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> None:
-    folder, export = tmp_path / level_7.FOLDER, tmp_path / "lost.jsonl"
-    if archive is None:  # No release with sites is frozen yet.
-        await level_7.store(folder, MODULES)
-        pretend_reboot(folder)
-    else:
-        unpack(archive, tmp_path)
+    folder, export = unpack(archive, tmp_path) / level_7.FOLDER, tmp_path / "lost.jsonl"
     with trio.fail_after(DEADLINE_S):
         async with level_7.two_sites(folder).running() as cluster:
             assert "n1" == await cluster.wait_leader()
