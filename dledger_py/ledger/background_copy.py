@@ -64,7 +64,8 @@ class BackgroundCopy(SupervisedTask):
         core, started_at = self._core, self._progress()
 
         async def cancel_when_obsolete() -> None:
-            while self._progress() == started_at:  # noqa: ASYNC110 - no event on the hot path
+            while self._progress() == started_at:  # Polling keeps events off the hot path.
+                installer.leader = core.leader or installer.leader
                 await trio.sleep(CHECK_INTERVAL_S)
             nursery.cancel_scope.cancel()
 
@@ -91,12 +92,10 @@ class BackgroundCopy(SupervisedTask):
     def _new_installer(self) -> LogInstaller:
         config, core = self._members.config, self._core
         leader = core.leader if core.is_fenced else None
-        # A fenced member's last entries may belong to a promotion that was never completed.
-        term = core.log.term_at(core.commit) if core.is_fenced else core.log.last_term
+        term = 0 if core.is_fenced else core.log.last_term  # The installer checks `fence_epoch`.
         sources = FetchSources.of(
             config, self._members.own.directory_id, encode(core.configuration), term
         )
-        # The others may have entries that the promotion has lost.
         leader_first = sorted(sources.addresses.items(), key=lambda item: item[0] != leader)
         return LogInstaller(
             config=config,
@@ -105,5 +104,6 @@ class BackgroundCopy(SupervisedTask):
             host=self._host,
             others=evolve(sources, addresses=dict(leader_first)),
             local_log=core.log,
-            promoted_leader=leader,
+            fence_epoch=epoch_of(core.term) if core.is_fenced else 0,
+            leader=leader,
         )

@@ -110,8 +110,10 @@ class LogInstaller:
     host: Host
     others: FetchSources
     local_log: LogView | DamagedLog
-    promoted_leader: str | None = None
-    """A leader of a later epoch than `local_log`. What it has committed survives the promotion."""
+    fence_epoch: int = 0
+    """The epoch of a promotion that `local_log` lacks. Only `leader` may supply an earlier log."""
+    leader: str | None = None
+    """The last known leader. What it has committed survives the promotion."""
     _incoming: IncomingLog | None = field(init=False, default=None)
     _reasons: list[str] = field(init=False, factory=list)
     _snapshot_id: tuple[int, int] | None = field(init=False, default=None)
@@ -212,7 +214,11 @@ class LogInstaller:
 
     async def _copy_from(self, fetch: FetchConnection) -> Outcome:
         remote_log = await fetch.describe()
-        if fetch.peer != self.promoted_leader and not self._may_replace(remote_log):
+        if epoch_of(remote_log.commit_term) < self.fence_epoch:
+            if fetch.peer != self.leader:
+                raise FetchFailed(f"the log of {fetch.peer} predates the last promotion")
+            await self._discard_if_ahead(remote_log)
+        elif not self._may_replace(remote_log):
             return Outcome.NOT_BEHIND
         await self._discard_if_forked(fetch, remote_log)
         if self._incoming is None:
@@ -244,6 +250,18 @@ class LogInstaller:
             await self._copy_snapshot(fetch, incoming, remote_log)
         self._source = (fetch.peer, remote_log.snapshot_index)
         return Outcome.COPIED
+
+    async def _discard_if_ahead(self, leader_log: DescribeLogResponse) -> None:
+        """Discard a partial copy from before the promotion that the leader cannot continue."""
+        incoming = self._incoming
+        if incoming is None or epoch_of(incoming.last_term) >= self.fence_epoch:
+            return
+        if (
+            incoming.last_index > leader_log.commit_index
+            or incoming.start.index > leader_log.snapshot_index
+            or incoming.last_term > leader_log.commit_term
+        ):
+            await self.discard()
 
     async def _discard_if_forked(
         self, fetch: FetchConnection, remote_log: DescribeLogResponse
