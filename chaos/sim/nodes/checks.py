@@ -119,6 +119,8 @@ class Checks:
     _highest_sent_terms: dict[str, int] = field(factory=dict)
     _streams: dict[int, _PeerStream] = field(factory=dict)
     _checked_positions: dict[Member, int] = field(factory=dict)
+    _furthest_positions: dict[str, int] = field(factory=dict)
+    """How far each member has ever applied `committed`, even if it has replaced its log since."""
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
     """The index and term of the last entry that each member has acknowledged since it started."""
@@ -243,6 +245,7 @@ class Checks:
         """Record that a member was wiped. Forget the terms that it sent, but not its votes."""
         self._terms.pop(name, None)
         self._highest_sent_terms.pop(name, None)
+        self._furthest_positions.pop(name, None)
         self._emptied[name] = None
 
     def group_replaced(self) -> None:
@@ -301,6 +304,8 @@ class Checks:
             self._applied_s.append((position, trio.current_time()))
         committed += content[len(expected) :]
         self._checked_positions[member] = position
+        furthest = self._furthest_positions.get(member.name, 0)
+        self._furthest_positions[member.name] = max(furthest, position)
 
     def _starts_epoch(self, term: int) -> bool:
         return epoch_of(term) > epoch_of(self._committed_term) and not self._is_replaced
@@ -308,9 +313,7 @@ class Checks:
     def _fork_at(self, position: int, ledger: Ledger) -> None:
         """Accept that a promoted site continues the log from this position."""
         voters = ledger.members.voters
-        holders = [
-            name for name in voters if self._checked_positions[self.members[name]] > position
-        ]
+        holders = [name for name in voters if self._furthest_positions.get(name, 0) > position]
         if 2 * len(holders) > len(voters) and not self.is_async:
             raise Violation(f"W32: the promotion lost entries that {holders} had applied")
         now_s = trio.current_time()
@@ -345,6 +348,8 @@ class Checks:
         self._applied_s.append((position, since_s))
         for member, checked in self._checked_positions.items():
             self._checked_positions[member] = min(checked, position)
+        for name, furthest in self._furthest_positions.items():
+            self._furthest_positions[name] = min(furthest, position)
 
     def _check_majority(self, ledger: Ledger) -> None:
         """Check that an entry is durable on a majority before any member applies it."""

@@ -77,7 +77,7 @@ MUTANTS = (
     evolve(
         _mutant(
             "a promotion keeps the shortest log",
-            "W9: no end of the promotion",  # The others cannot follow a log without their commits.
+            "W32",
             (
                 Fault(at_s=4.0, kind="cut", target=LEADER, other="n5", for_s=9.0),
                 _fault("dead site", at_s=6.0),
