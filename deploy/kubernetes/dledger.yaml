@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 0c13044c4835).
+# `make manifest` generates this file from deploy/helm/dledger (digest 77669c7c99b3).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
