@@ -6,6 +6,8 @@ from tests.broker.archive.bucket_groups import Incarnation
 from tests.polling import wait_until
 from tests.sites.two_sites import TwoSites
 
+SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
+
 
 @define(eq=False)
 class ActiveSite(Incarnation):
@@ -16,6 +18,20 @@ class ActiveSite(Incarnation):
 
     async def leader(self):
         return self.group.nodes[await self.group.leader()].brokers[0]
+
+
+async def trim_log(sites):
+    """Send to another topic until the leader has trimmed all its current entries."""
+    broker = await ActiveSite(sites).leader()
+    log = broker.context.ledger.log
+    end = log.last_index
+    await sites.send(*[bytes(4000)] * 6, topic="filler")
+
+    def is_trimmed():
+        broker.retention.check_soon()
+        return log.first_index > end + 1
+
+    await wait_until(is_trimmed, interval_s=0.05)
 
 
 async def wait_missing_chunks(sites: TwoSites, name: str, count: int) -> None:

@@ -22,10 +22,14 @@ from tests.broker.pop.pop_harness import pop
 from tests.broker.running_brokers import bodies, send
 from tests.broker.transaction.transaction_requests import half_send, verdict
 from tests.polling import wait_until
-from tests.sites.site_archives import ActiveSite, rejoin_main, wait_missing_chunks
+from tests.sites.site_archives import (
+    SMALL_LOG,
+    ActiveSite,
+    rejoin_main,
+    trim_log,
+    wait_missing_chunks,
+)
 from tests.sites.two_sites import TOPIC, two_sites
-
-SMALL_LOG = {"ledger": {"segment_size_bytes": 4096}, "retention_bytes": 8192}
 
 
 class Link:
@@ -52,20 +56,6 @@ def link(monkeypatch):
     monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 3600)  # It would drop the tests' chunks.
     monkeypatch.setattr(snapshotter, "CHECK_INTERVAL_S", 0.05)
     return link
-
-
-async def trim_log(sites):
-    """Send to another topic until the leader has trimmed all its current entries."""
-    broker = await ActiveSite(sites).leader()
-    log = broker.context.ledger.log
-    end = log.last_index
-    await sites.send(*[bytes(4000)] * 6, topic="filler")
-
-    def is_trimmed():
-        broker.retention.check_soon()
-        return log.first_index > end + 1
-
-    await wait_until(is_trimmed, interval_s=0.05)
 
 
 @pytest.mark.parametrize("is_outrun", [False, True], ids=["append", "copy of the log"])

@@ -7,9 +7,8 @@ from dledger_py.broker.retention import retention
 from dledger_py.ledger import snapshotter
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.log_installer import LogInstaller
-from tests.sites.test_archive_folder import SMALL_LOG, trim_log
-from tests.sites.test_promotion import interrupt_promotion
-from tests.sites.two_sites import two_sites
+from tests.sites.site_archives import SMALL_LOG, trim_log
+from tests.sites.two_sites import interrupt_promotion, two_sites
 
 
 @pytest.fixture(autouse=True)
@@ -63,6 +62,7 @@ async def test_the_old_site_is_not_copied_when_a_fetch_from_the_leader_fails(tmp
         await outrun_west(sites)
         await sites.stop("n0")
         await sites.start("n1", "n2")
+        await sites.wait_state("standby", "n1", "n2")
         await sites.promote()
         await sites.send(b"new")
         await sites.start("n0")

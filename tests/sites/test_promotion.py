@@ -18,7 +18,7 @@ from dledger_py.runtime.host import RealHost
 from dledger_py.terms import epoch_of, first_term_of
 from tests.broker.running_brokers import pull, send
 from tests.polling import wait_until
-from tests.sites.two_sites import TOPIC, two_sites
+from tests.sites.two_sites import TOPIC, interrupt_promotion, two_sites
 
 
 async def lose_main(sites, *, running=()):
@@ -108,17 +108,6 @@ async def test_an_interrupted_promotion_is_completed_by_repeating_it(tmp_path, t
         await sites.wait_replicated()
         await sites.wait_state("active", *sites.west)
         assert await sites.read("n3") == [b"shared", b"new"]
-
-
-async def interrupt_promotion(sites, epoch, *, leader, stopped):
-    """Let `leader` take over, after stopping the only other member that has accepted the fence."""
-    for name in (leader, stopped):
-        async with sites.dial(name) as connection:
-            await connection.call(FenceMember(term=first_term_of(epoch)))
-    await sites.stop(stopped)
-    async with sites.dial(leader) as connection:
-        await connection.call(TakeOver(term=first_term_of(epoch)))
-    await wait_until(lambda: epoch_of(sites.context(leader).ledger.log.last_term) == epoch)
 
 
 @pytest.mark.parametrize("took_over_before", [False, True])

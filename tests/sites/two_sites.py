@@ -15,6 +15,8 @@ from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import open_connection, parse_address
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.remoting.commands.sites import FenceMember, TakeOver
+from dledger_py.terms import epoch_of, first_term_of
 from tests.broker.running_brokers import BrokerGroup, bodies, brokers, pull, send
 from tests.polling import wait_until
 
@@ -143,6 +145,17 @@ class TwoSites:
         group = self.name_servers[site].table.broker_group("broker-a")
         names = {self.context(name).config.advertised: name for name in self.nodes}
         return {id_: names[at] for id_, at in group.broker_addrs.items()} if group else {}
+
+
+async def interrupt_promotion(sites, epoch, *, leader, stopped):
+    """Let `leader` take over, after stopping the only other member that has accepted the fence."""
+    for name in (leader, stopped):
+        async with sites.dial(name) as connection:
+            await connection.call(FenceMember(term=first_term_of(epoch)))
+    await sites.stop(stopped)
+    async with sites.dial(leader) as connection:
+        await connection.call(TakeOver(term=first_term_of(epoch)))
+    await wait_until(lambda: epoch_of(sites.context(leader).ledger.log.last_term) == epoch)
 
 
 @asynccontextmanager
