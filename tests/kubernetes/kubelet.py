@@ -23,6 +23,7 @@ EXTERNAL_HOST = "mq.example.test"
 """This name resolves to the node, for pods and for clients outside the cluster."""
 
 RESTART_DELAY_S = 1
+REPORTED_LOG_LINES = 40
 THREADS_MAX = 64  # Each pod has a thread.
 
 
@@ -58,6 +59,15 @@ class Kubelet:
             for future in started.values():
                 if future.done():
                     future.result()
+
+    def describe(self):
+        """Return each pod's status and the end of its log, which explain a failed check."""
+        lines = []
+        for name, pod in self.cluster.items(self.namespace, "pods").items():
+            lines.append(f"{self.namespace}/{name}: {pod['status']}")
+            if (log := self.folder / f"{name}.log").exists():
+                lines += log.read_text().splitlines()[-REPORTED_LOG_LINES:]
+        return "\n".join(lines)
 
     def _publish_names(self, pods):
         addresses = {EXTERNAL_HOST: NODE_ADDRESS} | self._names_in(self.namespace, pods)
@@ -254,6 +264,9 @@ def open_kubelet(cluster, namespace, folder, also_resolves=()):
         running = threads.submit(kubelet.run, threads)
         try:
             yield kubelet
+        except AssertionError as error:
+            error.add_note(kubelet.describe())
+            raise
         finally:
             kubelet.closed.set()
             running.result()
