@@ -2,18 +2,20 @@
 
 import json
 import signal
+import subprocess
 from contextlib import contextmanager
 
 import trustme
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
-from tests.kubernetes.control_plane import WAIT_S
+from tests.kubernetes.control_plane import POLLING, WAIT_S
 from tests.kubernetes.kubelet import open_kubelet
 from tests.kubernetes.operations import certificate_files, health, wait_rolled_out
 from tests.polling import block_until
 
 OTHER = {"main": "west", "west": "main"}
 NODES = {"main": ["n0", "n1"], "west": ["n10", "n11"]}
+CONNECT = "import socket, sys; socket.create_connection(sys.argv[1:], timeout=5)"
 
 
 class Site:
@@ -48,7 +50,19 @@ class Site:
 
         block_until(lambda: len(servers()) == broker + namesrv, timeout_s=WAIT_S, interval_s=1)
 
+    def wait_for_service(self, name, port):
+        """Wait for kube-proxy, which adds a pod to a Service some time after the pod is ready."""
+        host = f"{name}.{self.name}.svc"
+        block_until(lambda: "broker-0" in self.kubelet.pods, "the first broker starts", **POLLING)
+        command = self.kubelet.pods["broker-0"].sandbox.command("python", "-c", CONNECT, host, port)
+        block_until(
+            lambda: subprocess.run(command, capture_output=True).returncode == 0,
+            f"{host} accepts connections",
+            **POLLING,
+        )
+
     def run(self, line):
+        self.wait_for_service("namesrv", 9876)
         return self.kubelet.pods["broker-0"].sandbox.run(
             "env",
             f"DLEDGER_NAMESRV=namesrv.{self.name}.svc:9876",
@@ -85,6 +99,7 @@ def open_sites(cluster, folder):
 def test_two_releases_switch_and_promote_and_neither_blocks_the_others_upgrade(cluster, tmp_path):
     with open_sites(cluster, tmp_path) as (main, west):
         main.helm("install", "--wait")
+        main.wait_for_service("broker-a", 10911)
         main.run("dledger admin transferLeader -t n1")  # The settings of west list only n0.
         main.run("dledger send Orders first")
         notes = west.helm("install").stdout
