@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 77669c7c99b3).
+# `make manifest` generates this file from deploy/helm/dledger (digest 392d2c0aa869).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -160,7 +160,7 @@ spec:
             matchLabels: {app: broker}
       containers:
         - name: broker
-          image: "localhost/dledger-py:0.9.0"
+          image: "localhost/dledger-py:0.10.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
@@ -256,7 +256,7 @@ spec:
             matchLabels: {app: namesrv}
       containers:
         - name: namesrv
-          image: "localhost/dledger-py:0.9.0"
+          image: "localhost/dledger-py:0.10.0.dev0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           securityContext:
