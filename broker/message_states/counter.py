@@ -199,8 +199,8 @@ class _GroupCount:
 
     @staticmethod
     def _add_held(row: _Row, group_queue: GroupQueue, queue: PopQueue, now_ms: int) -> None:
-        for handle, checkpoint in queue.checkpoints.items():
-            state = leases.checkpoint_state(queue, handle, now_ms)
+        for pop_id, checkpoint in queue.checkpoints.items():
+            state = leases.checkpoint_state(queue, pop_id, now_ms)
             row.counts[state] += checkpoint.pending.bit_count()
             if state is MessageState.READY:
                 row.ready_since_ms.append(checkpoint.until_ms)

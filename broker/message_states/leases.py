@@ -3,18 +3,19 @@
 from collections.abc import Iterator
 from itertools import pairwise
 
+from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState
-from dledger_py.broker.state.pops import Handle, PopQueue
+from dledger_py.broker.state.pops import PopQueue
 from dledger_py.remoting.commands.gaps import Range
 from dledger_py.remoting.commands.message_states import MessageState, RecordState
 
 
-def checkpoint_state(queue: PopQueue, handle: Handle, now_ms: int) -> MessageState:
+def checkpoint_state(queue: PopQueue, pop_id: PopId, now_ms: int) -> MessageState:
     """Return the state of the messages of an unordered pop."""
-    checkpoint = queue.checkpoints[handle]
+    checkpoint = queue.checkpoints[pop_id]
     if checkpoint.until_ms <= now_ms:
         return MessageState.READY
-    has_ended = checkpoint.suspended or checkpoint.deaths or handle in queue.failed
+    has_ended = checkpoint.suspended or checkpoint.deaths or pop_id in queue.failed
     return MessageState.RETRYING if has_ended else MessageState.IN_FLIGHT
 
 
@@ -67,12 +68,12 @@ def held_state(queue: PopQueue, offset: int, retries: int, now_ms: int) -> Recor
             failed_attempts=retries + (failures(message, now_ms) if is_first else message.count),
             next_delivery_ms=sequence.blocked_until_ms() if is_timed else None,
         )
-    for handle, checkpoint in queue.checkpoints.items():
+    for pop_id, checkpoint in queue.checkpoints.items():
         if checkpoint.bit(offset):
-            state = checkpoint_state(queue, handle, now_ms)
+            state = checkpoint_state(queue, pop_id, now_ms)
             return RecordState(
                 state=state,
-                failed_attempts=retries + (handle in queue.failed),
+                failed_attempts=retries + (pop_id in queue.failed),
                 next_delivery_ms=None if state is MessageState.READY else checkpoint.until_ms,
             )
     return None

@@ -29,12 +29,12 @@ from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import (
-    AckedHandle,
     FailMessages,
     HandleChange,
     SuspendMessages,
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, WORK_QUEUES
+from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lite import lite_queue_name
@@ -103,37 +103,42 @@ class AckHandler:
             broker.pop_batch.ack(handle, request.offset, deferred.succeed, deferred.refuse)
         return deferred
 
-    def _handle_in_flight(self, request: AckMessage) -> tuple[AckedHandle, int] | None:
+    def _handle_in_flight(self, request: AckMessage) -> tuple[PopHandle, int] | None:
         """Like `_checked_handle` for the usual request, whose message is in flight.
 
         Such a request needs no further checks. Return None for any other request.
         """
-        pop = identify_pop(request.extra_info)
+        numbers = identify_pop(request.extra_info)
         group_queue = (request.consumer_group, request.topic, request.queue_id)
         queue = self.broker.state.pops.get(group_queue)
-        if pop is None or queue is None or request.lite_topic or pop[2] == RETRY_V2_QID:
+        if numbers is None or queue is None or request.lite_topic:
             return None
-        handle = pop[0], pop[1]
-        if (checkpoint := queue.checkpoints.get(handle)) and checkpoint.bit(request.offset):
-            return group_queue + handle, pop[2]
-        if (message := queue.order.held.get(request.offset)) and message.pop_ms == handle[1]:
-            return group_queue + handle, IN_ORDER  # A renewal does not replace this handle.
-        return None
+        first_offset, pop_ms, revive_qid = numbers
+        if revive_qid == RETRY_V2_QID:
+            return None
+        checkpoint = queue.checkpoints.get(PopId(first_offset, pop_ms))
+        if not (checkpoint and checkpoint.bit(request.offset)):
+            message = queue.order.held.get(request.offset)
+            if message is None or message.pop_ms != pop_ms:
+                return None
+            revive_qid = IN_ORDER  # A renewal does not replace this handle.
+        return PopHandle(*group_queue, first_offset, pop_ms), revive_qid
 
-    def _checked_handle(self, request: AckMessage) -> tuple[AckedHandle, int]:
+    def _checked_handle(self, request: AckMessage) -> tuple[PopHandle, int]:
         """Return the latest form of the request's handle, and its `revive_qid`."""
         request, handle = self._resolve(request)
         latest = self._renewed_handle(request, handle) or handle
         return _with_queue(request, latest), handle.revive_qid
 
     def _ack_renewable(
-        self, handle: AckedHandle, offset: int, deferred: DeferredResponse[Any]
+        self, handle: PopHandle, offset: int, deferred: DeferredResponse[Any]
     ) -> None:
         """Acknowledge a message, and repeat that if its handle is renewed in the meantime."""
 
         def on_applied() -> None:
             if pop_ms := self._renewed_pop_ms(handle, offset):
-                self._ack_renewable((*handle[:3], offset, pop_ms), offset, deferred)
+                renewed_handle = handle._replace(first_offset=offset, pop_ms=pop_ms)
+                self._ack_renewable(renewed_handle, offset, deferred)
             else:
                 deferred.succeed()
 
@@ -153,8 +158,9 @@ class AckHandler:
         messages = 0
         for row in rows:
             if ack := self._parse_row(row):
+                _handle, offsets = ack
                 acks.append(ack)
-                messages += len(ack[1])
+                messages += len(offsets)
             if messages > BATCH_MAX:
                 raise InvalidParameter(
                     f"the acknowledgement batch has more than {BATCH_MAX} messages; split it "
@@ -222,15 +228,7 @@ class AckHandler:
             )
             deferred.respond(Response(header))
 
-        change = HandleChange(
-            request.consumer_group,
-            request.topic,
-            request.queue_id,
-            handle.first_offset,
-            handle.pop_ms,
-            request.offset,
-            request.invisible_time,
-        )
+        change = HandleChange(*_with_queue(request, handle), request.offset, request.invisible_time)
         batch, level = self.broker.pop_batch, self.broker.state.feature_level
         if request.suspend and level.has(EXACT_ATTEMPTS):
             batch.give_back(SuspendMessages, change, on_changed, deferred.refuse)
@@ -258,20 +256,20 @@ class AckHandler:
         pop_ms = self._renewed_pop_ms(_with_queue(request, handle), request.offset)
         return evolve(handle, first_offset=request.offset, pop_ms=pop_ms) if pop_ms else None
 
-    def _renewed_pop_ms(self, handle: AckedHandle, offset: int) -> int | None:
+    def _renewed_pop_ms(self, handle: PopHandle, offset: int) -> int | None:
         """Return the timestamp of the handle that has replaced this one, if any.
 
         A redelivered message has a new offset, so a later handle for the same offset must belong to
         the same delivery.
         """
-        queue = self.broker.state.pops.get(handle[:3])
+        queue = self.broker.state.pops.get(handle.group_queue)
         if queue is None:
             return None
-        checkpoint = queue.checkpoints.get(handle[3:])
+        checkpoint = queue.checkpoints.get(handle.pop_id)
         if checkpoint is not None and checkpoint.bit(offset):
             return None
         for first_offset, pop_ms in queue.checkpoints:  # at most `IN_FLIGHT_MAX`
-            if first_offset == offset and pop_ms > handle[4]:
+            if first_offset == offset and pop_ms > handle.pop_ms:
                 return pop_ms
         return None
 
@@ -343,7 +341,7 @@ class AckHandler:
                 f" store:{first}~{end}"
             )
 
-    def _parse_row(self, row: BatchAck) -> tuple[AckedHandle, list[int]] | None:
+    def _parse_row(self, row: BatchAck) -> tuple[PopHandle, list[int]] | None:
         """Return the handle and the offsets in a row of a batch, or None if the row is invalid."""
         try:
             topic = real_topic(row.group, row.topic, Origin(row.origin))
@@ -353,12 +351,12 @@ class AckHandler:
         state = self.broker.state
         if not offsets or topic not in state.topics or row.group not in state.groups:
             return None
-        return (row.group, topic, row.queue_id, row.first_offset, row.pop_ms), offsets
+        return PopHandle(row.group, topic, row.queue_id, row.first_offset, row.pop_ms), offsets
 
 
-def _with_queue(request: AckMessage | ChangeInvisibleTime, handle: Handle) -> AckedHandle:
+def _with_queue(request: AckMessage | ChangeInvisibleTime, handle: Handle) -> PopHandle:
     group, topic, queue_id = request.consumer_group, request.topic, request.queue_id
-    return group, topic, queue_id, handle.first_offset, handle.pop_ms
+    return PopHandle(group, topic, queue_id, handle.first_offset, handle.pop_ms)
 
 
 def _change_error(reason: Reason, request: ChangeInvisibleTime) -> Refused:

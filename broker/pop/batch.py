@@ -18,7 +18,6 @@ from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pops import (
     Ack,
-    AckedHandle,
     AcknowledgeMessages,
     DeferringPop,
     FailMessages,
@@ -29,6 +28,7 @@ from dledger_py.broker.state.commands.pops import (
     PopMessages,
     SuspendMessages,
 )
+from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import MESSAGES_MAX
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 
@@ -64,9 +64,7 @@ class PopBatch:
     _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
     _claims: int = field(default=0, init=False)
     """The total number of claims and admitted messages in the batched pops."""
-    _acks: defaultdict[AckedHandle, list[int]] = field(
-        factory=lambda: defaultdict(list), init=False
-    )
+    _acks: defaultdict[PopHandle, list[int]] = field(factory=lambda: defaultdict(list), init=False)
     """The acknowledged offsets. Most clients acknowledge each message separately, but a row of the
     command costs every member much more than an additional offset.
     """
@@ -93,7 +91,7 @@ class PopBatch:
             self._propose_pops()
 
     def ack(
-        self, handle: AckedHandle, offset: int, on_done: AckCallback, on_error: ErrorCallback
+        self, handle: PopHandle, offset: int, on_done: AckCallback, on_error: ErrorCallback
     ) -> None:
         """Add an acknowledgement to the batch.
 
@@ -108,7 +106,7 @@ class PopBatch:
 
     def ack_all(
         self,
-        rows: Iterable[tuple[AckedHandle, Sequence[int]]],
+        rows: Iterable[tuple[PopHandle, Sequence[int]]],
         on_done: AckCallback,
         on_error: ErrorCallback,
     ) -> None:

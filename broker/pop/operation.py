@@ -40,6 +40,7 @@ from dledger_py.broker.pop.responses import PopResponse, build_response, empty_r
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
 from dledger_py.broker.pop.suspects import Allowed, SuspectGate
+from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, threads_for
@@ -371,7 +372,7 @@ class PopOperation:
                 self._charge(part, -1)
             elif part.are_missing:
                 # If this acknowledgement is lost, a later pop claims the messages again.
-                ack = (*part.group_queue, part.offsets[0], stamped_ms), part.offsets
+                ack = PopHandle(*part.group_queue, part.offsets[0], stamped_ms), part.offsets
                 self.broker.pop_batch.ack_all([ack], lambda: None, lambda _error: None)
             elif part.count:
                 results.append(PopResponse(part, outcome))
@@ -396,7 +397,7 @@ class PopOperation:
     def _read(self) -> None:
         self.state = PopState.READING
         pops = [
-            (result.part.group_queue, (result.part.claim.runs[0][0], self._stamped_ms))
+            PopHandle(*result.part.group_queue, result.part.claim.runs[0][0], self._stamped_ms)
             for result in self._results
         ]
         if self.deferred.abandoned or self._consumer_has_left():

@@ -40,11 +40,10 @@ from dledger_py.broker.state.commands.pops import (
     ExtendPops,
     HandleChange,
     InterruptPops,
-    PopHandle,
     SuspendMessages,
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
-from dledger_py.broker.state.pops import GroupQueue, Handle
+from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
 from dledger_py.remoting.router import Connection
 
@@ -59,8 +58,6 @@ HELD_INVISIBLE_MS_MIN: Final = 1_000
 SILENCE_FRACTION: Final = 1.5 * HOLD_INTERVAL_FRACTION
 """The fraction of its invisible time after which a consumer without requests counts as silent."""
 
-OwnedPop = tuple[GroupQueue, Handle]
-
 Owner = tuple[int, str]
 """(connection id, consumer group)."""
 
@@ -70,9 +67,9 @@ class _OwnedPops:
     """The pops that one connection has made for one consumer group."""
 
     prune_threshold: int
-    pops: dict[OwnedPop, bool] = field(factory=dict)
+    pops: dict[PopHandle, bool] = field(factory=dict)
     """Whether the consumer has renewed each pop."""
-    unconfirmed: OwnedPop | None = None
+    unconfirmed: PopHandle | None = None
     """The suspect that the consumer has not started to process."""
     invisible_ms: int = 0
     """The invisible time of the consumer's last request that had a `hold_time`."""
@@ -88,7 +85,7 @@ class _OrphanedPops:
     due_ms: int
     client_id: str
     group: str
-    pops: list[OwnedPop]
+    pops: list[PopHandle]
 
 
 @define(eq=False)
@@ -100,14 +97,14 @@ class PopOwners(Scheduler[Owner]):
     """The pops of disconnected clients, ordered by `due_ms`."""
 
     def record_pops(
-        self, connection: Connection, request: PopMessage, pops: Iterable[OwnedPop]
+        self, connection: Connection, request: PopMessage, pops: Iterable[PopHandle]
     ) -> None:
         """Record that a connection has popped messages."""
         self._record(connection, request, dict.fromkeys(pops, False))
 
-    def await_confirmation(self, connection: Connection, suspect: OwnedPop) -> None:
+    def await_confirmation(self, connection: Connection, suspect: PopHandle) -> None:
         """Do not blame a recorded suspect for a death until its consumer has renewed it."""
-        if owned_pops := self._owned_pops.get((connection.id, suspect[0][0])):
+        if owned_pops := self._owned_pops.get((connection.id, suspect.group)):
             owned_pops.unconfirmed = suspect
 
     def record_renewal(
@@ -118,17 +115,18 @@ class PopOwners(Scheduler[Owner]):
         queue, first_offset = self.broker.state.pops.get(group_queue), request.offset
         if queue is not None and (message := queue.order.held.get(request.offset)) is not None:
             first_offset = message.first_offset or 0
-        self._record(connection, request, {(group_queue, (first_offset, pop_ms)): True})
+        self._record(connection, request, {PopHandle(*group_queue, first_offset, pop_ms): True})
         owned_pops = self._owned_pops.get((connection.id, request.consumer_group))
         suspect = owned_pops.unconfirmed if owned_pops else None
-        if owned_pops and suspect and (suspect[0], suspect[1][0]) == (group_queue, request.offset):
+        location = (group_queue, request.offset)
+        if owned_pops and suspect and (suspect.group_queue, suspect.first_offset) == location:
             owned_pops.unconfirmed = None
 
     def _record(
         self,
         connection: Connection,
         request: PopMessage | ChangeInvisibleTime,
-        pops: dict[OwnedPop, bool],
+        pops: dict[PopHandle, bool],
     ) -> None:
         if not is_tracked(connection) or connection.closed:
             return
@@ -161,17 +159,21 @@ class PopOwners(Scheduler[Owner]):
         owners = self._owned_pops.keys_with(0, connection.id)
         return any(self.is_leased(pop) for owner in owners for pop in self._owned_pops[owner].pops)
 
-    def is_leased(self, pop: OwnedPop) -> bool:
+    def is_leased(self, pop: PopHandle) -> bool:
         """Check whether a pop has messages that have neither been returned nor expired."""
-        queue, now_ms = self.broker.state.pops.get(pop[0]), self.broker.now_ms()
-        return queue is not None and any(lease.until_ms > now_ms for lease in queue.leases(pop[1]))
+        queue, now_ms = self.broker.state.pops.get(pop.group_queue), self.broker.now_ms()
+        leases = queue.leases(pop.pop_id) if queue is not None else ()
+        return any(lease.until_ms > now_ms for lease in leases)
 
-    def is_leased_or_renewed(self, pop: OwnedPop) -> bool:
+    def is_leased_or_renewed(self, pop: PopHandle) -> bool:
         """Like `is_leased` for a pop of one message, whose handle a renewal may have replaced."""
-        group_queue, (offset, _pop_ms) = pop
-        queue = self.broker.state.pops.get(group_queue)
-        renewed = [handle for handle in queue.checkpoints if handle[0] == offset] if queue else []
-        return any(self.is_leased((group_queue, handle)) for handle in (pop[1], *renewed))
+        queue = self.broker.state.pops.get(pop.group_queue)
+        renewed = [
+            pop._replace(pop_ms=pop_id.pop_ms)
+            for pop_id in (queue.checkpoints if queue else ())
+            if pop_id.first_offset == pop.first_offset
+        ]
+        return any(map(self.is_leased, (pop, *renewed)))
 
     def all_keys(self) -> Iterable[Owner]:
         return list(self._owned_pops)
@@ -232,29 +234,29 @@ class PopOwners(Scheduler[Owner]):
             if group is None or orphaned_pops.client_id not in group.clients:
                 self.release(orphaned_pops.pops)
 
-    def release(self, pops: Iterable[OwnedPop]) -> None:
+    def release(self, pops: Iterable[PopHandle]) -> None:
         """Expire the invisible time of these messages, if they are still in flight."""
         for rows in self._rows(filter(self._is_in_flight, pops), LIFECYCLES):
             self.broker.proposer.propose(ExpirePops(stamped_ms=self.broker.now_ms(), pops=rows))
 
-    def release_undelivered(self, pops: Iterable[OwnedPop]) -> None:
+    def release_undelivered(self, pops: Iterable[PopHandle]) -> None:
         """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
             self.release(pops)
             return
         changes = tuple(
-            HandleChange(*group_queue, *handle, offset, 0)
-            for group_queue, handle in pops
-            if (queue := broker.state.pops.get(group_queue)) is not None
-            for offset in queue.offsets_in_flight(handle)
+            HandleChange(*pop, offset, 0)
+            for pop in pops
+            if (queue := broker.state.pops.get(pop.group_queue)) is not None
+            for offset in queue.offsets_in_flight(pop.pop_id)
         )
         broker.proposer.propose(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
 
-    def _rows(self, pops: Iterable[OwnedPop], level: int) -> Iterator[tuple[PopHandle, ...]]:
+    def _rows(self, pops: Iterable[PopHandle], level: int) -> Iterator[tuple[PopHandle, ...]]:
         """Yield the rows for each log entry, if this member can propose commands of this level."""
         if self.broker.leadership.leads and self.broker.state.feature_level.has(level):
-            rows = [PopHandle(*group_queue, *handle) for group_queue, handle in pops]
+            rows = list(pops)
             for start in range(0, len(rows), POPS_PER_ENTRY_MAX):
                 yield tuple(rows[start : start + POPS_PER_ENTRY_MAX])
 
@@ -266,10 +268,9 @@ class PopOwners(Scheduler[Owner]):
         }
         owned_pops.prune_threshold = max(PRUNE_THRESHOLD, 2 * len(owned_pops.pops))
 
-    def _is_in_flight(self, pop: OwnedPop) -> bool:
-        group_queue, handle = pop
-        queue = self.broker.state.pops.get(group_queue)
-        return queue is not None and queue.has(handle)
+    def _is_in_flight(self, pop: PopHandle) -> bool:
+        queue = self.broker.state.pops.get(pop.group_queue)
+        return queue is not None and queue.has(pop.pop_id)
 
 
 def is_tracked(connection: Connection) -> bool:

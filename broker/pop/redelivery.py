@@ -43,7 +43,8 @@ from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
-from dledger_py.broker.state.pops import Checkpoint, GroupQueue, Handle, PopQueue
+from dledger_py.broker.state.handles import PopId
+from dledger_py.broker.state.pops import Checkpoint, GroupQueue, PopQueue
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (
     PERM_READ,
@@ -180,11 +181,11 @@ class Redelivery(Scheduler[GroupQueue]):
         size = 0
         batch_chunk_ids = frozenset[ChunkId]()
         parts = (
-            (handle, checkpoint, *part)
-            for handle, checkpoint in self._movable(queue, now_ms)
+            (pop_id, checkpoint, *part)
+            for pop_id, checkpoint in self._movable(queue, now_ms)
             for part in self._split_by_chunk(group_queue, checkpoint.in_flight())
         )
-        for handle, checkpoint, chunk_ids, offsets in parts:
+        for pop_id, checkpoint, chunk_ids, offsets in parts:
             if self._unreadable.has(group_queue, chunk_ids):
                 continue
             if checkpoints and chunk_ids != batch_chunk_ids:
@@ -200,13 +201,13 @@ class Redelivery(Scheduler[GroupQueue]):
             size += sum(span.size for span in pop_spans)
             if checkpoints and (size > BYTES_MAX or len(deliveries) + count > MESSAGES_MAX):
                 break
-            checkpoints.append((*handle, sum(map(checkpoint.bit, offsets))))
+            checkpoints.append(DueCheckpoint(*pop_id, sum(map(checkpoint.bit, offsets))))
             spans += pop_spans
             delivery = Delivery(
-                pop_ms=handle[1],
-                until_ms=checkpoint.until_ms if handle in queue.failed else 0,
+                pop_ms=pop_id.pop_ms,
+                until_ms=checkpoint.until_ms if pop_id in queue.failed else 0,
                 was_attempted=not checkpoint.suspended,
-                has_failed=handle in queue.failed,
+                has_failed=pop_id in queue.failed,
                 was_interrupted=checkpoint.deaths > 0,
             )
             later_delivery = evolve(delivery, was_attempted=False) if stops_at_failure else delivery
@@ -221,13 +222,13 @@ class Redelivery(Scheduler[GroupQueue]):
             deliveries=deliveries,
         )
 
-    def _movable(self, queue: PopQueue, now_ms: int) -> Iterator[tuple[Handle, Checkpoint]]:
+    def _movable(self, queue: PopQueue, now_ms: int) -> Iterator[tuple[PopId, Checkpoint]]:
         """Yield the checkpoints that are due, and then those that should move early."""
         yield from queue.due(now_ms)
         if self.broker.state.pops.has_too_many_failed(queue):
-            for handle in sorted(queue.failed):
-                if queue.checkpoints[handle].until_ms > now_ms:
-                    yield handle, queue.checkpoints[handle]
+            for pop_id in sorted(queue.failed):
+                if queue.checkpoints[pop_id].until_ms > now_ms:
+                    yield pop_id, queue.checkpoints[pop_id]
 
     def _split_by_chunk(
         self, group_queue: GroupQueue, offsets: Sequence[int]

@@ -17,7 +17,8 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.pop.owners import OwnedPop, PopOwners, is_tracked
+from dledger_py.broker.pop.owners import PopOwners, is_tracked
+from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.pop import SUSPECT_ALONE_MS_MAX, SUSPECT_DRAIN_MS_MAX, PopMessage
 from dledger_py.remoting.router import Connection
 
@@ -56,7 +57,7 @@ class SuspectGate:
     """The number of pops whose claims are in flight."""
     _drain: _Drain | None = field(default=None, init=False)
     _taken_ms: int | None = field(default=None, init=False)
-    _suspect: OwnedPop | None = field(default=None, init=False)
+    _suspect: PopHandle | None = field(default=None, init=False)
     """The suspect's pop, once its claim has been applied."""
 
     def allowed(self, request: PopMessage) -> Allowed:
@@ -90,7 +91,7 @@ class SuspectGate:
         self._drain, self._taken_ms = None, now_ms
         return True
 
-    def record_suspect(self, pop: OwnedPop) -> None:
+    def record_suspect(self, pop: PopHandle) -> None:
         """Record the pop of the suspect that `take` has allowed."""
         if self._taken_ms is not None:
             self._suspect = pop

@@ -25,6 +25,7 @@ from typing import Final, NamedTuple
 
 from attrs import define, field
 
+from dledger_py.broker.state.handles import PopId
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
 
 NEVER_POPPED: Final = -1
@@ -74,9 +75,9 @@ class OrderedMessage:
         """Whether the message may be the cause of its consumers' deaths."""
         return self.deaths >= SUSPECT_DEATHS
 
-    def has_handle(self, handle: tuple[int, int]) -> bool:
-        """Check whether the pop with this (first offset, timestamp) delivered the message."""
-        return self.pop_ms == handle[1] and self.first_offset in (None, handle[0])
+    def is_from(self, pop_id: PopId) -> bool:
+        """Check whether this pop delivered the message."""
+        return self.pop_ms == pop_id.pop_ms and self.first_offset in (None, pop_id.first_offset)
 
     def interrupt(self) -> None:
         """Record that the consumer may have died, which is an attempt only for a suspect."""

@@ -59,12 +59,12 @@ def pop_rows(pops: Pops) -> Primitives:
             queue.next_offset,
             [
                 [
-                    *handle,
+                    *pop_id,
                     checkpoint.until_ms,
                     checkpoint.pending,
                     [list(run) for run in offsets_to_runs(checkpoint.offsets)],
                 ]
-                for handle, checkpoint in sorted(queue.checkpoints.items(), key=itemgetter(0))
+                for pop_id, checkpoint in sorted(queue.checkpoints.items(), key=itemgetter(0))
             ],
             queue.order.attempt_id,
             [
@@ -81,8 +81,8 @@ def suspensions(pops: Pops) -> list[Suspension]:
     rows: list[Suspension] = []
     for group_queue, queue in pops.queues():
         rows += [
-            Suspension(*group_queue, *handle)
-            for handle, checkpoint in queue.checkpoints.items()
+            Suspension(*group_queue, *pop_id)
+            for pop_id, checkpoint in queue.checkpoints.items()
             if checkpoint.suspended
         ]
         rows += [
@@ -112,9 +112,9 @@ def marks(pops: Pops) -> list[Mark]:
     rows: list[Mark] = []
     for group_queue, queue in pops.queues():
         rows += [
-            Mark(*group_queue, *handle, handle in queue.failed, checkpoint.deaths)
-            for handle, checkpoint in queue.checkpoints.items()
-            if checkpoint.deaths or handle in queue.failed
+            Mark(*group_queue, *pop_id, pop_id in queue.failed, checkpoint.deaths)
+            for pop_id, checkpoint in queue.checkpoints.items()
+            if checkpoint.deaths or pop_id in queue.failed
         ]
         rows += [
             Mark(*group_queue, offset, message.pop_ms, message.failed, message.deaths)

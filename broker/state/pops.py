@@ -18,8 +18,8 @@ table. A queue appears in this table only while it has messages in flight.
 
 The messages that one pop receives from one queue form a *checkpoint*. The checkpoint holds their
 offsets, a bit mask of the messages that are still in flight, and their due time. A handle
-identifies a checkpoint by its first offset and the timestamp of the pop. When a message's invisible
-time changes, the message moves to a separate checkpoint.
+identifies a checkpoint by its `PopId`. When a message's invisible time changes, the message moves
+to a separate checkpoint.
 
 A group that consumes in order has no checkpoints (see `ordered_pops`).
 
@@ -55,6 +55,7 @@ from dledger_py.broker.state.claims import (
     runs_to_offsets,
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
+from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.teams import Shares
@@ -92,9 +93,6 @@ STALE_MAX: Final = 64
 
 GroupQueue = tuple[str, str, int]
 """(group, topic, queue id). A *key*, in contrast, is the hash of a message group."""
-
-Handle = tuple[int, int]
-"""(first offset of the checkpoint, pop timestamp in ms)."""
 
 
 class Change(Enum):
@@ -158,16 +156,16 @@ class PopQueue:
 
     next_offset: int
     """The offset of the group's next pop."""
-    checkpoints: dict[Handle, Checkpoint] = field(factory=dict)
+    checkpoints: dict[PopId, Checkpoint] = field(factory=dict)
     order: OrderedQueue = field(factory=OrderedQueue)
-    failed: set[Handle] = field(factory=set)
+    failed: set[PopId] = field(factory=set)
     """The checkpoints whose invisible time is a retry delay."""
     in_flight: int = 0
     """The number of unacknowledged messages, including those that wait for their key."""
     counted_keyed: int = field(default=0, eq=False)
     """This queue's share of `Pops.keyed_messages`."""
-    _by_lowest: list[tuple[int, Handle]] = field(factory=list, eq=False)
-    _by_time: list[tuple[int, Handle]] = field(factory=list, eq=False)
+    _by_lowest: list[tuple[int, PopId]] = field(factory=list, eq=False)
+    _by_time: list[tuple[int, PopId]] = field(factory=list, eq=False)
     # Both heaps are derived from the checkpoints, and may contain stale entries.
 
     @property
@@ -181,12 +179,12 @@ class PopQueue:
         lowest = self.order.first_offset(self.next_offset)
         heap = self._by_lowest
         while heap:
-            cached_lowest, handle = heap[0]
-            checkpoint = self.checkpoints.get(handle)
+            cached_lowest, pop_id = heap[0]
+            checkpoint = self.checkpoints.get(pop_id)
             if checkpoint is None:
                 heapq.heappop(heap)
             elif (current_lowest := checkpoint.lowest) != cached_lowest:
-                heapq.heapreplace(heap, (current_lowest, handle))
+                heapq.heapreplace(heap, (current_lowest, pop_id))
             else:
                 return min(lowest, cached_lowest)
         return lowest
@@ -196,8 +194,8 @@ class PopQueue:
         """The earliest due time of any checkpoint, or None if there are no checkpoints."""
         heap = self._by_time
         while heap:
-            until_ms, handle = heap[0]
-            checkpoint = self.checkpoints.get(handle)
+            until_ms, pop_id = heap[0]
+            checkpoint = self.checkpoints.get(pop_id)
             if checkpoint is not None and checkpoint.until_ms == until_ms:
                 return until_ms
             heapq.heappop(heap)
@@ -219,59 +217,59 @@ class PopQueue:
             candidates.append(self._by_lowest[0][0])
         return min(candidates, default=None)
 
-    def due(self, now_ms: int) -> Iterator[tuple[Handle, Checkpoint]]:
+    def due(self, now_ms: int) -> Iterator[tuple[PopId, Checkpoint]]:
         """Yield the checkpoints that are due, earliest first."""
-        for until_ms, handle in sorted(entry for entry in self._by_time if entry[0] <= now_ms):
-            checkpoint = self.checkpoints.get(handle)
+        for until_ms, pop_id in sorted(entry for entry in self._by_time if entry[0] <= now_ms):
+            checkpoint = self.checkpoints.get(pop_id)
             if checkpoint is not None and checkpoint.until_ms == until_ms:
-                yield handle, checkpoint
+                yield pop_id, checkpoint
 
-    def has(self, handle: Handle) -> bool:
+    def has(self, pop_id: PopId) -> bool:
         """Check whether any message is in flight under this handle."""
-        return handle in self.checkpoints or any(
-            message.has_handle(handle) for message in self.order.popped()
+        return pop_id in self.checkpoints or any(
+            message.is_from(pop_id) for message in self.order.popped()
         )
 
-    def offsets_in_flight(self, handle: Handle) -> Sequence[int]:
+    def offsets_in_flight(self, pop_id: PopId) -> Sequence[int]:
         """Return the offsets of the messages that are in flight under this handle."""
-        if handle in self.checkpoints:
-            return self.checkpoints[handle].in_flight()
-        return [offset for offset, message in self.order.held.items() if message.has_handle(handle)]
+        if pop_id in self.checkpoints:
+            return self.checkpoints[pop_id].in_flight()
+        return [offset for offset, message in self.order.held.items() if message.is_from(pop_id)]
 
-    def leases(self, handle: Handle) -> Sequence[Checkpoint | OrderedMessage]:
+    def leases(self, pop_id: PopId) -> Sequence[Checkpoint | OrderedMessage]:
         """Return the deliveries under this handle that their consumer has not returned."""
-        if (checkpoint := self.checkpoints.get(handle)) is not None:
-            return () if checkpoint.suspended or handle in self.failed else (checkpoint,)
+        if (checkpoint := self.checkpoints.get(pop_id)) is not None:
+            return () if checkpoint.suspended or pop_id in self.failed else (checkpoint,)
         return [
             message
             for message in self.order.popped()
-            if message.has_handle(handle) and not (message.suspended or message.failed)
+            if message.is_from(pop_id) and not (message.suspended or message.failed)
         ]
 
-    def extend(self, handle: Handle, until_ms: int) -> None:
+    def extend(self, pop_id: PopId, until_ms: int) -> None:
         """Keep the leased messages under this handle invisible until at least `until_ms`."""
-        for lease in self.leases(handle):
+        for lease in self.leases(pop_id):
             if lease.until_ms < until_ms:
                 lease.until_ms = until_ms
                 if isinstance(lease, Checkpoint):
-                    heapq.heappush(self._by_time, (until_ms, handle))
+                    heapq.heappush(self._by_time, (until_ms, pop_id))
 
-    def expire(self, handle: Handle, stamped_ms: int) -> None:
+    def expire(self, pop_id: PopId, stamped_ms: int) -> None:
         """Mark the messages that are in flight under this handle as due."""
-        checkpoint = self.checkpoints.get(handle)
+        checkpoint = self.checkpoints.get(pop_id)
         if checkpoint is not None and checkpoint.until_ms > stamped_ms:
             checkpoint.until_ms = stamped_ms
-            heapq.heappush(self._by_time, (stamped_ms, handle))
+            heapq.heappush(self._by_time, (stamped_ms, pop_id))
         for message in self.order.popped():
-            if message.has_handle(handle) and not message.failed:  # A retry keeps its delay.
+            if message.is_from(pop_id) and not message.failed:  # A retry keeps its delay.
                 message.until_ms = min(message.until_ms, stamped_ms)
 
-    def add(self, handle: Handle, checkpoint: Checkpoint) -> None:
+    def add(self, pop_id: PopId, checkpoint: Checkpoint) -> None:
         """Add a checkpoint, which puts its messages in flight."""
-        self.checkpoints[handle] = checkpoint
+        self.checkpoints[pop_id] = checkpoint
         self.in_flight += checkpoint.pending.bit_count()
-        heapq.heappush(self._by_lowest, (checkpoint.lowest, handle))
-        heapq.heappush(self._by_time, (checkpoint.until_ms, handle))
+        heapq.heappush(self._by_lowest, (checkpoint.lowest, pop_id))
+        heapq.heappush(self._by_time, (checkpoint.until_ms, pop_id))
         limit = 2 * len(self.checkpoints) + STALE_MAX
         if len(self._by_time) > limit or len(self._by_lowest) > limit:
             self._by_lowest = [(item.lowest, other) for other, item in self.checkpoints.items()]
@@ -279,22 +277,22 @@ class PopQueue:
             heapq.heapify(self._by_lowest)
             heapq.heapify(self._by_time)
 
-    def remove(self, handle: Handle, offset: int) -> bool:
+    def remove(self, pop_id: PopId, offset: int) -> bool:
         """Remove a message from its checkpoint. Return False if the handle does not match."""
-        checkpoint = self.checkpoints.get(handle)
+        checkpoint = self.checkpoints.get(pop_id)
         bit = checkpoint.bit(offset) if checkpoint is not None else 0
         if checkpoint is None or not bit:
             return False
         checkpoint.pending ^= bit
         self.in_flight -= 1
         if not checkpoint.pending:
-            self.delete(handle)
+            self.delete(pop_id)
         return True
 
-    def delete(self, handle: Handle) -> None:
+    def delete(self, pop_id: PopId) -> None:
         """Delete a checkpoint that has no messages in flight."""
-        del self.checkpoints[handle]
-        self.failed.discard(handle)
+        del self.checkpoints[pop_id]
+        self.failed.discard(pop_id)
 
 
 @define
@@ -360,7 +358,7 @@ class Pops:
         if queue is not None and count:
             offsets = runs_to_offsets(claim.runs)
             checkpoint = Checkpoint(offsets, (1 << count) - 1, stamped_ms + invisible_ms)
-            queue.add((offsets[0], stamped_ms), checkpoint)
+            queue.add(PopId(offsets[0], stamped_ms), checkpoint)
             self.rows.add(group_queue[0], 1)
         return ()
 
@@ -464,23 +462,23 @@ class Pops:
             offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
         )
 
-    def ack(self, group: str, queue: PopQueue, handle: Handle, runs: Sequence[Run]) -> int:
+    def ack(self, group: str, queue: PopQueue, pop_id: PopId, runs: Sequence[Run]) -> int:
         """Acknowledge messages, and return how many of them were in flight under this handle."""
         acked, order = 0, queue.order
         if held := order.held:
             for offset in runs_to_offsets(runs):
                 message = held.get(offset)
-                if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
+                if message is not None and message.pop_ms == pop_id.pop_ms != NEVER_POPPED:
                     order.remove(offset)
                     acked += 1
             if not held and not order.deferred:
                 self.rows.add(group, -1)
-        if (checkpoint := queue.checkpoints.get(handle)) is not None:
+        if (checkpoint := queue.checkpoints.get(pop_id)) is not None:
             bits = checkpoint.bits(runs)
             checkpoint.pending ^= bits
             acked += bits.bit_count()
             if not checkpoint.pending:
-                queue.delete(handle)
+                queue.delete(pop_id)
                 self.rows.add(group, -1)
         queue.in_flight -= acked
         return acked
@@ -488,7 +486,7 @@ class Pops:
     def change(
         self,
         group_queue: GroupQueue,
-        handle: Handle,
+        pop_id: PopId,
         offset: int,
         *,
         stamped_ms: int,
@@ -504,20 +502,21 @@ class Pops:
         queue = self._queues.get(group_queue)
         suspended, failed = reason is Change.SUSPENSION, reason is Change.FAILURE
         message = queue.order.held.get(offset) if queue is not None else None
-        if message is not None and message.pop_ms == handle[1] != NEVER_POPPED:
+        if message is not None and message.pop_ms == pop_id.pop_ms != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
             message.suspended, message.failed = suspended, failed
             if failed:  # The consumer has survived the message.
                 message.deaths = 0
             return message.pop_ms
-        checkpoint = queue.checkpoints.get(handle) if queue is not None else None
+        checkpoint = queue.checkpoints.get(pop_id) if queue is not None else None
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
             return Reason.NOT_PENDING
         needs_split = checkpoint.pending.bit_count() > 1
         if needs_split and not self.has_room(group_queue[0], shares):
             return Reason.TABLE_FULL
-        queue.remove(handle, offset)
-        pop_ms = max(stamped_ms, handle[1] + 1)  # A new leader's clock may be behind.
+        queue.remove(pop_id, offset)
+        # A new leader's clock may be behind.
+        new_id = PopId(offset, max(stamped_ms, pop_id.pop_ms + 1))
         new_checkpoint = Checkpoint(
             range(offset, offset + 1),
             1,
@@ -525,20 +524,20 @@ class Pops:
             changed=True,
             suspended=suspended,
         )
-        queue.add((offset, pop_ms), new_checkpoint)
+        queue.add(new_id, new_checkpoint)
         if failed:
-            queue.failed.add((offset, pop_ms))
+            queue.failed.add(new_id)
         self.rows.add(group_queue[0], needs_split)
-        return pop_ms
+        return new_id.pop_ms
 
-    def redelivered(self, group_queue: GroupQueue, handle: Handle, bits: int) -> None:
+    def redelivered(self, group_queue: GroupQueue, pop_id: PopId, bits: int) -> None:
         """Remove those messages of a checkpoint that have been stored for redelivery."""
         queue = self._queues[group_queue]
-        checkpoint = queue.checkpoints[handle]
+        checkpoint = queue.checkpoints[pop_id]
         checkpoint.pending ^= bits
         queue.in_flight -= bits.bit_count()
         if not checkpoint.pending:
-            queue.delete(handle)
+            queue.delete(pop_id)
             self.rows.add(group_queue[0], -1)
 
     def complete(self, group_queue: GroupQueue) -> int | None:
@@ -607,10 +606,10 @@ class Pops:
         """
         queue = self._queues[group_queue]
         self.rows.add(group_queue[0], -queue.rows)
-        for handle, checkpoint in list(queue.checkpoints.items()):
+        for pop_id, checkpoint in list(queue.checkpoints.items()):
             for offset in checkpoint.in_flight():
                 if offset < first:
-                    queue.remove(handle, offset)
+                    queue.remove(pop_id, offset)
         for offset in [offset for offset in queue.order.held if offset < first]:
             if excuses:
                 queue.order.excuse_successors(offset)
@@ -671,7 +670,7 @@ class Pops:
         queue.in_flight -= len(offsets)
         self.rows.add(group_queue[0], queue.order.is_active)
         checkpoint = Checkpoint(offsets, (1 << len(offsets)) - 1, stamped_ms + invisible_ms)
-        queue.add((offsets[0], stamped_ms), checkpoint)
+        queue.add(PopId(offsets[0], stamped_ms), checkpoint)
         return ()
 
     @staticmethod

@@ -15,6 +15,7 @@ from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
+from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
@@ -233,22 +234,24 @@ def check_pops(tables: Tables) -> None:
 
 
 def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
-    handle = (row.first_offset, row.pop_ms)
+    pop_id = PopId(row.first_offset, row.pop_ms)
     count = count_offsets(row.runs)
     if not 0 < count <= MESSAGES_MAX or any(size < 1 for _first, size in row.runs):
         raise MalformedCommand(
             f"a pop checkpoint has invalid offset ranges ({count} messages in total)"
         )
-    if not 0 < row.pending < 1 << count or handle in queue.checkpoints:
+    if not 0 < row.pending < 1 << count or pop_id in queue.checkpoints:
         raise MalformedCommand(
-            f"pop checkpoint {handle} is a duplicate or has an invalid bit mask {row.pending}"
+            f"pop checkpoint {tuple(pop_id)} is a duplicate or has an invalid bit mask "
+            f"{row.pending}"
         )
-    queue.add(handle, Checkpoint(runs_to_offsets(row.runs), row.pending, row.until_ms))
+    queue.add(pop_id, Checkpoint(runs_to_offsets(row.runs), row.pending, row.until_ms))
 
 
 def restore_suspension(tables: Tables, row: Suspension) -> None:
     queue = tables.pops.get((row.group, row.topic, row.queue_id)) or PopQueue(row.offset)
-    message = queue.checkpoints.get((row.offset, row.pop_ms)) or queue.order.held.get(row.offset)
+    pop_id = PopId(row.offset, row.pop_ms)
+    message = queue.checkpoints.get(pop_id) or queue.order.held.get(row.offset)
     if message is None:
         raise MalformedCommand(
             f"suspended message is not in flight (topic {row.topic!r}, offset {row.offset})"
@@ -258,11 +261,11 @@ def restore_suspension(tables: Tables, row: Suspension) -> None:
 
 def restore_mark(tables: Tables, row: Mark) -> None:
     queue = tables.pops.get((row.group, row.topic, row.queue_id)) or PopQueue(row.offset)
-    handle = (row.offset, row.pop_ms)
-    if (checkpoint := queue.checkpoints.get(handle)) is not None:
+    pop_id = PopId(row.offset, row.pop_ms)
+    if (checkpoint := queue.checkpoints.get(pop_id)) is not None:
         checkpoint.deaths = row.deaths
         if row.failed:
-            queue.failed.add(handle)
+            queue.failed.add(pop_id)
     elif (message := queue.order.held.get(row.offset)) is not None:
         message.failed, message.deaths = row.failed, row.deaths
     else:

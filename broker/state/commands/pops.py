@@ -34,6 +34,7 @@ from dledger_py.broker.state.feature_level import (
     TRIMMED_ATTEMPTS,
     WORK_QUEUES,
 )
+from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import Change, GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
@@ -61,10 +62,6 @@ class Ack(NamedTuple):
     """The offsets of the acknowledged messages."""
 
 
-AckedHandle = tuple[str, str, int, int, int]
-"""The fields of an `Ack` that precede its runs."""
-
-
 class HandleChange(NamedTuple):
     """A new invisible time for one in-flight message."""
 
@@ -81,20 +78,18 @@ class HandleChange(NamedTuple):
     """The new invisible time, measured from the command's timestamp."""
 
 
-class PopHandle(NamedTuple):
-    """A handle, with the queue that its messages belong to."""
+class DueCheckpoint(NamedTuple):
+    """The messages of one checkpoint that are to be redelivered."""
 
-    group: str
-    topic: str
-    queue_id: int
     first_offset: int
-    """The first offset of the handle."""
     pop_ms: int
-    """The timestamp of the handle."""
+    pending: int
+    """The bit mask of the messages."""
 
-
-DueCheckpoint = tuple[int, int, int]
-"""(first offset, pop timestamp in ms, bit mask of the messages in flight)."""
+    @property
+    def pop_id(self) -> PopId:
+        """The key of the checkpoint in its queue."""
+        return PopId(self.first_offset, self.pop_ms)
 
 
 @frozen(kw_only=True)
@@ -233,8 +228,8 @@ class ExtendPops:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         for pop in self.pops:
-            if (queue := tables.pops.get(pop[:3])) is not None:
-                queue.extend(pop[3:], self.stamped_ms + self.invisible_ms)
+            if (queue := tables.pops.get(pop.group_queue)) is not None:
+                queue.extend(pop.pop_id, self.stamped_ms + self.invisible_ms)
         return Applied(Done(changed=True))
 
 
@@ -252,8 +247,8 @@ class InterruptPops:
         leases = {  # Several handles can match the same ordered message.
             id(lease): lease
             for pop in self.pops
-            if tables.feature_level.has(WORK_QUEUES) and (queue := tables.pops.get(pop[:3]))
-            for lease in queue.leases(pop[3:])
+            if tables.feature_level.has(WORK_QUEUES) and (queue := tables.pops.get(pop.group_queue))
+            for lease in queue.leases(pop.pop_id)
         }
         for lease in leases.values():
             lease.interrupt()
@@ -273,14 +268,11 @@ class ExpirePops:
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[GroupQueue, _StateBefore] = {}
         for pop in self.pops:
-            group_queue, handle = (
-                (pop.group, pop.topic, pop.queue_id),
-                (pop.first_offset, pop.pop_ms),
-            )
+            group_queue, pop_id = pop.group_queue, pop.pop_id
             queue = tables.pops.get(group_queue)
-            if queue is not None and queue.has(handle):
+            if queue is not None and queue.has(pop_id):
                 previous_states.setdefault(group_queue, _state_before(tables, group_queue))
-                queue.expire(handle, self.stamped_ms)
+                queue.expire(pop_id, self.stamped_ms)
         return Applied(Done(changed=bool(previous_states)), _complete_all(tables, previous_states))
 
 
@@ -329,8 +321,8 @@ class RedeliverMessages:
                 tables.declined_puts.add(position)
             return Applied(Declined(reason=Reason.OUTDATED, detail=error))
         applied = tables.queues.put(self.messages, tables.topics, position + self.messages_at)
-        for first, pop_ms, pending in due.checkpoints:
-            tables.pops.redelivered(group_queue, (first, pop_ms), pending)
+        for row in due.checkpoints:
+            tables.pops.redelivered(group_queue, row.pop_id, row.pending)
         return Applied(
             Done(changed=True), [*applied.effects, *_complete(tables, group_queue, before)]
         )
@@ -339,20 +331,21 @@ class RedeliverMessages:
         """Return the reason why the messages cannot be moved in the current state, or None."""
         due = self.due
         queue = tables.pops.get((due.group, due.topic, due.queue_id))
-        for first, pop_ms, pending in due.checkpoints:
-            checkpoint = queue.checkpoints.get((first, pop_ms)) if queue is not None else None
+        for row in due.checkpoints:
+            pop_id, pending = row.pop_id, row.pending
+            checkpoint = queue.checkpoints.get(pop_id) if queue is not None else None
             # From level 7, some messages may move without those that are in another chunk.
             mask = pending if pending > 0 and tables.feature_level.has(LOST_CHUNKS) else -1
             if checkpoint is None or checkpoint.pending & mask != pending:
                 return "a message was acknowledged or changed after the redelivery was proposed"
             assert queue is not None
-            if checkpoint.until_ms > due.stamped_ms and (first, pop_ms) not in queue.failed:
+            if checkpoint.until_ms > due.stamped_ms and pop_id not in queue.failed:
                 return "the invisible time of a message has not expired"
         for topic, queue_id in self.messages.queues:
             config = tables.topics.get(topic)
             if config is None or not 0 <= queue_id < config.queues:
                 return f"queue {queue_id} of topic {topic!r} does not exist"
-        if len({checkpoint[:2] for checkpoint in due.checkpoints}) < len(due.checkpoints):
+        if len({row.pop_id for row in due.checkpoints}) < len(due.checkpoints):
             return "a checkpoint is listed more than once in the redelivery"
         return None
 
@@ -460,7 +453,7 @@ def _acknowledge(
         if group_queue not in before:
             before[group_queue] = queue.order, queue.order.wholly_blocked_until_ms()
         if fit_in_checkpoint(runs):
-            acked += pops.ack(group, queue, (first_offset, pop_ms), runs)
+            acked += pops.ack(group, queue, PopId(first_offset, pop_ms), runs)
     for group_queue, (order, until_ms) in before.items():
         progress = pops.complete(group_queue)
         assert progress is not None
@@ -486,7 +479,7 @@ def _change_invisible_times(
         outcomes.append(
             tables.pops.change(
                 group_queue,
-                (change.first_offset, change.pop_ms),
+                PopId(change.first_offset, change.pop_ms),
                 change.offset,
                 stamped_ms=stamped_ms,
                 invisible_ms=change.invisible_ms,

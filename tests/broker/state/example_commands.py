@@ -45,7 +45,6 @@ from dledger_py.broker.state.commands.pops import (
     KeyedPop,
     Pop,
     PopDeferringMessages,
-    PopHandle,
     PopKeyedMessages,
     PopMessages,
     SetRequestMode,
@@ -70,6 +69,7 @@ from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages
 from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.ordered_pops import Refill

@@ -36,7 +36,6 @@ from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     HandleChange,
     Pop,
-    PopHandle,
     PopMessages,
     SetRequestMode,
     encode_redelivery,
@@ -69,6 +68,7 @@ from dledger_py.broker.state.effects import (
     TrimQueues,
 )
 from dledger_py.broker.state.groups import GroupConfig, standard_groups
+from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
@@ -559,9 +559,9 @@ def _pop_key(group: str, queue: str) -> tuple[str, str, int]:
     return group, topic, int(queue_id)
 
 
-def _handle(word: str) -> tuple[int, int]:
+def _handle(word: str) -> PopId:
     first, _, pop_ms = word.partition("@")
-    return int(first), int(pop_ms)
+    return PopId(int(first), int(pop_ms))
 
 
 def _positions(words: tuple[str, ...]) -> tuple[tuple[int, int], ...]:
