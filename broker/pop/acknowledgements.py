@@ -28,11 +28,7 @@ from dledger_py.broker.pop.invisible_time import check_invisible_time
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
-from dledger_py.broker.state.commands.pops import (
-    FailMessages,
-    HandleChange,
-    SuspendMessages,
-)
+from dledger_py.broker.state.commands.pops import HandleChange
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, WORK_QUEUES
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
@@ -50,6 +46,7 @@ from dledger_py.remoting.commands.pop import (
     Handle,
     InvisibleTimeReply,
     Origin,
+    Outcome,
     decode_handle,
     identify_pop,
     real_topic,
@@ -176,8 +173,7 @@ class AckHandler:
     ) -> DeferredResponse[InvisibleTimeReply]:
         """Set a new invisible time for a message, measured from the current time.
 
-        An invisible time of 0 makes the message available again immediately. `suspend` is ignored
-        at feature levels 1 and 2.
+        An invisible time of 0 makes the message available again immediately.
         """
         broker = self.broker
         if not broker.leadership.leads:
@@ -191,7 +187,9 @@ class AckHandler:
 
     def _is_exhausted(self, request: ChangeInvisibleTime, handle: Handle) -> bool:
         """Check whether the message would become a dead letter when its invisible time expires."""
-        if request.failed_attempt is None or request.suspend or handle.revive_qid == IN_ORDER:
+        if request.failed_attempt is None or request.outcome is Outcome.RELEASE:
+            return False
+        if handle.revive_qid == IN_ORDER:
             return False
         group = self.broker.state.groups.get(request.consumer_group)
         return group is not None and request.failed_attempt > group.retry_max_times
@@ -207,21 +205,21 @@ class AckHandler:
         if is_exhausted and request.invisible_time < DEAD_LETTER_GRACE_MS:
             request = evolve(request, invisible_time=DEAD_LETTER_GRACE_MS)
 
-        def on_changed(outcome: Reason | int) -> None:
-            if isinstance(outcome, Reason):
+        def on_changed(result: Reason | int) -> None:
+            if isinstance(result, Reason):
                 if renewed_handle := self._renewed_handle(request, handle):
                     self._propose_change(request, renewed_handle, connection, deferred)
                 else:
-                    if outcome is Reason.TABLE_FULL:
+                    if result is Reason.TABLE_FULL:
                         self.broker.limits.record(
                             "pops_in_flight", f"group {request.consumer_group}"
                         )
-                    deferred.refuse(_change_error(outcome, request))
+                    deferred.refuse(_change_error(result, request))
                 return
-            if request.retry is False and not request.suspend:
-                self.owners.record_renewal(connection, request, outcome)
+            if request.outcome is Outcome.RENEW:
+                self.owners.record_renewal(connection, request, result)
             header = InvisibleTimeReply(
-                pop_time=outcome,
+                pop_time=result,
                 invisible_time=request.invisible_time,
                 revive_qid=handle.revive_qid,
                 retries_exhausted=True if is_exhausted else None,
@@ -229,19 +227,27 @@ class AckHandler:
             deferred.respond(Response(header))
 
         change = HandleChange(*_with_queue(request, handle), request.offset, request.invisible_time)
-        batch, level = self.broker.pop_batch, self.broker.state.feature_level
-        if request.suspend and level.has(EXACT_ATTEMPTS):
-            batch.give_back(SuspendMessages, change, on_changed, deferred.refuse)
-        elif level.has(WORK_QUEUES) and not is_exhausted and self._is_retry(request, connection):
-            batch.give_back(FailMessages, change, on_changed, deferred.refuse)
-        else:
-            batch.change(change, on_changed, deferred.refuse)
+        # A failed message could move to the dead letters before its consumer has sent it back.
+        outcome = Outcome.RENEW if is_exhausted else self._replicated_outcome(request, connection)
+        self.broker.pop_batch.change(outcome, change, on_changed, deferred.refuse)
 
-    def _is_retry(self, request: ChangeInvisibleTime, connection: Connection) -> bool:
-        """Check whether the consumer has finished with the message, and waits for its retry."""
-        if request.retry is not None or request.failed_attempt is not None:
-            return request.retry is not False
-        # Java's push consumer changes the time only after a failure. Proxies send no heartbeats.
+    def _replicated_outcome(self, request: ChangeInvisibleTime, connection: Connection) -> Outcome:
+        """Return the outcome to propose.
+
+        A renewal only changes the time, so it stands in for an outcome that is unknown or that the
+        feature level cannot store.
+        """
+        outcome, level = request.outcome, self.broker.state.feature_level
+        if outcome is Outcome.UNSTATED and self._is_java_push_consumer(request, connection):
+            outcome = Outcome.FAIL  # That consumer changes the time only after a failure.
+        if outcome is Outcome.FAIL and level.has(WORK_QUEUES):
+            return outcome
+        if outcome is Outcome.RELEASE and level.has(EXACT_ATTEMPTS):
+            return outcome
+        return Outcome.RENEW
+
+    def _is_java_push_consumer(self, request: ChangeInvisibleTime, connection: Connection) -> bool:
+        """Identify the consumer by its heartbeats, which proxies do not send."""
         group = self.broker.client_table.consumer_group(request.consumer_group)
         client_id = group.consumer_id_on(connection) if group is not None else None
         client = group.clients.get(client_id) if group is not None and client_id else None

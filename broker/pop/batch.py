@@ -6,7 +6,7 @@ See also: `proposing.pacing` decides when a round starts.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import ceil
 from operator import itemgetter
 from typing import Final
@@ -31,24 +31,30 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import MESSAGES_MAX
 from dledger_py.broker.state.replies import Completed, Popped, Reason
+from dledger_py.remoting.commands.pop import Outcome
 
 POPS_MAX: Final = 256  # Per entry. A full entry blocks the event loop for 1 to 2 ms.
 # The maximum number of claims per entry. A full entry is typically 0.3 MB, and at most 1.2 MB.
 CLAIMS_MAX: Final = 4_096
 ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry
 
-Outcomes = tuple[Reason | tuple[int, ...], ...]
+ClaimResults = tuple[Reason | tuple[int, ...], ...]
 
-PopCallback = Callable[[int, Outcomes], None]
-"""A callback that receives the timestamp of a pop and the outcome of each of its claims."""
+PopCallback = Callable[[int, ClaimResults], None]
+"""A callback that receives the timestamp of a pop and the result of each of its claims."""
 
 ChangeCallback = Callable[[Reason | int], None]
 """A callback that receives the pop time for the new handle, or the reason why the change failed."""
 
-ReturnCommand = type[SuspendMessages] | type[FailMessages]
-
 AckCallback = Callable[[], None]
 ErrorCallback = Callable[[Exception], None]
+
+_BatchedChange = tuple[HandleChange, ChangeCallback, ErrorCallback]
+
+_COMMANDS: Final[Mapping[Outcome, type[FailMessages | SuspendMessages]]] = {
+    Outcome.FAIL: FailMessages,
+    Outcome.RELEASE: SuspendMessages,
+}
 
 _FIRST: Final = itemgetter(0)
 
@@ -70,12 +76,9 @@ class PopBatch:
     """
     _ack_room: int = field(default=ACKS_MAX, init=False)
     _ack_callbacks: list[tuple[AckCallback, ErrorCallback]] = field(factory=list, init=False)
-    _changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]] = field(
-        factory=list, init=False
-    )
-    _returns: dict[ReturnCommand, list[tuple[HandleChange, ChangeCallback, ErrorCallback]]] = field(
-        factory=dict, init=False
-    )
+    _renewals: list[_BatchedChange] = field(factory=list, init=False)
+    _changes: dict[Outcome, list[_BatchedChange]] = field(factory=dict, init=False)
+    """The failures and the releases."""
 
     def pop(self, pop: Pop, on_popped: PopCallback, on_error: ErrorCallback) -> None:
         """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
@@ -120,35 +123,31 @@ class PopBatch:
             self._propose_acks()
 
     def change(
-        self, change: HandleChange, on_changed: ChangeCallback, on_error: ErrorCallback
-    ) -> None:
-        """Add an invisible time change to the batch."""
-        self.waiting += 1
-        self._changes.append((change, on_changed, on_error))
-        self._ack_room -= 1
-        if self._ack_room <= 0:
-            self._propose_acks()
-
-    def give_back(
         self,
-        command: ReturnCommand,
+        outcome: Outcome,
         change: HandleChange,
         on_changed: ChangeCallback,
         on_error: ErrorCallback,
     ) -> None:
-        """Like `change`, but for a message that the consumer has suspended or that has failed."""
+        """Add an invisible time change. Renewals share the command of the acknowledgements."""
         self.waiting += 1
-        changes = self._returns.setdefault(command, [])
-        changes.append((change, on_changed, on_error))
-        if len(changes) >= ACKS_MAX:
-            self._propose_returns()
+        if outcome is Outcome.RENEW:
+            self._renewals.append((change, on_changed, on_error))
+            self._ack_room -= 1
+            if self._ack_room <= 0:
+                self._propose_acks()
+        else:
+            changes = self._changes.setdefault(outcome, [])
+            changes.append((change, on_changed, on_error))
+            if len(changes) >= ACKS_MAX:
+                self._propose_changes()
 
     def propose(self) -> None:
         """Propose the batched requests, if there are any."""
-        if self._ack_callbacks or self._changes:
+        if self._ack_callbacks or self._renewals:
             self._propose_acks()
-        if self._returns:
-            self._propose_returns()
+        if self._changes:
+            self._propose_changes()
         if self._pops:
             self._propose_pops()
 
@@ -189,33 +188,33 @@ class PopBatch:
         ]
         self._acks.clear()
         ack_callbacks, self._ack_callbacks = self._ack_callbacks, []
-        changes, self._changes, self._ack_room = self._changes, [], ACKS_MAX
+        renewals, self._renewals, self._ack_room = self._renewals, [], ACKS_MAX
         command = AcknowledgeMessages(
-            stamped_ms=self._now_ms(), acks=tuple(acks), changes=tuple(map(_FIRST, changes))
+            stamped_ms=self._now_ms(), acks=tuple(acks), changes=tuple(map(_FIRST, renewals))
         )
-        self._propose_changes(command, ack_callbacks, changes)
+        self._submit(command, ack_callbacks, renewals)
 
-    def _propose_returns(self) -> None:
-        returns, self._returns = self._returns, {}
-        for command, changes in returns.items():
+    def _propose_changes(self) -> None:
+        by_outcome, self._changes = self._changes, {}
+        for outcome, changes in by_outcome.items():
             rows = tuple(map(_FIRST, changes))
-            self._propose_changes(command(stamped_ms=self._now_ms(), changes=rows), [], changes)
+            self._submit(_COMMANDS[outcome](stamped_ms=self._now_ms(), changes=rows), [], changes)
 
-    def _propose_changes(
+    def _submit(
         self,
         command: AcknowledgeMessages | SuspendMessages | FailMessages,
         ack_callbacks: list[tuple[AckCallback, ErrorCallback]],
-        changes: list[tuple[HandleChange, ChangeCallback, ErrorCallback]],
+        changes: list[_BatchedChange],
     ) -> None:
         self.waiting -= len(ack_callbacks) + len(changes)
 
         def on_applied(reply: Completed) -> None:
             for on_done, _on_error in ack_callbacks:
                 on_done()
-            for (_change, on_changed, _on_error), outcome in zip(
+            for (_change, on_changed, _on_error), result in zip(
                 changes, reply.changed, strict=True
             ):
-                on_changed(outcome)
+                on_changed(result)
 
         def on_error(error: Exception) -> None:
             for _on_done, on_ack_error in ack_callbacks:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from attrs import asdict
 
-from dledger_py.broker.pop.batch import ErrorCallback, Outcomes, PopCallback
+from dledger_py.broker.pop.batch import ClaimResults, ErrorCallback, PopCallback
 from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.state.claims import Claim, DeferringClaim
@@ -27,11 +27,11 @@ def propose_claims(
     """Add a pop of the selected messages to the next log entry. One callback is called later."""
     cursors = [*map(selection.mark_proposed, parts)]
 
-    def release_cursors(outcomes: Outcomes) -> None:
+    def release_cursors(outcomes: ClaimResults) -> None:
         for part, cursor, outcome in zip(parts, cursors, outcomes, strict=True):
             selection.mark_completed(part, cursor, succeeded=not isinstance(outcome, Reason))
 
-    def on_applied(stamped_ms: int, outcomes: Outcomes) -> None:
+    def on_applied(stamped_ms: int, outcomes: ClaimResults) -> None:
         release_cursors(outcomes)
         on_result(stamped_ms, outcomes)
 

@@ -31,7 +31,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, GroupNotFound, MessagesTrimmed
 from dledger_py.broker.message_access import check_popped_access, filter_for_pop
 from dledger_py.broker.pop import suspects
-from dledger_py.broker.pop.batch import Outcomes
+from dledger_py.broker.pop.batch import ClaimResults
 from dledger_py.broker.pop.claims import propose_claims
 from dledger_py.broker.pop.lite_requests import LitePop
 from dledger_py.broker.pop.owners import PopOwners
@@ -361,7 +361,7 @@ class PopOperation:
         self.gate.claims -= 1
         self._fail(error)
 
-    def _on_claimed(self, stamped_ms: int, outcomes: Outcomes) -> None:
+    def _on_claimed(self, stamped_ms: int, outcomes: ClaimResults) -> None:
         self.gate.claims -= 1
         self._stamped_ms = stamped_ms
         results: list[PopResponse] = []

@@ -39,7 +39,6 @@ for a pop, and `pop.redelivery` handles the messages that are due.
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from enum import Enum, auto
 from itertools import islice
 from typing import Final
 
@@ -61,6 +60,7 @@ from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.teams import Shares
 from dledger_py.limits import Usage
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
+from dledger_py.remoting.commands.pop import Outcome
 
 IN_FLIGHT_MAX: Final = 10_000
 """The maximum number of in-flight messages per queue and group. This corresponds to RocketMQ's
@@ -93,14 +93,6 @@ STALE_MAX: Final = 64
 
 GroupQueue = tuple[str, str, int]
 """(group, topic, queue id). A *key*, in contrast, is the hash of a message group."""
-
-
-class Change(Enum):
-    """Why a consumer changes the invisible time of a message."""
-
-    UNSPECIFIED = auto()
-    SUSPENSION = auto()
-    FAILURE = auto()
 
 
 @define
@@ -492,7 +484,7 @@ class Pops:
         stamped_ms: int,
         invisible_ms: int,
         shares: Shares,
-        reason: Change = Change.UNSPECIFIED,
+        outcome: Outcome,
     ) -> Reason | int:
         """Give an in-flight message a new invisible time, measured from `stamped_ms`.
 
@@ -500,7 +492,7 @@ class Pops:
         the message's offset as its first offset.
         """
         queue = self._queues.get(group_queue)
-        suspended, failed = reason is Change.SUSPENSION, reason is Change.FAILURE
+        suspended, failed = outcome is Outcome.RELEASE, outcome is Outcome.FAIL
         message = queue.order.held.get(offset) if queue is not None else None
         if message is not None and message.pop_ms == pop_id.pop_ms != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True

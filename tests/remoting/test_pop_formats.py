@@ -6,9 +6,11 @@ from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import (
     BatchAck,
     BatchAcks,
+    ChangeInvisibleTime,
     Handle,
     MalformedHandle,
     Origin,
+    Outcome,
     PoppedQueue,
     PopReply,
     ack_bits,
@@ -20,7 +22,7 @@ from dledger_py.remoting.commands.pop import (
     real_topic,
     start_offsets,
 )
-from dledger_py.remoting.wire.schema import Malformed
+from dledger_py.remoting.wire.schema import Malformed, decode, encode
 
 HANDLE = Handle(
     first_offset=100,
@@ -58,6 +60,37 @@ def test_malformed_handle_is_rejected(text) -> None:
     with pytest.raises(MalformedHandle):
         decode_handle(text)
     assert identify_pop(text) is None
+
+
+@pytest.mark.parametrize(
+    "outcome, fields",
+    [
+        (Outcome.FAIL, {"suspend": "false", "retry": "true"}),
+        (Outcome.RENEW, {"suspend": "false", "retry": "false"}),
+        (Outcome.RELEASE, {"suspend": "true"}),
+        (Outcome.UNSTATED, {"suspend": "false"}),
+    ],
+)
+def test_each_outcome_has_its_fields_on_the_wire(outcome, fields) -> None:
+    sent = encode(ChangeInvisibleTime.reporting(outcome, HANDLE, 1, group="g", stored_topic="t"))
+
+    assert fields == {name: sent[name] for name in ("suspend", "retry") if name in sent}
+    assert outcome is decode(ChangeInvisibleTime, sent).outcome
+
+
+@pytest.mark.parametrize(
+    "fields, outcome",
+    [
+        ({"failedAttempt": "1"}, Outcome.FAIL),
+        ({"suspend": "true", "retry": "true"}, Outcome.RELEASE),
+    ],
+)
+def test_the_outcomes_of_older_clients_and_proxies_are_understood(fields, outcome) -> None:
+    request = ChangeInvisibleTime.reporting(
+        Outcome.UNSTATED, HANDLE, 1, group="g", stored_topic="t"
+    )
+
+    assert outcome is decode(ChangeInvisibleTime, encode(request) | fields).outcome
 
 
 @pytest.mark.parametrize("more", [" 4096", " -1", " 4096 and more", " "])

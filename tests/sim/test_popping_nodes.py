@@ -6,6 +6,7 @@ from chaos.sim.nodes.mix import Mix, Workload
 from chaos.sim.nodes.run import run
 from dledger_py.broker.state.ordered_pops import OrderedState
 from dledger_py.broker.state.pops import Pops
+from dledger_py.remoting.commands.pop import Outcome
 
 SEED = 3
 POPS = Mix.of(Workload.ATTEMPTS)
@@ -22,7 +23,11 @@ def test_attempts_are_counted_exactly_despite_faults(seed: int) -> None:
 
 def forget_suspensions(monkeypatch: pytest.MonkeyPatch) -> None:
     change = Pops.change
-    monkeypatch.setattr(Pops, "change", lambda *args, reason, **times: change(*args, **times))
+    monkeypatch.setattr(
+        Pops,
+        "change",
+        lambda *args, outcome, **times: change(*args, outcome=Outcome.RENEW, **times),
+    )
 
 
 def charge_all_messages(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -36,13 +36,14 @@ from dledger_py.broker.state.feature_level import (
 )
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.ordered_pops import OrderedQueue
-from dledger_py.broker.state.pops import Change, GroupQueue
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Completed, Declined, Done, Popped, Reason
 from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
+from dledger_py.remoting.commands.pop import Outcome
 
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
@@ -157,7 +158,7 @@ class PopDeferringMessages(PopMessages):
 
 @frozen(kw_only=True)
 class AcknowledgeMessages:
-    """Acknowledge in-flight messages, and then change the invisible time of other messages."""
+    """Acknowledge in-flight messages, and then renew other messages."""
 
     stamped_ms: int
     acks: tuple[Ack, ...]
@@ -170,7 +171,7 @@ class AcknowledgeMessages:
         if self.changes:
             previous_states: dict[GroupQueue, _StateBefore] = {}
             changed = _change_invisible_times(
-                tables, self.changes, self.stamped_ms, previous_states, Change.UNSPECIFIED
+                tables, self.changes, self.stamped_ms, previous_states, Outcome.RENEW
             )
             effects += _complete_all(tables, previous_states)
         return Applied(Completed(acked=acked, changed=changed), effects)
@@ -186,11 +187,9 @@ class SuspendMessages:
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[GroupQueue, _StateBefore] = {}
         # Older snapshot versions cannot store suspensions.
-        reason = (
-            Change.SUSPENSION if tables.feature_level.has(EXACT_ATTEMPTS) else Change.UNSPECIFIED
-        )
+        outcome = Outcome.RELEASE if tables.feature_level.has(EXACT_ATTEMPTS) else Outcome.RENEW
         changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, reason
+            tables, self.changes, self.stamped_ms, previous_states, outcome
         )
         return Applied(Completed(acked=0, changed=changed), _complete_all(tables, previous_states))
 
@@ -204,9 +203,9 @@ class FailMessages:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[GroupQueue, _StateBefore] = {}
-        reason = Change.FAILURE if tables.feature_level.has(WORK_QUEUES) else Change.UNSPECIFIED
+        outcome = Outcome.FAIL if tables.feature_level.has(WORK_QUEUES) else Outcome.RENEW
         changed = _change_invisible_times(
-            tables, self.changes, self.stamped_ms, previous_states, reason
+            tables, self.changes, self.stamped_ms, previous_states, outcome
         )
         effects = _complete_all(tables, previous_states)
         for group_queue in previous_states:
@@ -469,14 +468,14 @@ def _change_invisible_times(
     changes: Sequence[HandleChange],
     stamped_ms: int,
     previous_states: dict[GroupQueue, _StateBefore],
-    reason: Change,
+    outcome: Outcome,
 ) -> tuple[Reason | int, ...]:
-    """Change invisible times and return the outcomes. Add each queue to `previous_states`."""
-    outcomes = []
+    """Change invisible times and return the results. Add each queue to `previous_states`."""
+    results = []
     for change in changes:
         group_queue = (change.group, change.topic, change.queue_id)
         previous_states.setdefault(group_queue, _state_before(tables, group_queue))
-        outcomes.append(
+        results.append(
             tables.pops.change(
                 group_queue,
                 PopId(change.first_offset, change.pop_ms),
@@ -484,10 +483,10 @@ def _change_invisible_times(
                 stamped_ms=stamped_ms,
                 invisible_ms=change.invisible_ms,
                 shares=tables,
-                reason=reason,
+                outcome=outcome,
             )
         )
-    return tuple(outcomes)
+    return tuple(results)
 
 
 def _complete_all(tables: Tables, previous_states: dict[GroupQueue, _StateBefore]) -> list[Effect]:
@@ -521,9 +520,9 @@ def _claim(
     """Pop the messages of one claim, or return the reason why the claim is declined."""
     group_queue = (pop.group, claim.topic, claim.queue_id)
     before = _state_before(tables, group_queue)
-    outcome = _pop(tables, group_queue, pop, claim, stamped_ms)
-    if isinstance(outcome, Reason):
-        return outcome
+    result = _pop(tables, group_queue, pop, claim, stamped_ms)
+    if isinstance(result, Reason):
+        return result
     reset = tables.resets.get(*group_queue) if tables.resets.count else None
     if reset is not None:
         tables.resets.end(*group_queue, reset[0])
@@ -531,7 +530,7 @@ def _claim(
         tables.put_progress(group_queue, claim.next_offset)
     else:
         effects += _complete(tables, group_queue, before)
-    return outcome
+    return result
 
 
 def _pop(

@@ -19,7 +19,7 @@ from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.errors import ClientError, ConsumerFailed, ResponseError
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
-from dledger_py.remoting.commands.pop import IN_ORDER, RENEWABLE
+from dledger_py.remoting.commands.pop import IN_ORDER, RENEWABLE, Outcome
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
@@ -75,7 +75,7 @@ class Extender:
         self, popped: PoppedMessage, invisible_s: float, extension: _Extension
     ) -> None:
         try:
-            await popped.change_time(self.requester, self.group, invisible_s, retry=False)
+            await popped.report(self.requester, self.group, Outcome.RENEW, invisible_s)
             extension.error = None
         except ClientError as error:
             extension.error = error

@@ -19,6 +19,7 @@ from dledger_py.remoting.commands.pop import (
     ChangeInvisibleTime,
     Handle,
     Origin,
+    Outcome,
     PopReply,
     decode_handle,
     parse_popped,
@@ -70,36 +71,32 @@ class PoppedMessage:
         """
         return self.until + self.hold_s
 
-    async def change_time(
+    async def report(
         self,
         requester: QueueRequester,
         group: str,
+        outcome: Outcome,
         invisible_s: float,
         *,
-        retry: bool | None,
         failed_attempt: int | None = None,
     ) -> bool:
         """Make the message invisible for another *invisible_s* seconds, and store its new handle.
 
-        *retry* is True for a failed message, whose handle is useless afterwards, and False for a
-        renewal. With None, the message is released, and its next delivery does not count as another
-        attempt. Return whether the broker reports that *failed_attempt* was the last attempt.
+        The handle is of use only after a renewal. Return whether the broker responds that
+        *failed_attempt* was the last attempt.
 
         **Raises** ClientError if the request fails.
         """
         handle, queue = self.handle, self.message.queue
-        request = ChangeInvisibleTime(
-            consumer_group=group,
-            topic=handle.real_topic(group, queue.topic),
-            queue_id=handle.queue_id,
-            extra_info=handle.encode(),
-            offset=handle.offset,
-            invisible_time=max(1, int(invisible_s * 1000)),
-            suspend=retry is None,
+        request = ChangeInvisibleTime.reporting(
+            outcome,
+            handle,
+            max(1, int(invisible_s * 1000)),
+            group=group,
+            stored_topic=handle.real_topic(group, queue.topic),
             lite_topic=self.order_key.lite_topic,
             failed_attempt=failed_attempt,
-            retry=retry,
-            hold_time=int(self.hold_s * 1000) if self.hold_s and retry is False else None,
+            hold_ms=int(self.hold_s * 1000) if self.hold_s and outcome is Outcome.RENEW else None,
         )
         requested_at = anyio.current_time()
         try:

@@ -25,6 +25,7 @@ from dledger_py.client.messages import Message
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
+from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
@@ -169,17 +170,16 @@ class OutcomeReporter:
         attempt = None
         if (reason or self.on_exhausted) and not self.requester.is_apache(message.queue):
             attempt = message.delivery_attempt
-        change = partial(popped.change_time, self.requester, self.group, after_s)
-        if await self._repeat(popped, partial(change, retry=True, failed_attempt=attempt)):
+        report = partial(popped.report, self.requester, self.group, Outcome.FAIL, after_s)
+        if await self._repeat(popped, partial(report, failed_attempt=attempt)):
             if self.on_exhausted is not None:
                 self.on_exhausted(message, reason)
             await self._dead_letter(popped, reason)
 
     async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
         if popped.expires_at > anyio.current_time():
-            await self._repeat(
-                popped, partial(popped.change_time, self.requester, self.group, after_s, retry=None)
-            )
+            report = partial(popped.report, self.requester, self.group, Outcome.RELEASE, after_s)
+            await self._repeat(popped, report)
 
     async def _dead_letter(self, popped: PoppedMessage, reason: str | None) -> None:
         message = popped.message

@@ -32,6 +32,7 @@ from dledger_py.client.logs import escaping_logger
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
+from dledger_py.remoting.commands.pop import Outcome
 
 logger = escaping_logger(__name__)
 
@@ -288,7 +289,7 @@ class Prefetch:
 
     async def _renew_one(self, popped: PoppedMessage, advanced_to_ms: int) -> None:
         try:
-            await popped.change_time(self.requester, self.group, self.invisible_s, retry=False)
+            await popped.report(self.requester, self.group, Outcome.RENEW, self.invisible_s)
             popped.since_ms = max(popped.since_ms, advanced_to_ms)
         except ClientError as error:
             popped.is_renewable, popped.hold_s = False, 0.0

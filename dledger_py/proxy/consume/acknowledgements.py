@@ -25,7 +25,7 @@ from dledger_py.proxy.methods import decode
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, Transient, common_status
-from dledger_py.remoting.commands.pop import AckMessage
+from dledger_py.remoting.commands.pop import AckMessage, Outcome
 from dledger_py.remoting.wire.frame import Frame
 
 ENTRIES_MAX: Final = 1_024  # per request, although clients send only one
@@ -125,29 +125,31 @@ class AckMessageHandler:
     async def change(
         self, caller: Caller, request: rpc.ChangeInvisibleDurationRequest
     ) -> rpc.ChangeInvisibleDurationResponse:
-        """Change a message's invisible time. Push consumers call this when processing fails.
-
-        If `suspend` is set, the delivery does not count as an attempt.
-        """
+        """Change a message's invisible time. Push consumers call this when processing fails."""
         try:
             topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
             invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=0)
-            # A push consumer leaves renewals to the proxy, so it changes the time only to retry.
-            is_retry = self.renewals.has(
-                caller, decode_receipt(request.receipt_handle, group=group, topic=topic)
-            )
+            outcome = self._outcome(caller, group, topic, request)
             receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
             # Use the renewable form of the handle, so that the request can be retried. A successful
             # attempt invalidates the original handle, even if the response is lost.
-            receipt = await receipt.renewable().change(
-                self.brokers, caller, invisible_ms, suspend=request.suspend, retry=is_retry
-            )
+            receipt = await receipt.renewable().report(self.brokers, caller, outcome, invisible_ms)
         except Transient as error:  # Clients may store the handle even from an error response.
             return rpc.ChangeInvisibleDurationResponse(
                 status=error.status, receipt_handle=request.receipt_handle
             )
         return rpc.ChangeInvisibleDurationResponse(status=OK, receipt_handle=receipt.text)
+
+    def _outcome(
+        self, caller: Caller, group: str, topic: str, request: rpc.ChangeInvisibleDurationRequest
+    ) -> Outcome:
+        """Return the outcome that a gRPC consumer reports by changing the invisible time."""
+        if request.suspend:
+            return Outcome.RELEASE
+        # A push consumer leaves renewals to the proxy, so it changes the time only after a failure.
+        receipt = decode_receipt(request.receipt_handle, group=group, topic=topic)
+        return Outcome.FAIL if self.renewals.has(caller, receipt) else Outcome.UNSTATED
 
     async def forward(
         self, caller: Caller, request: rpc.ForwardMessageToDeadLetterQueueRequest

@@ -99,7 +99,7 @@ class PopSender:
     def release(self, poll: Poll, batch: ReceivedBatch) -> None:
         """Release messages that will not be delivered to the client."""
         receipts = [delivery.receipt for delivery in batch.deliveries]
-        self.renewals.release(poll.caller, receipts, suspend=True)
+        self.renewals.release(poll.caller, receipts)
 
     def _is_avoided(self, broker: str, brokers: Collection[str]) -> bool:
         """Check whether this broker group is suspect and `brokers` has a healthy alternative."""

@@ -30,6 +30,7 @@ from dledger_py.remoting.commands.pop import (
     Handle,
     MalformedHandle,
     Origin,
+    Outcome,
     PopMessage,
     decode_handle,
 )
@@ -126,30 +127,17 @@ class ReceiptHandle:
             fields["liteTopic"] = self.lite_topic
         return fields
 
-    async def change(
-        self,
-        brokers: Brokers,
-        caller: Caller,
-        invisible_ms: int,
-        *,
-        suspend: bool = False,
-        retry: bool = False,
+    async def report(
+        self, brokers: Brokers, caller: Caller, outcome: Outcome, invisible_ms: int
     ) -> "ReceiptHandle":
-        """Keep the message invisible for `invisible_ms` from now, and return its new handle.
-
-        If `suspend` is set, this delivery does not count as an attempt. If `retry` is set, the
-        consumer has finished with the message, and the time is a retry delay.
-        """
+        """Keep the message invisible for `invisible_ms` from now, and return its new handle."""
         handle = self.handle
-        request = ChangeInvisibleTime(
-            consumer_group=self.group,
-            topic=self._storage_topic,
-            queue_id=handle.queue_id,
-            extra_info=handle.encode(),
-            offset=handle.offset,
-            invisible_time=invisible_ms,
-            suspend=suspend,
-            retry=True if retry else None,
+        request = ChangeInvisibleTime.reporting(
+            outcome,
+            handle,
+            invisible_ms,
+            group=self.group,
+            stored_topic=self._storage_topic,
             lite_topic=self.lite_topic,
         )
         try:

@@ -65,9 +65,7 @@ class ReceiveMessageHandler:
             await call.send(rpc.ReceiveMessageResponse(status=error.status).SerializeToString())
             await call.send(self._delivery_time())
         finally:  # Clients discard all the messages of a failed call.
-            self.renewals.release(
-                caller, [delivery.receipt for delivery in deliveries], suspend=True
-            )
+            self.renewals.release(caller, [delivery.receipt for delivery in deliveries])
 
     def _delivery_time(self) -> bytes:
         response = rpc.ReceiveMessageResponse()

@@ -27,6 +27,7 @@ from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.owners import CURRENT_OWNER
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
+from dledger_py.remoting.commands.pop import Outcome
 
 INVISIBLE_MS: Final = 60_000
 RENEW_AFTER_S: Final = 35.0  # This leaves time for an election.
@@ -121,7 +122,7 @@ class Renewals:
         receipts: Sequence[ReceiptHandle],
         after_ms: int = 0,
         *,
-        suspend: bool = False,
+        outcome: Outcome = Outcome.RELEASE,
     ) -> None:
         """Release messages for redelivery.
 
@@ -132,9 +133,7 @@ class Renewals:
         async def work() -> None:
             for receipt in pending_receipts:
                 with suppress(ProxyError):
-                    await receipt.change(
-                        self.proxy.brokers, caller.detached(), after_ms, suspend=suspend
-                    )
+                    await receipt.report(self.proxy.brokers, caller.detached(), outcome, after_ms)
 
         if not self.proxy.nursery.cancel_scope.cancel_called:
             for _ in receipts[:CONCURRENT_REQUESTS_MAX]:
@@ -158,7 +157,7 @@ class Renewals:
     def terminated(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
             receipts = [lease.receipt for lease in consumer.leases.values()]
-            self.release(caller, receipts, ACK_GRACE_MS)
+            self.release(caller, receipts, ACK_GRACE_MS, outcome=Outcome.UNSTATED)
 
     async def run(self) -> None:
         """Renew leases as they become due, until cancelled."""
@@ -203,8 +202,8 @@ class Renewals:
                 receipt, handle=evolve(receipt.handle, revive_qid=0)
             )
             try:
-                lease.renewed_receipt = await latest_receipt.change(
-                    self.proxy.brokers, consumer.caller, INVISIBLE_MS
+                lease.renewed_receipt = await latest_receipt.report(
+                    self.proxy.brokers, consumer.caller, Outcome.RENEW, INVISIBLE_MS
                 )
                 lease.renew_at = trio.current_time() + RENEW_AFTER_S
             except ProxyError as error:

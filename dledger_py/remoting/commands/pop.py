@@ -15,8 +15,8 @@ import base64
 import binascii
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from enum import Enum
-from typing import Final
+from enum import Enum, auto
+from typing import Final, Self
 
 from attrs import define, frozen
 
@@ -399,6 +399,23 @@ class AckMessages(Request[None]):
     code = RequestCode.BATCH_ACK_MESSAGE
 
 
+class Outcome(Enum):
+    """What a consumer reports about a message when it changes the invisible time.
+
+    The two outcomes that finish a message have their own requests. An acknowledgement is an
+    `AckMessage`, and a rejection is a `SendBack` that is followed by an acknowledgement.
+    """
+
+    FAIL = auto()
+    """The attempt has failed, and the new time is the retry delay."""
+    RELEASE = auto()
+    """The consumer returns the message unprocessed, so the delivery is not an attempt."""
+    RENEW = auto()
+    """The consumer keeps the message, and the new time is its lease."""
+    UNSTATED = auto()
+    """The message has failed or is renewed. RocketMQ's protocols do not distinguish the two."""
+
+
 @frozen(kw_only=True)
 class InvisibleTimeReply(Reply):
     """The fields of the message's new handle, whose `first_offset` is the message's own offset."""
@@ -415,7 +432,8 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     """Keep a popped message invisible for the given time, counted from now. Code 200053.
 
     The message gets a new handle, and the old handle becomes invalid. `topic` has the same meaning
-    as in `AckMessage`.
+    as in `AckMessage`. The fields `suspend`, `failed_attempt` and `retry` express the `Outcome`,
+    which only `reporting` encodes and only `outcome` decodes.
     """
 
     code = RequestCode.CHANGE_MESSAGE_INVISIBLETIME
@@ -425,7 +443,7 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     extra_info: str  # the handle
     offset: int
     invisible_time: int  # ms
-    suspend: bool = False  # The message was not processed, so do not increase its retry count.
+    suspend: bool = False
     lite_topic: str | None = None
     failed_attempt: Int32 | None = None
     """The number of the attempt that has failed, starting at 1. This field is an extension.
@@ -433,11 +451,46 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     If that was the last attempt, the response says so, and the message stays invisible long enough
     for the consumer to send it back as a dead letter with a reason.
     """
-    retry: bool | None = None
-    """True if the consumer has finished with a failed message, so the time is a retry delay. False
-    if the consumer renews the lease of a message that it keeps. This field is an extension.
-    """
+    retry: bool | None = None  # extension
     hold_time: int | None = None  # as in `PopMessage`
+
+    @classmethod
+    def reporting(
+        cls,
+        outcome: Outcome,
+        handle: Handle,
+        invisible_ms: int,
+        *,
+        group: str,
+        stored_topic: str,
+        lite_topic: str | None = None,
+        failed_attempt: int | None = None,
+        hold_ms: int | None = None,
+    ) -> Self:
+        """Return the request that reports an outcome. Only a failure has a `failed_attempt`."""
+        assert failed_attempt is None or outcome is Outcome.FAIL
+        return cls(
+            consumer_group=group,
+            topic=stored_topic,
+            queue_id=handle.queue_id,
+            extra_info=handle.encode(),
+            offset=handle.offset,
+            invisible_time=invisible_ms,
+            suspend=outcome is Outcome.RELEASE,
+            lite_topic=lite_topic,
+            failed_attempt=failed_attempt,
+            retry={Outcome.FAIL: True, Outcome.RENEW: False}.get(outcome),
+            hold_time=hold_ms,
+        )
+
+    @property
+    def outcome(self) -> Outcome:
+        """The outcome that this request reports."""
+        if self.suspend:
+            return Outcome.RELEASE
+        if self.retry is not None:
+            return Outcome.FAIL if self.retry else Outcome.RENEW
+        return Outcome.UNSTATED if self.failed_attempt is None else Outcome.FAIL
 
 
 @frozen(kw_only=True)
