@@ -15,7 +15,7 @@ def checkpoint_state(queue: PopQueue, pop_id: PopId, now_ms: int) -> MessageStat
     checkpoint = queue.checkpoints[pop_id]
     if checkpoint.until_ms <= now_ms:
         return MessageState.READY
-    has_ended = checkpoint.suspended or checkpoint.deaths or pop_id in queue.failed
+    has_ended = checkpoint.released or checkpoint.deaths or pop_id in queue.failed
     return MessageState.RETRYING if has_ended else MessageState.IN_FLIGHT
 
 
@@ -30,14 +30,14 @@ def sequence_states(sequence: OrderedState, now_ms: int) -> Iterator[tuple[int, 
 def _blocked_state(message: OrderedMessage, is_first: bool, now_ms: int) -> MessageState:
     if message.until_ms <= now_ms:
         return MessageState.BLOCKED
-    if not (message.failed or message.suspended):
+    if not (message.failed or message.released):
         return MessageState.IN_FLIGHT
     return MessageState.RETRYING if is_first else MessageState.BLOCKED
 
 
 def failures(first: OrderedMessage, now_ms: int) -> int:
     """Return the failed attempts of a sequence's first message, including its latest one."""
-    has_failed = not first.suspended and (first.failed or first.until_ms <= now_ms)
+    has_failed = not first.released and (first.failed or first.until_ms <= now_ms)
     return first.count + has_failed
 
 

@@ -32,7 +32,7 @@ def key_backlogs(queue: PopQueue, now_ms: int) -> Iterator[KeyBacklog]:
         delivered = int(first.pop_ms != NEVER_POPPED)
         if delivered and len(sequence.held) > 1:
             later = islice(sequence.popped(), 1, None)
-            delivered += sum(not (message.failed or message.suspended) for message in later)
+            delivered += sum(not (message.failed or message.released) for message in later)
         yield KeyBacklog(offset, failures(first, now_ms), delivered, len(sequence.held) - delivered)
 
 

@@ -26,7 +26,7 @@ from dledger_py.broker.state.commands.pops import (
     PopDeferringMessages,
     PopKeyedMessages,
     PopMessages,
-    SuspendMessages,
+    ReleaseMessages,
 )
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import MESSAGES_MAX
@@ -51,9 +51,9 @@ ErrorCallback = Callable[[Exception], None]
 
 _BatchedChange = tuple[HandleChange, ChangeCallback, ErrorCallback]
 
-_COMMANDS: Final[Mapping[Outcome, type[FailMessages | SuspendMessages]]] = {
+_COMMANDS: Final[Mapping[Outcome, type[FailMessages | ReleaseMessages]]] = {
     Outcome.FAIL: FailMessages,
-    Outcome.RELEASE: SuspendMessages,
+    Outcome.RELEASE: ReleaseMessages,
 }
 
 _FIRST: Final = itemgetter(0)
@@ -202,7 +202,7 @@ class PopBatch:
 
     def _submit(
         self,
-        command: AcknowledgeMessages | SuspendMessages | FailMessages,
+        command: AcknowledgeMessages | ReleaseMessages | FailMessages,
         ack_callbacks: list[tuple[AckCallback, ErrorCallback]],
         changes: list[_BatchedChange],
     ) -> None:

@@ -37,10 +37,10 @@ from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.state.commands.pops import (
     ExpirePops,
-    ExtendPops,
     HandleChange,
     InterruptPops,
-    SuspendMessages,
+    ReleaseMessages,
+    RenewPops,
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
 from dledger_py.broker.state.handles import PopHandle
@@ -194,7 +194,7 @@ class PopOwners(Scheduler[Owner]):
             invisible_ms = owned_pops.invisible_ms
             owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
             for rows in self._rows(owned_pops.pops, WORK_QUEUES):
-                command = ExtendPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
+                command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
                 self.broker.proposer.propose(command)
         self.finish(owner)
 
@@ -251,7 +251,7 @@ class PopOwners(Scheduler[Owner]):
             if (queue := broker.state.pops.get(pop.group_queue)) is not None
             for offset in queue.offsets_in_flight(pop.pop_id)
         )
-        broker.proposer.propose(SuspendMessages(stamped_ms=broker.now_ms(), changes=changes))
+        broker.proposer.propose(ReleaseMessages(stamped_ms=broker.now_ms(), changes=changes))
 
     def _rows(self, pops: Iterable[PopHandle], level: int) -> Iterator[tuple[PopHandle, ...]]:
         """Yield the rows for each log entry, if this member can propose commands of this level."""

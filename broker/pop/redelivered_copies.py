@@ -3,7 +3,7 @@
 | The delivery | Counts as an attempt | The copy goes to |
 |---|---|---|
 | expired or failed | yes | the retry topic, or the dead letters after the last attempt |
-| was suspended | no | the retry topic |
+| was released | no | the retry topic |
 | ended with the consumer's death | only for a suspect | as above (see `suspects`) |
 
 See also: `retry_queues` lists the queues of the retry topic, and `redelivery` stores the copies.

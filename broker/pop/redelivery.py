@@ -206,7 +206,7 @@ class Redelivery(Scheduler[GroupQueue]):
             delivery = Delivery(
                 pop_ms=pop_id.pop_ms,
                 until_ms=checkpoint.until_ms if pop_id in queue.failed else 0,
-                was_attempted=not checkpoint.suspended,
+                was_attempted=not checkpoint.released,
                 has_failed=pop_id in queue.failed,
                 was_interrupted=checkpoint.deaths > 0,
             )

@@ -37,7 +37,7 @@ SEPARATE_RETRIES: Final = 3
 """Each combination of consumer group and topic has a separate pop retry topic (see `names`)."""
 
 EXACT_ATTEMPTS: Final = 3
-"""A consumer can return a popped message without using up an attempt (`SuspendMessages`). In an
+"""A consumer can return a popped message without using up an attempt (`ReleaseMessages`). In an
 ordered pop, only the first unacknowledged message uses up an attempt.
 """
 

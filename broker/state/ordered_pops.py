@@ -55,8 +55,8 @@ class OrderedMessage:
     """The number of attempts that failed before this pop."""
     changed: bool = field(default=False, eq=False, kw_only=True)
     """Whether the consumer changed the invisible time, as in `Checkpoint.changed`."""
-    suspended: bool = field(default=False, kw_only=True)
-    """True if the consumer did not try to process the message. Either the consumer suspended it, or
+    released: bool = field(default=False, kw_only=True)
+    """True if the consumer did not try to process the message. Either the consumer released it, or
     the latest pop did not include it.
     """
     failed: bool = field(default=False, kw_only=True)
@@ -81,13 +81,13 @@ class OrderedMessage:
 
     def interrupt(self) -> None:
         """Record that the consumer may have died, which is an attempt only for a suspect."""
-        self.suspended = not self.is_suspect
+        self.released = not self.is_suspect
         self.deaths += 1
 
     def deliver(self, stamped_ms: int, invisible_ms: int, first_offset: int | None = None) -> None:
         """Record that a pop has returned the message."""
         self.pop_ms, self.until_ms = stamped_ms, stamped_ms + invisible_ms
-        self.first_offset, self.changed, self.suspended = first_offset, False, False
+        self.first_offset, self.changed, self.released = first_offset, False, False
         self.failed = False
 
 
@@ -115,12 +115,12 @@ class OrderedState:
     def count_failure(self) -> None:
         """Count a failed attempt for the message at which the consumer stopped.
 
-        All messages are then marked as suspended until they are popped again.
+        All messages are then marked as released until they are popped again.
         """
         first = next(iter(self.held.values()))
-        first.count += not first.suspended
+        first.count += not first.released
         for message in self.popped():
-            message.suspended = True
+            message.released = True
 
 
 @define
@@ -181,7 +181,7 @@ class OrderedQueue(OrderedState):
 
     def admit(self, offset: int, key: int) -> None:
         """Add a message to the end of its key's sequence."""
-        self.held[offset] = OrderedMessage(NEVER_POPPED, 0, 0, suspended=True)
+        self.held[offset] = OrderedMessage(NEVER_POPPED, 0, 0, released=True)
         self.assign_key(offset, key)
 
     def refill(self, refills: Sequence[Refill], end: int) -> None:
@@ -222,7 +222,7 @@ class OrderedQueue(OrderedState):
         """Keep a message's failure from being counted for the next one, before it is trimmed."""
         key = self.held[offset].key
         for message in (self if key is None else self.by_key[key]).popped():
-            message.suspended = True
+            message.released = True
 
     def may_pop_keyed(
         self, offsets: Sequence[int], admitted: Mapping[int, int], stamped_ms: int, attempt_id: str
@@ -261,7 +261,7 @@ class OrderedQueue(OrderedState):
                 sequence.count_failure()
             else:  # The lost response may have contained more messages of this key.
                 for message in sequence.popped():
-                    message.until_ms, message.suspended = min(message.until_ms, stamped_ms), True
+                    message.until_ms, message.released = min(message.until_ms, stamped_ms), True
             sequence.attempt_id = attempt_id
         self.attempt_id = ""
         for message in messages:

@@ -28,7 +28,7 @@ class Mark(NamedTuple):
     deaths: int
 
 
-class Suspension(NamedTuple):
+class Release(NamedTuple):
     """A message whose latest delivery does not count as an attempt."""
 
     group: str
@@ -76,19 +76,19 @@ def pop_rows(pops: Pops) -> Primitives:
     ]
 
 
-def suspensions(pops: Pops) -> list[Suspension]:
-    """Return the suspended messages in sorted order."""
-    rows: list[Suspension] = []
+def releases(pops: Pops) -> list[Release]:
+    """Return the released messages in sorted order."""
+    rows: list[Release] = []
     for group_queue, queue in pops.queues():
         rows += [
-            Suspension(*group_queue, *pop_id)
+            Release(*group_queue, *pop_id)
             for pop_id, checkpoint in queue.checkpoints.items()
-            if checkpoint.suspended
+            if checkpoint.released
         ]
         rows += [
-            Suspension(*group_queue, offset, message.pop_ms)
+            Release(*group_queue, offset, message.pop_ms)
             for offset, message in queue.order.held.items()
-            if message.suspended and message.pop_ms != NEVER_POPPED
+            if message.released and message.pop_ms != NEVER_POPPED
         ]
     return sorted(rows)
 

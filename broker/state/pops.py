@@ -3,10 +3,10 @@
     pop         A consumer receives messages from a queue. They are then *in flight*, and are
                 hidden from the other consumers in its group.
     ack         The consumer has finished processing a message.
-    change      The consumer changes a message's invisible time, and gets a new handle.
-    suspend     This is like a change, but the delivery does not count as an attempt.
-    fail        This is like a change, but the new time is a retry delay.
-    extend      The leader renews the lease of a busy consumer, without changing the handle.
+    renew       The consumer keeps a message for a new invisible time, and gets a new handle. The
+                leader also renews the leases of a busy consumer, without changing their handles.
+    release     The consumer returns a message, and the delivery does not count as an attempt.
+    fail        The consumer returns a message, and the new invisible time is a retry delay.
     interrupt   The consumer's connection has closed, so it may have died.
     expire      The consumer has left, so its messages become due immediately.
     redeliver   The invisible time of a message has expired, so it moves to a retry topic.
@@ -107,7 +107,7 @@ class Checkpoint:
     """Whether the consumer changed the invisible time. Only the test clock reads this field, and it
     is not stored in snapshots.
     """
-    suspended: bool = field(default=False, kw_only=True)
+    released: bool = field(default=False, kw_only=True)
     """Whether the consumer returned the message without attempting to process it."""
     deaths: int = field(default=0, kw_only=True)
     """1 if the consumer's connection has closed. The records count the earlier deaths."""
@@ -231,14 +231,14 @@ class PopQueue:
     def leases(self, pop_id: PopId) -> Sequence[Checkpoint | OrderedMessage]:
         """Return the deliveries under this handle that their consumer has not returned."""
         if (checkpoint := self.checkpoints.get(pop_id)) is not None:
-            return () if checkpoint.suspended or pop_id in self.failed else (checkpoint,)
+            return () if checkpoint.released or pop_id in self.failed else (checkpoint,)
         return [
             message
             for message in self.order.popped()
-            if message.is_from(pop_id) and not (message.suspended or message.failed)
+            if message.is_from(pop_id) and not (message.released or message.failed)
         ]
 
-    def extend(self, pop_id: PopId, until_ms: int) -> None:
+    def renew(self, pop_id: PopId, until_ms: int) -> None:
         """Keep the leased messages under this handle invisible until at least `until_ms`."""
         for lease in self.leases(pop_id):
             if lease.until_ms < until_ms:
@@ -492,11 +492,11 @@ class Pops:
         the message's offset as its first offset.
         """
         queue = self._queues.get(group_queue)
-        suspended, failed = outcome is Outcome.RELEASE, outcome is Outcome.FAIL
+        released, failed = outcome is Outcome.RELEASE, outcome is Outcome.FAIL
         message = queue.order.held.get(offset) if queue is not None else None
         if message is not None and message.pop_ms == pop_id.pop_ms != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
-            message.suspended, message.failed = suspended, failed
+            message.released, message.failed = released, failed
             if failed:  # The consumer has survived the message.
                 message.deaths = 0
             return message.pop_ms
@@ -514,7 +514,7 @@ class Pops:
             1,
             stamped_ms + invisible_ms,
             changed=True,
-            suspended=suspended,
+            released=released,
         )
         queue.add(new_id, new_checkpoint)
         if failed:

@@ -36,14 +36,14 @@ MAGIC: Final = b"DLEDGMS\0"
 VERSION: Final = 9
 VERSIONS: Final = (1, 2, 3, 4, 5, 6, 7, 8, 9)
 # Version 2 added locks. Version 3 added moves, resets and transactions. Version 4 added pops,
-# version 5 added feature levels above 1, and version 6 added suspended messages. Version 7 added
+# version 5 added feature levels above 1, and version 6 added released messages. Version 7 added
 # the keys of popped messages, and lite topics. Version 8 added the archive and users' quotas.
 # Version 9 added the tables of feature level 7.
 
 _FORMAT_BY_FEATURE_LEVEL: Final = {
     1: (4, SectionKind.REQUEST_MODES),
     2: (5, SectionKind.USERS),
-    3: (6, SectionKind.SUSPENSIONS),
+    3: (6, SectionKind.RELEASES),
     4: (7, SectionKind.LITE_SUBSCRIPTIONS),
     5: (7, SectionKind.LITE_SUBSCRIPTIONS),
     6: (8, SectionKind.USER_QUOTAS),

@@ -20,7 +20,7 @@ from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
-from dledger_py.broker.state.pop_rows import DeferredRow, KeyRow, Mark, Suspension
+from dledger_py.broker.state.pop_rows import DeferredRow, KeyRow, Mark, Release
 from dledger_py.broker.state.pops import MESSAGES_MAX, Checkpoint, PopQueue
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.request_modes import RequestMode
@@ -207,7 +207,7 @@ def restore_pops(tables: Tables, row: PopRow) -> None:
         row.attempt_id, {offset: OrderedMessage(*fields) for offset, *fields in row.held}
     )
     for message in queue.order.held.values():
-        message.suspended = message.pop_ms == NEVER_POPPED
+        message.released = message.pop_ms == NEVER_POPPED
     queue.in_flight += len(queue.order.held)
     if list(queue.order.held) != sorted(queue.order.held):
         raise MalformedCommand(
@@ -248,15 +248,15 @@ def _restore_checkpoint(queue: PopQueue, row: CheckpointRow) -> None:
     queue.add(pop_id, Checkpoint(runs_to_offsets(row.runs), row.pending, row.until_ms))
 
 
-def restore_suspension(tables: Tables, row: Suspension) -> None:
+def restore_release(tables: Tables, row: Release) -> None:
     queue = tables.pops.get((row.group, row.topic, row.queue_id)) or PopQueue(row.offset)
     pop_id = PopId(row.offset, row.pop_ms)
     message = queue.checkpoints.get(pop_id) or queue.order.held.get(row.offset)
     if message is None:
         raise MalformedCommand(
-            f"suspended message is not in flight (topic {row.topic!r}, offset {row.offset})"
+            f"released message is not in flight (topic {row.topic!r}, offset {row.offset})"
         )
-    message.suspended = True
+    message.released = True
 
 
 def restore_mark(tables: Tables, row: Mark) -> None:

@@ -66,7 +66,7 @@ class SectionKind(IntEnum):
     RECALL_BUCKETS = 16
     DELETIONS = 17
     USERS = 18
-    SUSPENSIONS = 19
+    RELEASES = 19
     POP_KEYS = 20
     LITE_PARENTS = 21
     LITE_TOPICS = 22
@@ -279,10 +279,10 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
     SectionKind.USERS: _config_section(
         User, lambda tables: tuple(tables.users), lambda tables, user: tables.users.put(user)
     ),
-    SectionKind.SUSPENSIONS: _table_section(
-        pop_rows.Suspension,
-        lambda tables: pop_rows.suspensions(tables.pops),
-        snapshot_rows.restore_suspension,
+    SectionKind.RELEASES: _table_section(
+        pop_rows.Release,
+        lambda tables: pop_rows.releases(tables.pops),
+        snapshot_rows.restore_release,
         key=tuple,
     ),
     SectionKind.POP_KEYS: _table_section(

@@ -203,7 +203,7 @@ class Tables:
             self.deletions.state(),
             self.feature_level.number,
             *map(_USER.to_primitives, self.users),
-            *map(list, pop_rows.suspensions(self.pops)),
+            *map(list, pop_rows.releases(self.pops)),
             *pop_rows.key_rows(self.pops),
             *map(list, pop_rows.marks(self.pops)),
             *pop_rows.deferred_rows(self.pops),

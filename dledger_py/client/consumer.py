@@ -206,7 +206,7 @@ class Consumer:
         if delivery is not None:
             self._complete(*delivery)
 
-    def give_back(
+    def fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
@@ -223,7 +223,7 @@ class Consumer:
         else:
             self._dead_letter(*delivery, after_s, reason)
 
-    def give_up(self, message: Received, reason: str | None = None) -> None:
+    def reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
         if (delivery := self._end_delivery(message)) is not None:
             self._dead_letter(*delivery, None, reason)
@@ -232,10 +232,12 @@ class Consumer:
         """Do nothing, because the messages of an assigned queue do not expire."""
         await anyio.lowlevel.checkpoint()
 
-    def put_back(self, message: Received) -> None:
+    def release(self, message: Received) -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
         if (delivery := self._end_delivery(message)) is not None:
             self._deliver_again(*delivery, None, failed=False)
+
+    give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
     def _end_delivery(self, message: Received) -> tuple[Message, QueueReader] | None:
         """End an unsuccessful delivery, and return its message and reader.

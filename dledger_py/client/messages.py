@@ -130,15 +130,15 @@ class MessageSource(Protocol):
     def acknowledge(self, message: "Received") -> None:
         """Record that *message* was handled successfully."""
 
-    def give_back(
+    def fail_message(
         self, message: "Received", after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
 
-    def put_back(self, message: "Received") -> None:
+    def release(self, message: "Received") -> None:
         """Redeliver an unhandled message to this consumer, without counting a failure."""
 
-    def give_up(self, message: "Received", reason: str | None = None) -> None:
+    def reject(self, message: "Received", reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
 
     async def extend(self, message: "Received", invisible_s: float | None) -> None:
@@ -196,9 +196,9 @@ def report_outcome(
         source.acknowledge(message)
         return False
     if not isinstance(error, Exception):  # The task was cancelled, or the program is exiting.
-        source.put_back(message)
+        source.release(message)
         return False
-    source.give_back(message, after_s, as_reason(error))
+    source.fail_message(message, after_s, as_reason(error))
     logger.warning(
         "handling message %s from %s failed on attempt %d",
         message.message_id,
@@ -343,7 +343,7 @@ class Received:
 
         **Raises** ValueError if *retry_after* is negative.
         """
-        self._checked_source().give_back(self, as_seconds(retry_after), as_reason(reason))
+        self._checked_source().fail_message(self, as_seconds(retry_after), as_reason(reason))
 
     def reject(self, reason: str | BaseException | None = None) -> None:
         """Send the message to the consumer group's dead-letter queue, without any retries.
@@ -351,11 +351,11 @@ class Received:
         *reason* is a text or an exception. Its first 2 KiB become the `dead_letter_reason` of the
         dead letter. Apache's brokers do not record it.
         """
-        self._checked_source().give_up(self, as_reason(reason))
+        self._checked_source().reject(self, as_reason(reason))
 
     def release(self) -> None:
         """Return an unhandled message, so that it is redelivered without counting a failure."""
-        self._checked_source().put_back(self)
+        self._checked_source().release(self)
 
     def _checked_source(self) -> MessageSource:
         """Return the consumer that delivered this message.

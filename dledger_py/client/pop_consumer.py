@@ -106,7 +106,7 @@ SHARE_INTERVAL_S = 0.25
 """How long a prefetched message waits before it is offered to the group's idle consumers."""
 
 EMPTY_RESPONSE_PAUSE_S = 0.05
-PUT_BACK_DELAY_S = 1.0
+RELEASE_DELAY_S = 1.0
 """The delay before redelivering a message whose handler was cancelled."""
 
 POP_CODES = (
@@ -199,7 +199,7 @@ class PopConsumer:
             group=group,
             subscriptions=subscriptions,
             on_found=self._start_polling,
-            on_failure=self._fail,
+            on_failure=self._abort,
         )
         self._suspects = SuspectGuard(
             extender=self._extender, outcomes=self._outcomes, is_busy=self._has_messages
@@ -214,9 +214,7 @@ class PopConsumer:
         self._changed = anyio.Event()
         self._loops = anyio.CancelScope()
         self._failure: ConsumerFailed | None = None
-        self._stopping = False
-        self._is_leaving = False
-        self._ended = False
+        self._stopping = self._is_leaving = self._ended = False
 
     # --- delivering ------------------------------------------------------------------------------
 
@@ -321,29 +319,31 @@ class PopConsumer:
             self._metrics.completed(message, self.group, success=True)
         if (popped := self._end_delivery(message)) is not None:
             self._outcomes.acknowledge(popped)
-            self._release_next(popped)
+            self._advance_order(popped)
 
-    def give_back(
+    def fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
         """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
         if (popped := self._end_delivery(message)) is not None:
             if after_s is None:
                 after_s = retry_delay_s(message.reconsume_times, ordered=self._ordered)
-            self._return_successors(popped)
-            self._outcomes.retry(popped, after_s, reason)
+            self._release_successors(popped)
+            self._outcomes.fail(popped, after_s, reason)
 
-    def put_back(self, message: Received) -> None:
+    def release(self, message: Received) -> None:
         """Redeliver an unhandled message soon, without counting a failure."""
         if (popped := self._end_delivery(message)) is not None:
-            self._return_successors(popped)
-            self._outcomes.release([popped], PUT_BACK_DELAY_S)
+            self._release_successors(popped)
+            self._outcomes.release([popped], RELEASE_DELAY_S)
 
-    def give_up(self, message: Received, reason: str | None = None) -> None:
+    def reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""
         if (popped := self._end_delivery(message)) is not None:
-            self._outcomes.dead_letter(popped, reason)
-            self._release_next(popped)
+            self._outcomes.reject(popped, reason)
+            self._advance_order(popped)
+
+    give_back, put_back, give_up = fail_message, release, reject  # These aliases are public.
 
     async def extend(self, message: Received, invisible_s: float | None) -> None:
         """Hide *message* from other consumers for *invisible_s* seconds from now."""
@@ -406,16 +406,16 @@ class PopConsumer:
             self._lateness.record(message.message_id)
         return None if self._ended else popped
 
-    def _release_next(self, popped: PoppedMessage) -> None:
+    def _advance_order(self, popped: PoppedMessage) -> None:
         """In ordered mode, make the message after *popped* ready for delivery."""
         if self._ordered:
             self._prefetch.done(popped)
             self._sharer.watch()
             self._notify()
 
-    def _return_successors(self, popped: PoppedMessage) -> None:
-        """In ordered mode, send back the successors of *popped* so that they cannot overtake it."""
-        self._outcomes.release(self._prefetch.release(popped))
+    def _release_successors(self, popped: PoppedMessage) -> None:
+        """In ordered mode, release the successors of *popped* so that they cannot overtake it."""
+        self._outcomes.release(self._prefetch.remove_successors(popped))
 
     # --- sharing ---------------------------------------------------------------------------------
 
@@ -459,7 +459,7 @@ class PopConsumer:
             await self._pop_until_stopped(queue, subscription)
         finally:
             if not self._stopping:
-                self._fail(ConsumerFailed("the client was closed before its consumer"))
+                self._abort(ConsumerFailed("the client was closed before its consumer"))
 
     async def _pop_until_stopped(self, queue: Queue, subscription: Subscription) -> None:
         failures = 0
@@ -480,11 +480,11 @@ class PopConsumer:
             except ClientClosed:
                 return
             except AUTH_ERRORS as error:
-                self._fail(consumer_not_admitted(self.group, error))
+                self._abort(consumer_not_admitted(self.group, error))
                 return
             except ClientError as error:
                 if (failure := fatal_pop_error(subscription, error)) is not None:
-                    self._fail(failure)
+                    self._abort(failure)
                     return
                 failures += 1
                 level = logging.WARNING if failures == 3 else logging.DEBUG
@@ -581,7 +581,7 @@ class PopConsumer:
         self._sharer.watch()
         self._notify()
 
-    def _fail(self, error: ConsumerFailed) -> None:
+    def _abort(self, error: ConsumerFailed) -> None:
         self._failure = self._failure or error
         self._notify()
 

@@ -105,16 +105,16 @@ class _ThreadedSource:
     def acknowledge(self, _message: Received) -> None:
         self.thread.call(self.source.acknowledge, self.message)
 
-    def give_back(
+    def fail_message(
         self, _message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
-        self.thread.call(self.source.give_back, self.message, after_s, reason)
+        self.thread.call(self.source.fail_message, self.message, after_s, reason)
 
-    def put_back(self, _message: Received) -> None:
-        self.thread.call(self.source.put_back, self.message)
+    def release(self, _message: Received) -> None:
+        self.thread.call(self.source.release, self.message)
 
-    def give_up(self, _message: Received, reason: str | None = None) -> None:
-        self.thread.call(self.source.give_up, self.message, reason)
+    def reject(self, _message: Received, reason: str | None = None) -> None:
+        self.thread.call(self.source.reject, self.message, reason)
 
     async def extend(self, _message: Received, invisible_s: float | None) -> None:
         await self.source.extend(self.message, invisible_s)

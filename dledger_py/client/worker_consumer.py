@@ -116,7 +116,7 @@ class WorkerConsumer(PopConsumer):
         for popped in messages:
             self._slot_waits.pop(popped).cancel()
             if self._end_delivery(popped.message) is not None:
-                self._return_successors(popped)
+                self._release_successors(popped)
                 self._outcomes.release([popped])
 
 

@@ -208,7 +208,7 @@ class HandlerRunner:
         return logging.INFO if is_requested else logging.WARNING, "will be retried"
 
 
-async def put_back(messages: Sequence[Message], cancellation: BaseException) -> None:
+async def release(messages: Sequence[Message], cancellation: BaseException) -> None:
     """Return the unsettled *messages* without counting an attempt, and raise *cancellation*."""
     async with AsyncExitStack() as stack:
         for message in messages:

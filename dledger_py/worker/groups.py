@@ -23,7 +23,7 @@ from dledger_py.client.worker_consumer import (
     is_suspect,
     open_worker_consumer,
 )
-from dledger_py.worker.deliveries import HandlerRunner, put_back
+from dledger_py.worker.deliveries import HandlerRunner, release
 from dledger_py.worker.handlers import Handler, subscriptions
 
 logger = escaping_logger(__name__)
@@ -117,7 +117,7 @@ class GroupRunner:
                     finally:
                         slots.release()
             except anyio.get_cancelled_exc_class() as cancellation:
-                await put_back([message], cancellation)
+                await release([message], cancellation)
             del self._held[id(message)]
 
     async def _handle_batches(self) -> None:
@@ -130,7 +130,7 @@ class GroupRunner:
                     return
                 await self.runners[0].handle_batch(batch)
             except anyio.get_cancelled_exc_class() as cancellation:
-                await put_back(batch, cancellation)
+                await release(batch, cancellation)
             for message in batch:
                 del self._held[id(message)]
 

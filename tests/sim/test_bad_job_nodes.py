@@ -17,7 +17,7 @@ SEED = 1
 
 PLANTED_BUGS = {
     "W28": (redelivered_copies, "queue_for_time", lambda *_args: None),
-    "W29": (PopQueue, "extend", lambda *_args: None),
+    "W29": (PopQueue, "renew", lambda *_args: None),
     "W13": (Checkpoint, "interrupt", lambda *_args: None),
     "W30": (redelivered_copies, "_number", lambda _text: None),
     "W31": (redelivered_copies, "SUSPECTS", 0),

@@ -21,7 +21,7 @@ def test_attempts_are_counted_exactly_despite_faults(seed: int) -> None:
     assert result.suspended > 3
 
 
-def forget_suspensions(monkeypatch: pytest.MonkeyPatch) -> None:
+def forget_releases(monkeypatch: pytest.MonkeyPatch) -> None:
     change = Pops.change
     monkeypatch.setattr(
         Pops,
@@ -33,13 +33,13 @@ def forget_suspensions(monkeypatch: pytest.MonkeyPatch) -> None:
 def charge_all_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     def count_failure(order: OrderedState) -> None:
         for held in order.held.values():
-            held.count += not held.suspended
+            held.count += not held.released
 
     monkeypatch.setattr(OrderedState, "count_failure", count_failure)
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("plant_bug", [forget_suspensions, charge_all_messages])
+@pytest.mark.parametrize("plant_bug", [forget_releases, charge_all_messages])
 def test_a_wrong_count_of_attempts_is_caught(monkeypatch, plant_bug) -> None:
     plant_bug(monkeypatch)
 

@@ -1,4 +1,4 @@
-"""Commands that pop, acknowledge, extend, suspend, expire and redeliver messages.
+"""Commands that pop, acknowledge, renew, release, fail, expire and redeliver messages.
 
 Invariants: Any command that changes a group's in-flight messages or queue position also stores the
 group's progress in the offset table. An offset reset is complete once the group pops from the new
@@ -178,7 +178,7 @@ class AcknowledgeMessages:
 
 
 @frozen(kw_only=True)
-class SuspendMessages:
+class ReleaseMessages:
     """Change the invisible time of messages without counting their deliveries as attempts."""
 
     stamped_ms: int
@@ -186,7 +186,7 @@ class SuspendMessages:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[GroupQueue, _StateBefore] = {}
-        # Older snapshot versions cannot store suspensions.
+        # Older snapshot versions cannot store releases.
         outcome = Outcome.RELEASE if tables.feature_level.has(EXACT_ATTEMPTS) else Outcome.RENEW
         changed = _change_invisible_times(
             tables, self.changes, self.stamped_ms, previous_states, outcome
@@ -215,7 +215,7 @@ class FailMessages:
 
 
 @frozen(kw_only=True)
-class ExtendPops:
+class RenewPops:
     """Renew leases without changing their handles. This requires feature level 7.
 
     The leader proposes this command for a consumer that is connected, but too busy to renew them.
@@ -228,7 +228,7 @@ class ExtendPops:
     def apply(self, tables: Tables, position: int) -> Applied:
         for pop in self.pops:
             if (queue := tables.pops.get(pop.group_queue)) is not None:
-                queue.extend(pop.pop_id, self.stamped_ms + self.invisible_ms)
+                queue.renew(pop.pop_id, self.stamped_ms + self.invisible_ms)
         return Applied(Done(changed=True))
 
 

@@ -11,7 +11,7 @@ from chaos.sim.nodes.mix import Feature, Mix, Workload
 from dledger_py.broker.pop import key_scan, keyed_selection
 from dledger_py.broker.pop.key_scan import KeyScan
 from dledger_py.broker.state import pops
-from dledger_py.broker.state.commands.pops import ExtendPops, RedeliverMessages
+from dledger_py.broker.state.commands.pops import RedeliverMessages, RenewPops
 from dledger_py.broker.state.names import TIMER_TOPIC
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 
@@ -57,5 +57,5 @@ def observers(mix: Mix, exercised: set[Feature]) -> list[Patch]:
     return [
         observer(Feature.OUTAGE, RedeliverMessages, "apply", moves_to_timers),
         observer(Feature.HOT_KEY, OrderedQueue, "refill"),
-        observer(Feature.SILENCE, ExtendPops, "apply"),
+        observer(Feature.SILENCE, RenewPops, "apply"),
     ]

@@ -57,7 +57,7 @@ class PopOrder(Generic[ItemT]):
             return None
         return backlog[0]
 
-    def release(self, queue: Hashable, item: ItemT) -> list[ItemT]:
+    def drop(self, queue: Hashable, item: ItemT) -> list[ItemT]:
         """Drop the unhandled *item* and its successors, and return the successors."""
         backlog = self._by_queue.get(queue)
         if backlog is None or backlog[0] is not item:

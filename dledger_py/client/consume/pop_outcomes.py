@@ -67,29 +67,29 @@ class OutcomeReporter:
             popped.message.queue, popped.handle, popped.order_key.lite_topic, on_result
         )
 
-    def retry(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
+    def fail(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         """Report a failed attempt. The message becomes visible after *after_s* seconds.
 
         A change of the invisible time cannot store a *reason*. If the broker responds that this was
         the last attempt, a message with a reason is therefore sent back as a dead letter.
         """
-        self._start(popped, self._retry, after_s, reason)
+        self._start(popped, self._fail, after_s, reason)
 
-    def dead_letter(self, popped: PoppedMessage, reason: str | None) -> None:
+    def reject(self, popped: PoppedMessage, reason: str | None) -> None:
         """Move a message to the consumer group's dead-letter queue."""
-        self._start(popped, self._dead_letter, reason)
+        self._start(popped, self._reject, reason)
 
     def release(self, unhandled: Iterable[PoppedMessage], after_s: float = 0.0) -> None:
         """Return messages to the broker without counting a delivery attempt."""
         for popped in unhandled:
-            self._start(popped, self._suspend, after_s)
+            self._start(popped, self._release, after_s)
 
     async def release_now(self, unhandled: Sequence[PoppedMessage]) -> None:
         """Release messages in the calling task, which may outlive the consumer's tasks."""
         self.pending += len(unhandled)
         async with anyio.create_task_group() as calls:
             for popped in unhandled:
-                calls.start_soon(self._report, popped, self._suspend, (0.0,))
+                calls.start_soon(self._report, popped, self._release, (0.0,))
 
     async def wait_reported(self) -> None:
         """Wait until no report is pending."""
@@ -165,7 +165,7 @@ class OutcomeReporter:
         queue, lite_topic = popped.message.queue, popped.order_key.lite_topic
         return partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
 
-    async def _retry(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
+    async def _fail(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         message = popped.message
         attempt = None
         if (reason or self.on_exhausted) and not self.requester.is_apache(message.queue):
@@ -174,14 +174,14 @@ class OutcomeReporter:
         if await self._repeat(popped, partial(report, failed_attempt=attempt)):
             if self.on_exhausted is not None:
                 self.on_exhausted(message, reason)
-            await self._dead_letter(popped, reason)
+            await self._reject(popped, reason)
 
-    async def _suspend(self, popped: PoppedMessage, after_s: float) -> None:
+    async def _release(self, popped: PoppedMessage, after_s: float) -> None:
         if popped.expires_at > anyio.current_time():
             report = partial(popped.report, self.requester, self.group, Outcome.RELEASE, after_s)
             await self._repeat(popped, report)
 
-    async def _dead_letter(self, popped: PoppedMessage, reason: str | None) -> None:
+    async def _reject(self, popped: PoppedMessage, reason: str | None) -> None:
         message = popped.message
         request = SendBack(
             offset=parse_offset_message_id(message.offset_message_id)[2],

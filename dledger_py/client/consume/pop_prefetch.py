@@ -162,7 +162,7 @@ class Prefetch:
             lease_ms = (self.invisible_s + popped.hold_s) * 1000
             if popped.expires_at <= now or advanced_to_ms - popped.since_ms >= lease_ms:
                 del self._waiting[self._ready.popleft()]
-                self.release(popped)  # The messages after it also become visible.
+                self.remove_successors(popped)  # The messages after it also become visible.
                 continue
             # Allow more time after a renewal. Otherwise, slow renewals would repeat forever.
             fraction = RENEW_FRACTION if popped is self._renewed_for_delivery else FRESH_FRACTION
@@ -195,12 +195,12 @@ class Prefetch:
             if next_message is not None:
                 self._ready.append(next_message)
 
-    def release(self, popped: PoppedMessage) -> list[PoppedMessage]:
+    def remove_successors(self, popped: PoppedMessage) -> list[PoppedMessage]:
         """Remove and return the messages queued behind *popped*, which was not handled."""
         if self.order is None:
             return []
         self._forget_delivered(popped)
-        successors = self.order.release(popped.order_key, popped)
+        successors = self.order.drop(popped.order_key, popped)
         for waiting in successors:
             del self._waiting[waiting]
         return successors
@@ -214,7 +214,7 @@ class Prefetch:
         ready = list(self._ready)
         self._ready.clear()
         queue_heads = (*ready, *self._delivered_by_key.values())
-        successors = [waiting for first in queue_heads for waiting in self.release(first)]
+        successors = [waiting for first in queue_heads for waiting in self.remove_successors(first)]
         self._waiting.clear()
         return ready, successors
 
@@ -228,7 +228,7 @@ class Prefetch:
         removed = []
         for popped in ready:
             del self._waiting[popped]
-            removed += [popped, *self.release(popped)]
+            removed += [popped, *self.remove_successors(popped)]
         self._ready = deque(popped for popped in self._ready if popped in self._waiting)
         return removed
 
@@ -237,7 +237,7 @@ class Prefetch:
         removed = [popped for popped in self._waiting if popped.order_key.lite_topic in names]
         for first in (*self._ready, *self._delivered_by_key.values()):
             if first.order_key.lite_topic in names:
-                self.release(first)
+                self.remove_successors(first)
                 self._waiting.pop(first, None)
         self._ready = deque(popped for popped in self._ready if popped in self._waiting)
         return removed
@@ -254,7 +254,9 @@ class Prefetch:
             for delivered in self._delivered_by_key.values()
             if delivered.expires_at <= now
         ]
-        return [waiting for delivered in late_messages for waiting in self.release(delivered)]
+        return [
+            waiting for delivered in late_messages for waiting in self.remove_successors(delivered)
+        ]
 
     def keep_invisible(self) -> None:
         """Renew the messages that have waited too long.

@@ -157,7 +157,7 @@ class AckMessageHandler:
         """Dead-letter a message. FIFO push consumers call this after their last attempt."""
         topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
         receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
-        await receipt.dead_letter(self.brokers, caller)
+        await receipt.reject(self.brokers, caller)
         status = pb.Status(code=pb.OK, message="0")  # Apache's proxy sends the broker's code here.
         return rpc.ForwardMessageToDeadLetterQueueResponse(status=status)
 

@@ -157,7 +157,7 @@ class ReceiptHandle:
         )
         return evolve(self, handle=handle)
 
-    async def dead_letter(self, brokers: Brokers, caller: Caller) -> None:
+    async def reject(self, brokers: Brokers, caller: Caller) -> None:
         """Move the message to the consumer group's dead-letter topic."""
         if self.position is None:
             raise ProxyError(pb.INVALID_RECEIPT_HANDLE, "commit log offset is empty")

@@ -85,7 +85,7 @@ class ReceiveMessageHandler:
                     await delivery.receipt.ack(self.proxy.brokers, caller)
                     deliveries.remove(delivery)
                 elif delivery.earlier_pops > retries_max:  # Brokers never dead-letter ordered pops.
-                    await delivery.receipt.dead_letter(self.proxy.brokers, caller)
+                    await delivery.receipt.reject(self.proxy.brokers, caller)
                     deliveries.remove(delivery)
             if deliveries:
                 return

@@ -43,7 +43,7 @@ def test_a_suspended_delivery_is_not_an_attempt(harness, order) -> None:
 
 @pytest.mark.parametrize("order", [False, True])
 def test_below_level_3_every_delivery_counts(harness, monkeypatch, order) -> None:
-    monkeypatch.delitem(COMMANDS, 30)  # An older release would stop at `SuspendMessages`.
+    monkeypatch.delitem(COMMANDS, 30)  # An older release would stop at `ReleaseMessages`.
     harness.machine.feature_level.number = 2
     harness.send(b"0", b"1")
     harness.change(harness.pop(order=order).handles[0], 0, suspend=True)

@@ -38,7 +38,6 @@ from dledger_py.broker.state.commands.pops import (
     DeferringPop,
     DueMessages,
     ExpirePops,
-    ExtendPops,
     FailMessages,
     HandleChange,
     InterruptPops,
@@ -47,8 +46,9 @@ from dledger_py.broker.state.commands.pops import (
     PopDeferringMessages,
     PopKeyedMessages,
     PopMessages,
+    ReleaseMessages,
+    RenewPops,
     SetRequestMode,
-    SuspendMessages,
     encode_redelivery,
 )
 from dledger_py.broker.state.commands.topics_and_groups import (
@@ -218,7 +218,7 @@ EXAMPLES: dict[str, Command] = {
     "24-expire-pops": ExpirePops(
         stamped_ms=1_700_000_000_000, pops=(PopHandle("shop", "orders", 3, 0, 1_700_000_000_000),)
     ),
-    "30-suspend-messages": SuspendMessages(
+    "30-release-messages": ReleaseMessages(
         stamped_ms=1_700_000_002_000,
         changes=(HandleChange("shop", "orders", 3, 1, 1_700_000_001_000, 1, 5_000),),
     ),
@@ -334,7 +334,7 @@ EXAMPLES: dict[str, Command] = {
         stamped_ms=1_700_000_002_000,
         changes=(HandleChange("shop", "orders", 1, 0, 1_700_000_003_000, 0, 5_000),),
     ),
-    "51-extend-pops": ExtendPops(
+    "51-renew-pops": RenewPops(
         stamped_ms=1_700_000_003_000,
         invisible_ms=90_000,
         pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),),
@@ -522,7 +522,7 @@ _pops = st.one_of(
         ).map(tuple),
     ),
     st.builds(
-        SuspendMessages,
+        ReleaseMessages,
         stamped_ms=_soon,
         changes=st.lists(
             st.builds(HandleChange, *_handled, st.integers(0, 3), _soon), max_size=3

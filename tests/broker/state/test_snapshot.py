@@ -130,7 +130,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
     if version >= 6:
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=3)),
-            encode_command(EXAMPLES["30-suspend-messages"]),
+            encode_command(EXAMPLES["30-release-messages"]),
         ]
     if version >= 7:
         log += [
@@ -285,7 +285,7 @@ def test_the_example_has_rows_in_every_section_from_level_4_on() -> None:
 def test_a_suspended_message_is_still_suspended_after_a_restore() -> None:
     restored, _at = restore_snapshot(encode_snapshot(example(), AT))
 
-    assert ("shop", "orders", 3, 1, 1_700_000_002_000) in pop_rows.suspensions(restored.pops)
+    assert ("shop", "orders", 3, 1, 1_700_000_002_000) in pop_rows.releases(restored.pops)
 
 
 def test_every_field_of_the_state_is_in_the_snapshot() -> None:
@@ -381,14 +381,14 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         },
         OrderedState: {"attempt_id", "held"},
         # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
-        Checkpoint: {"offsets", "pending", "until_ms", "changed", "suspended", "deaths"},
+        Checkpoint: {"offsets", "pending", "until_ms", "changed", "released", "deaths"},
         OrderedMessage: {
             *("failed", "deaths"),
             "pop_ms",
             "until_ms",
             "count",
             "changed",
-            "suspended",
+            "released",
             "key",
             "first_offset",
         },

@@ -213,9 +213,9 @@ def test_a_later_pop_replaces_buffered_messages() -> None:
     assert "a" == order.put(QUEUE, ["a", "b", "c"])
     assert "x" == order.put(QUEUE, ["x", "y"])
 
-    assert (None, []) == (order.done(QUEUE, "a"), order.release(QUEUE, "a"))
+    assert (None, []) == (order.done(QUEUE, "a"), order.drop(QUEUE, "a"))
     assert 1 == order.waiting_count
     assert "y" == order.done(QUEUE, "x")
-    assert [] == order.release(QUEUE, "y")
+    assert [] == order.drop(QUEUE, "y")
     assert 0 == order.waiting_count
     assert None is order.done(QUEUE, "y")
