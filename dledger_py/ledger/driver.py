@@ -186,14 +186,17 @@ class Driver:
 
         **Raises** FailStop if processing an event fails.
         """
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._stop_when_closed, inbox)
-            inbox.ready()
-            await self._stopped.wait()
-            nursery.cancel_scope.cancel()
-        if self._failure is not None:
-            message = f"the Raft driver failed: {self._failure!r}"
-            raise as_fail_stop(self._failure, message) from self._failure
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._stop_when_closed, inbox)
+                inbox.ready()
+                await self._stopped.wait()
+                nursery.cancel_scope.cancel()
+        finally:
+            # A cancellation must not hide the failure, which decides how the ledger reopens.
+            if self._failure is not None:
+                message = f"the Raft driver failed: {self._failure!r}"
+                raise as_fail_stop(self._failure, message) from self._failure
 
     async def _stop_when_closed(self, inbox: Inbox[Never]) -> None:
         await inbox.wait_closed()

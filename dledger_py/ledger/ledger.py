@@ -705,7 +705,9 @@ class Ledger:
     async def _write_before_stopping(self, write: Callable[..., object], *args: str) -> None:
         """Prepare the data directory for the next start. **Raises** FailStop if that fails."""
         try:
-            await self._host.run_in_thread(write, self._files, self.config.data_dir, *args)
+            # Another broker group of this process may be stopping too, which cancels this ledger.
+            with trio.CancelScope(shield=True):
+                await self._host.run_in_thread(write, self._files, self.config.data_dir, *args)
         except OSError as error:
             raise FailStop(f"cannot write to {self.config.data_dir}: {error}") from error
 
