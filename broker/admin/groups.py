@@ -13,7 +13,6 @@ from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.clients.group_creation import recreate_group
 from dledger_py.broker.clients.offset_restarts import reset_commands_for_deleted_group
 from dledger_py.broker.consume import retry_topics as retry_topics
-from dledger_py.broker.consume.retry_policies import policy_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter, UpgradeIncomplete
 from dledger_py.broker.state import names
@@ -45,6 +44,7 @@ from dledger_py.remoting.commands.groups import (
     GroupTableReply,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.retry_policies import InvalidPolicy, checked_policy
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 
 GROUPS_PER_REQUEST_MAX: Final = 1_000  # Groups per request. Each group needs one log entry.
@@ -100,7 +100,10 @@ class GroupHandler:
         **Raises** InvalidParameter or Refused if the settings are invalid.
         """
         config = group_from_wire(wire_config)
-        policy_of(config.retry_policy)
+        try:
+            checked_policy(wire_config.group_retry_policy)
+        except InvalidPolicy as error:
+            raise InvalidParameter(str(error)) from error
         existing = self.broker.state.groups.get(config.name)
         actions = CREATE_GROUP if existing is None else UPDATE_GROUP
         self.broker.guard.require(context, on_group(config.name, actions))

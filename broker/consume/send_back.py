@@ -19,10 +19,10 @@ from functools import partial
 from typing import Any, Final
 
 from attrs import define, evolve, frozen
+from msgspec.json import decode as json_decode
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
 from dledger_py.broker.consume.retry_messages import retry_message
-from dledger_py.broker.consume.retry_policies import stored_policy_of
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
@@ -40,15 +40,13 @@ from dledger_py.broker.state.timer_wheel import DelayQueue, queue_for_level, que
 from dledger_py.broker.state.topics import TopicConfig, dead_letter_topic, retry_topic
 from dledger_py.broker.store.message_lookup import find_record
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.retry_policies import retry_level, stored_policy
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import (
     Record,
     decode_record,
 )
-
-FIRST_LEVEL: Final = 3
-"""The delay level of the first retry (10 s). Each further retry uses the next level."""
 
 
 @frozen(kw_only=True)
@@ -171,12 +169,11 @@ class SendBackHandler:
         broker choose, the consumer group's retry policy applies. Without a policy, the level grows
         with the number of retries.
         """
-        policy = stored_policy_of(group.retry_policy) if level == 0 else None
+        policy = stored_policy(json_decode(group.retry_policy)) if level == 0 else None
         if policy is not None:
-            return _RetryDelay(custom_ms=policy.pause_ms(retries))
+            return _RetryDelay(custom_ms=policy.delay_ms(retries))
         levels_ms = self.broker.config.delay_levels_ms
-        # A producer may have set a negative retry count on the message.
-        level = min(level or FIRST_LEVEL + max(retries, 0), len(levels_ms))
+        level = min(level or retry_level(retries), len(levels_ms))
         return _RetryDelay(level=level, custom_ms=custom_level_delay_ms(level, levels_ms))
 
     def _retry_topic(self, group: GroupConfig) -> TopicConfig:

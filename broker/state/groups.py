@@ -32,7 +32,7 @@ class GroupConfig:
     retry_queues: int = 1
     retry_max_times: int = 16
     retry_policy: str = '{"type":"CUSTOMIZED"}'
-    """The retry policy as compact JSON, exactly as sent. `consume.retry_policies` parses it."""
+    """The retry policy as compact JSON, exactly as sent. See `remoting.retry_policies`."""
     broker_id: int = 0
     which_broker_when_consume_slowly: int = 1
     notify_consumer_ids_changed_enable: bool = True

@@ -1,6 +1,6 @@
 """Converts between a consumer group's retry policy, which is stored as JSON, and a line of text.
 
-See also: `dledger_py.broker.consume.retry_policies` validates and applies the stored policy.
+See also: `dledger_py.remoting.retry_policies` validates a policy and computes its delays.
 """
 
 import math
@@ -9,30 +9,30 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from dledger_py.readers.json_text import parse_json
+from dledger_py.remoting.retry_policies import (
+    DEFAULT_EXPONENTIAL,
+    SKIPPED_DELAYS,
+    ExponentialPolicy,
+    stored_policy,
+)
 from dledger_py.values.counts import parse_count
 from dledger_py.values.durations import format_duration, parse_duration_s
 
 DEFAULT: Final = "default"
 
-UNUSED_DELAYS: Final = 2  # As in RocketMQ, the first retry has the third delay of a stored list.
-
-_EXPONENTIAL_DEFAULTS: Final = {"initial": 5_000, "max": 7_200_000, "multiplier": 2}
 _EXPONENTIAL: Final = re.compile(r"(.+?) to (.+?)(?:,? factor (.+))?")
 _LIST_SEPARATOR: Final = re.compile(r"(?<![0-9]),|,(?![0-9]+ ?[A-Za-z])")  # Not the comma in `1,5s`
 
 
 def format_policy(policy: Mapping[str, Any]) -> str:
     """Return the delays of a stored policy, such as `10s, 1m, 5m` or `5s to 2h, factor 2`."""
-    try:
-        if policy.get("type") == "EXPONENTIAL":
-            options = _EXPONENTIAL_DEFAULTS | policy["exponentialRetryPolicy"]
-            first, last = (format_duration(options[key], "ms") for key in ("initial", "max"))
-            return f"{first} to {last}, factor {options['multiplier']}"
-        delays_ms = policy["customizedRetryPolicy"]["next"]
-        used_ms = delays_ms[UNUSED_DELAYS:] or [delays_ms[-1]]
-        return ", ".join(format_duration(delay_ms, "ms") for delay_ms in used_ms)
-    except (LookupError, TypeError, ValueError):
+    delays = stored_policy(policy)
+    if delays is None:
         return DEFAULT  # Brokers use their delay levels for an empty or invalid policy.
+    if isinstance(delays, ExponentialPolicy):
+        first, last = (format_duration(ms, "ms") for ms in (delays.initial_ms, delays.longest_ms))
+        return f"{first} to {last}, factor {delays.multiplier}"
+    return ", ".join(format_duration(delay_ms, "ms") for delay_ms in delays.used_delays_ms)
 
 
 def parse_policy(text: str) -> Any:
@@ -51,11 +51,11 @@ def parse_policy(text: str) -> Any:
         options = {
             "initial": _delay_ms(match[1]),
             "max": _delay_ms(match[2]),
-            "multiplier": parse_count(match[3] or _EXPONENTIAL_DEFAULTS["multiplier"], least=1),
+            "multiplier": parse_count(match[3] or DEFAULT_EXPONENTIAL.multiplier, least=1),
         }
         return {"type": "EXPONENTIAL", "exponentialRetryPolicy": options}
     delays_ms = [_delay_ms(part) for part in _LIST_SEPARATOR.split(text)]
-    stored_ms = delays_ms[:1] * UNUSED_DELAYS + delays_ms
+    stored_ms = delays_ms[:1] * SKIPPED_DELAYS + delays_ms
     return {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": stored_ms}}
 
 

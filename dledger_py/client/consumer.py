@@ -59,6 +59,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.heartbeats import SUBSCRIBE_TIMEOUT_S
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.client.usage import reject_sync_iteration
+from dledger_py.remoting.retry_policies import delay_level
 
 logger = logging.getLogger(__name__)
 
@@ -214,7 +215,7 @@ class Consumer:
         if delivery is None:
             return
         if self._by_queue is None and not self._options.broadcast:
-            level = 0 if after_s is None else retry.delay_level(after_s)
+            level = 0 if after_s is None else delay_level(after_s)
             self._start_send_back(*delivery, level, after_s, reason)
             return
         retries_max = self._options.max_reconsume_times

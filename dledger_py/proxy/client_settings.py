@@ -1,10 +1,9 @@
 """The settings that the proxy sends to its clients. Source: GrpcClientSettingsManager.java."""
 
-from typing import Any, Final
+from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
 
-from dledger_py.client.transport.retry import DELAY_LEVELS_S
 from dledger_py.proxy.lite_groups import client_quota
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
@@ -15,6 +14,12 @@ from dledger_py.remoting.commands.heartbeats import (
     tag_subscription,
 )
 from dledger_py.remoting.commands.lite import NAME_LENGTH_MAX
+from dledger_py.remoting.retry_policies import (
+    DEFAULT_EXPONENTIAL,
+    DEFAULT_POLICY,
+    ExponentialPolicy,
+    stored_policy,
+)
 
 SEND_ATTEMPTS: Final = 3
 RECEIVE_BATCH: Final = 32
@@ -53,16 +58,16 @@ def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
 def retry_policy(group: GroupConfig) -> pb.RetryPolicy:
     """Return a consumer group's maximum number of delivery attempts and its back-off."""
     policy = pb.RetryPolicy(max_attempts=min(group.retry_max_times + 1, 2**31 - 1))
-    stored_policy = group.group_retry_policy
-    if stored_policy.get("type") == "EXPONENTIAL":
-        options: dict[str, Any] = stored_policy.get("exponentialRetryPolicy") or {}
-        policy.exponential_backoff.initial.FromMilliseconds(options.get("initial", 5_000))
-        policy.exponential_backoff.max.FromMilliseconds(options.get("max", 7_200_000))
-        policy.exponential_backoff.multiplier = options.get("multiplier", 2)
+    # Like Apache's proxy, honour the type of a policy that names no delays.
+    is_exponential = group.group_retry_policy.get("type") == "EXPONENTIAL"
+    default = DEFAULT_EXPONENTIAL if is_exponential else DEFAULT_POLICY
+    delays = stored_policy(group.group_retry_policy) or default
+    if isinstance(delays, ExponentialPolicy):
+        policy.exponential_backoff.initial.FromMilliseconds(delays.initial_ms)
+        policy.exponential_backoff.max.FromMilliseconds(delays.longest_ms)
+        policy.exponential_backoff.multiplier = delays.multiplier
     else:
-        options = stored_policy.get("customizedRetryPolicy") or {}
-        delays_ms = options.get("next") or [1000 * pause_s for pause_s in DELAY_LEVELS_S]
-        policy.customized_backoff.next.extend(map(_duration, delays_ms))
+        policy.customized_backoff.next.extend(map(_duration, delays.delays_ms))
     return policy
 
 

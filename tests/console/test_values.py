@@ -1,17 +1,16 @@
 """Tests of how the console reads and shows sizes, times, retention and the state of disks."""
 
-import json
 import math
 
 import pytest
 
 from dledger_py.admin import MemberState, retention, retry_policies
 from dledger_py.admin import settings as broker_settings
-from dledger_py.broker.consume.retry_policies import policy_of
 from dledger_py.broker.store import disk_monitor
 from dledger_py.client import connect
 from dledger_py.console import storage
 from dledger_py.console.cluster_status import Disk
+from dledger_py.remoting.retry_policies import checked_policy
 from tests.console.scenes import open_orders
 from tests.console.visitor import change, confirm, preview
 
@@ -81,9 +80,9 @@ async def test_a_reset_uses_the_time_that_its_preview_showed():
 def test_a_retry_policy_is_shown_as_the_delays_that_the_broker_applies(typed, shown, delays_s):
     for text in (typed, shown):
         stored = retry_policies.parse_policy(text)
-        applied = policy_of(json.dumps(stored))
+        applied = checked_policy(stored)
         assert shown == retry_policies.format_policy(stored)
-        assert delays_s == (applied and [applied.pause_ms(retry) / 1000 for retry in range(3)])
+        assert delays_s == (applied and [applied.delay_ms(retry) / 1000 for retry in range(3)])
 
 
 @pytest.mark.parametrize("typed", ["10, 20", "inf", "-5s", "5s to", "{", "1s to 2s, factor 0"])

@@ -27,6 +27,7 @@ from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.retry_policies import DEFAULT_POLICY
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
 logger = escaping_logger(__name__)
@@ -203,4 +204,4 @@ def retry_delay_s(reconsume_times: int, *, ordered: bool) -> float:
     """Return the default retry delay. It is shorter in ordered mode, where it blocks the queue."""
     if ordered:
         return retry.REDELIVERY_BACK_OFF.pause_s(reconsume_times + 1, random.random())
-    return retry.DELAY_LEVELS_S[min(2 + reconsume_times, len(retry.DELAY_LEVELS_S) - 1)]
+    return DEFAULT_POLICY.delay_ms(reconsume_times) / 1000

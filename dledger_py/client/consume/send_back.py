@@ -18,6 +18,7 @@ from dledger_py.client.transport import retry
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
+from dledger_py.remoting.retry_policies import retry_level
 from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import INNER_BATCH
@@ -29,9 +30,6 @@ from dledger_py.remoting.wire.message import (
 
 PRODUCER_GROUP: Final = "CLIENT_INNER_PRODUCER"
 """The producer group with which the Java client sends its copies."""
-
-FIRST_RETRY_LEVEL: Final = 3
-"""The delay level that brokers choose for a first retry."""
 
 DEFAULT_RETRIES_MAX: Final = 16
 """The retry limit for a copy if the consumer has none. It is the default of consumer groups."""
@@ -105,7 +103,7 @@ async def _send_copy(
     if level < 0 or times > times_max:
         times_max = 0  # The broker moves a message that exceeds its limit to the dead letters.
     else:
-        properties[property_text.DELAY] = str(level or FIRST_RETRY_LEVEL + message.reconsume_times)
+        properties[property_text.DELAY] = str(level or retry_level(message.reconsume_times))
         times_max = times + 1  # Releases differ in whether they allow the limit to be reached.
     copy = SendMessage(
         producer_group=PRODUCER_GROUP,

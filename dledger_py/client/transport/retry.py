@@ -17,7 +17,6 @@ The codes are RocketMQ's. Like RocketMQ 5's Java client, this module retries aft
 *broker group*.
 """
 
-from bisect import bisect_left
 from enum import Enum
 
 from attrs import frozen
@@ -172,15 +171,6 @@ def consumer_pause_s(error: ClientError, failures: int, roll: float) -> float:
     if isinstance(error, Unreachable | ConnectionLost):
         failures = max(1, failures - QUICK_RECONNECTS)
     return CONSUME_BACK_OFF.pause_s(failures, roll)
-
-
-DELAY_LEVELS_S = (1, 5, 10, 30, *(60 * n for n in range(1, 11)), 1200, 1800, 3600, 7200)
-"""The default delays of the broker's delay levels 1 to 18."""
-
-
-def delay_level(after_s: float) -> int:
-    """Return the lowest level whose delay is at least *after_s*, or 18 (2 h) if there is none."""
-    return min(1 + bisect_left(DELAY_LEVELS_S, after_s), len(DELAY_LEVELS_S))
 
 
 def attempt_timeout_s(remaining_s: float, attempt_max_s: float = ATTEMPT_TIMEOUT_S) -> float | None:

@@ -10,8 +10,6 @@ from typing import Final
 from attrs import evolve, frozen
 
 from dledger_py.broker.admin.topics import UNSUPPORTED_ATTRIBUTES
-from dledger_py.broker.consume.retry_policies import policy_of
-from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.state import groups, names, topics
 from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES, Attribute, Attributes
 from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES
@@ -23,6 +21,7 @@ from dledger_py.migration.metadata.notes import list_names
 from dledger_py.remoting.commands import groups as wire_groups
 from dledger_py.remoting.commands import topics as wire_topics
 from dledger_py.remoting.commands.retention_rules import RetentionRule
+from dledger_py.remoting.retry_policies import InvalidPolicy, checked_policy
 
 RESERVED_ROWS: Final = 32
 """The number of rows in each table that stay free for the standard topics and consumer groups."""
@@ -161,9 +160,9 @@ def _convert_group(config: wire_groups.GroupConfig, notes: list[str]) -> GroupCo
             _changed(subject, "retryQueueNums", config.retry_queue_nums, group.retry_queues)
         )
     try:
-        policy_of(group.retry_policy)
+        checked_policy(config.group_retry_policy)
         error = groups.settings_error(group)
-    except InvalidParameter as invalid:
+    except InvalidPolicy as invalid:
         error = str(invalid)
     if error:
         notes.append(f"The retry policy of {subject} is replaced with the default: {error}.")

@@ -23,6 +23,7 @@ from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.progress import GetDelayOffsets
 from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.retry_policies import DEFAULT_POLICY
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body, tags_code
 from dledger_py.remoting.wire.properties import decode as properties_of
 from dledger_py.remoting.wire.properties import encode as properties_text
@@ -913,7 +914,7 @@ def test_invalid_delay_levels_are_rejected(text: str) -> None:
 
 
 def test_the_default_delay_levels_match_rocketmq() -> None:
-    assert LEVELS_MS == BrokerConfig().delay_levels_ms
+    assert LEVELS_MS == BrokerConfig().delay_levels_ms == DEFAULT_POLICY.delays_ms
     assert (1000, 120_000, 10_800_000, 345_600_000) == parse_levels("1s 2m  3h 4d")
 
 

@@ -6,7 +6,7 @@ from attrs import define, field
 
 from dledger_py.client import Client, Message
 from dledger_py.client import consumer as consumer_module
-from dledger_py.client.transport.retry import delay_level
+from dledger_py.remoting.retry_policies import delay_level
 from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.fake_broker import Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops
