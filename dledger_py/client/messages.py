@@ -334,9 +334,9 @@ class Received:
     ) -> None:
         """Report a failure, so that the message is redelivered.
 
-        *retry_after* is the delay, as a number of seconds or a `timedelta`. By default the delay
-        grows with each failure. The delay is rounded up to one of the broker's delay levels: 1 s,
-        5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
+        *retry_after* is the delay, as a number of seconds or a `timedelta`. By default, the
+        consumer group's retry policy determines it. Except in pop mode, *retry_after* is rounded up
+        to a delay level: 1 s, 5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
 
         The broker counts the retries. Once the consumer's or the group's retry limit is exceeded,
         the message becomes a dead letter. *reason* is then recorded as it is by `reject`.

@@ -43,7 +43,7 @@ from dledger_py.client.consume.pop_errors import fatal_pop_error
 from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.consume.pop_order import PopOrder
-from dledger_py.client.consume.pop_outcomes import OutcomeReporter, retry_delay_s
+from dledger_py.client.consume.pop_outcomes import OutcomeReporter
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
 from dledger_py.client.consume.pop_receivers import Receivers
 from dledger_py.client.consume.pop_routes import PopRoutes
@@ -167,6 +167,7 @@ class PopConsumer:
             tasks=tasks,
             group=group,
             invisible_s=invisible_s,
+            ordered=ordered,
             wait_changed=self._wait,
             on_reported=self._notify,
         )
@@ -324,10 +325,8 @@ class PopConsumer:
     def fail_message(
         self, message: Received, after_s: float | None, reason: str | None = None
     ) -> None:
-        """Redeliver a failed message after *after_s* seconds, or after a backoff if it is None."""
+        """Redeliver a failed message after *after_s* seconds, or else as the retry policy says."""
         if (popped := self._end_delivery(message)) is not None:
-            if after_s is None:
-                after_s = retry_delay_s(message.reconsume_times, ordered=self._ordered)
             self._release_successors(popped)
             self._outcomes.fail(popped, after_s, reason)
 

@@ -49,7 +49,7 @@ class Handler:
         return signature
 
     def retry_delay_s(self, attempt: int) -> float | None:
-        """Return the delay after the given failed attempt, or None for the client's default."""
+        """Return the delay after the given failed attempt, or None for the group's policy."""
         return self.backoff_s[min(attempt, len(self.backoff_s)) - 1] if self.backoff_s else None
 
 

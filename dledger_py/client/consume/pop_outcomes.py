@@ -7,6 +7,8 @@ Invariants:
   redelivers the message.
 * A report that has failed for `REPORT_TIMEOUT_S` is *stalled*. It does not occupy a slot of the
   consumer, so a broker group that is down does not stop the messages of the others.
+
+See also: docs/decisions/pop-retry-delays.md.
 """
 
 import random
@@ -19,15 +21,16 @@ from attrs import define, field
 
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.consume.pop_handles import PoppedMessage
+from dledger_py.client.consume.pop_settings import read_group
 from dledger_py.client.errors import ClientError
 from dledger_py.client.logs import escaping_logger
-from dledger_py.client.messages import Message
+from dledger_py.client.messages import EXTENSION_S_MAX, Message
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import Outcome
 from dledger_py.remoting.commands.send_back import SendBack
-from dledger_py.remoting.retry_policies import DEFAULT_POLICY
+from dledger_py.remoting.retry_policies import DEFAULT_POLICY, stored_policy
 from dledger_py.remoting.wire.message import parse_offset_message_id
 
 logger = escaping_logger(__name__)
@@ -43,6 +46,7 @@ class OutcomeReporter:
     tasks: Starter
     group: str
     invisible_s: float
+    ordered: bool
     wait_changed: Callable[[], Awaitable[None]]
     """Waits for a change in the consumer's state, such as the end of a renewal."""
     on_reported: Callable[[], None]
@@ -68,8 +72,8 @@ class OutcomeReporter:
             popped.message.queue, popped.handle, popped.order_key.lite_topic, on_result
         )
 
-    def fail(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
-        """Report a failed attempt. The message becomes visible after *after_s* seconds.
+    def fail(self, popped: PoppedMessage, after_s: float | None, reason: str | None) -> None:
+        """Report a failed attempt. The message returns after *after_s* or the group's retry delay.
 
         A change of the invisible time cannot store a *reason*. If the broker responds that this was
         the last attempt, a message with a reason is therefore sent back as a dead letter.
@@ -166,8 +170,10 @@ class OutcomeReporter:
         queue, lite_topic = popped.message.queue, popped.order_key.lite_topic
         return partial(self._acknowledger.acknowledge, queue, popped.handle, lite_topic)
 
-    async def _fail(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
+    async def _fail(self, popped: PoppedMessage, after_s: float | None, reason: str | None) -> None:
         message = popped.message
+        if after_s is None:
+            after_s = await self._retry_delay_s(popped)
         attempt = None
         if (reason or self.on_exhausted) and not self.requester.is_apache(message.queue):
             attempt = message.delivery_attempt
@@ -176,6 +182,16 @@ class OutcomeReporter:
             if self.on_exhausted is not None:
                 self.on_exhausted(message, reason)
             await self._reject(popped, reason)
+
+    async def _retry_delay_s(self, popped: PoppedMessage) -> float:
+        """Return the delay that the group's retry policy currently specifies for a failure."""
+        queue, retries = popped.message.queue, popped.message.reconsume_times
+        read = partial(read_group, self.requester, queue, self.group, REPORT_TIMEOUT_S)
+        config = await self._repeat(popped, read)
+        policy = stored_policy(config.group_retry_policy) if config else None
+        if policy is None and self.ordered:  # This default is shorter, because it blocks a queue.
+            return retry.REDELIVERY_BACK_OFF.pause_s(retries + 1, random.random())
+        return min((policy or DEFAULT_POLICY).delay_ms(retries) / 1000, EXTENSION_S_MAX)
 
     async def _release(self, popped: PoppedMessage, after_s: float) -> None:
         if popped.expires_at > anyio.current_time():
@@ -198,10 +214,3 @@ class OutcomeReporter:
             popped, partial(self.requester.request, message.queue, request, REPORT_TIMEOUT_S)
         )
         await self._ack(popped)
-
-
-def retry_delay_s(reconsume_times: int, *, ordered: bool) -> float:
-    """Return the default retry delay. It is shorter in ordered mode, where it blocks the queue."""
-    if ordered:
-        return retry.REDELIVERY_BACK_OFF.pause_s(reconsume_times + 1, random.random())
-    return DEFAULT_POLICY.delay_ms(reconsume_times) / 1000

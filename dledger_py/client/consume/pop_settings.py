@@ -1,6 +1,6 @@
 """Reads the settings of topics and groups that affect a pop consumer.
 
-A consumer works without these settings, so a failure is not an error.
+A consumer works without these settings, so a refusal is not an error.
 """
 
 from typing import Final
@@ -26,6 +26,12 @@ _DELAY_PROPERTIES: Final = (
     property_text.REAL_TOPIC,
 )
 
+_GROUP_CODES: Final = (
+    ResponseCode.SUCCESS,
+    ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+    ResponseCode.SYSTEM_ERROR,  # Apache's brokers also use this code for permanent errors.
+)
+
 
 def was_delayed(message: Message) -> bool:
     """Check whether *message* has a property that its producer or the broker sets for a delay."""
@@ -46,11 +52,28 @@ async def is_priority_topic(requester: QueueRequester, queue: Queue) -> bool:
 
 async def read_retries_max(requester: QueueRequester, queue: Queue, group: str) -> int | None:
     """Return the group's `retryMaxTimes` on the brokers of *queue*, or None if it is unknown."""
-    codes = (ResponseCode.SUCCESS, ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST)
     try:
-        reply = await requester.request(queue, GetGroup(group=group), retry.CALL_TIMEOUT_S, codes)
-        if reply.code != ResponseCode.SUCCESS:
-            return GroupConfig(group_name=group).retry_max_times
-        return decode_body(GroupConfig, reply.body).retry_max_times
-    except (ClientError, Malformed):
+        config = await read_group(requester, queue, group, retry.CALL_TIMEOUT_S)
+    except ClientError:
+        return None
+    return config.retry_max_times if config else None
+
+
+async def read_group(
+    requester: QueueRequester, queue: Queue, group: str, timeout_s: float
+) -> GroupConfig | None:
+    """Return the group's settings on the brokers of *queue*, or None if they withhold them.
+
+    **Raises** ClientError if the brokers are unavailable, so that a later call may succeed.
+    """
+    try:
+        reply = await requester.request(queue, GetGroup(group=group), timeout_s, _GROUP_CODES)
+        if reply.code == ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST:
+            return GroupConfig(group_name=group)
+        return decode_body(GroupConfig, reply.body) if reply.code == ResponseCode.SUCCESS else None
+    except Malformed:
+        return None
+    except ClientError as error:
+        if retry.is_transient(error):
+            raise
         return None

@@ -18,7 +18,7 @@ from tests.client.consume.fake_locks import receives_nothing
 from tests.client.fake_broker import BEAT, Cluster, connected
 from tests.client.fake_servers import Peer, on_both_loops
 
-POP, ACK, CHANGE, ACK_ALL, SEND_BACK = 200050, 200051, 200053, 200151, 36
+POP, ACK, CHANGE, ACK_ALL, SEND_BACK, GET_GROUP = 200050, 200051, 200053, 200151, 36, 352
 
 
 @pytest.fixture(autouse=True)
@@ -188,6 +188,24 @@ async def test_a_failed_message_is_postponed_and_a_rejected_message_is_dead_lett
         (buried,) = broker.of(SEND_BACK)
         assert (buried["delayLevel"], buried["offset"]) == ("-1", "2000")
         assert [ack["offset"] for ack in broker.of(ACK)] == ["2"]
+
+
+@pytest.mark.parametrize(
+    "codes, delay_ms",
+    [([0], 2_000), ([14, 0], 2_000), ([1], 10_000), ([16], 10_000), ([26], 10_000)],
+    ids=["read", "unavailable at first", "error", "no permission", "no group"],
+)
+async def test_the_default_delay_applies_only_if_the_policy_is_withheld(codes, delay_ms) -> None:
+    body = b'{"groupName":"g","groupRetryPolicy":{"customizedRetryPolicy":{"next":[2000]}}}'
+    responses = iter(codes)
+    async with harness() as (broker, mq):
+        broker.cluster.broker.handlers[GET_GROUP] = lambda _peer, frame: encode_response(
+            frame, next(responses), {}, body
+        )
+        async with mq.pop_consumer("g", "t") as messages:
+            (await anext(messages)).nack()
+        failed = [change for change in broker.of(CHANGE) if change["suspend"] == "false"]
+        assert [delay_ms] == [int(change["invisibleTime"]) for change in failed]
 
 
 @on_both_loops

@@ -447,6 +447,28 @@ async def test_pop_mode_works_or_fails_clearly(cluster, mq, ordered):
         assert await stored_bodies(mq, f"%DLQ%{topic}", 1) == [b"2"]
 
 
+@pytest.fixture
+def release_with_pops(cluster):
+    if cluster.is_release_4:
+        pytest.skip("this release has no pop mode")
+
+
+@pytest.mark.usefixtures("release_with_pops")
+async def test_a_pop_consumer_applies_the_retry_policy(cluster, mq):
+    policy = {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [6000]}}
+    group = GroupConfig(group_name="Policy", group_retry_policy=policy)
+    await call(cluster.master.address, CreateGroup(), encode_body(group))
+    await cluster.create("Policy")
+    await mq.send("Policy", b"0")
+
+    async with mq.pop_consumer("Policy", "Policy", ordered=True) as messages:
+        (await take(messages)).nack()
+        failed_at = trio.current_time()
+        await take(messages)
+
+        assert 5 < trio.current_time() - failed_at < 50  # The default is 1 s, and the lease 60 s.
+
+
 # These fixtures skip tests, because pytest-trio would lose the reason for a skip inside a test.
 @pytest.fixture
 def recent_release(cluster):
