@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
 .PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby
-.PHONY: release-check freeze base-image test-quotas test-django test-celery
+.PHONY: test-slow release-check freeze base-image test-quotas test-django test-celery
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -63,19 +63,26 @@ check: $(READY)  ## Check formatting, lint rules, types and import contracts
 	$(BIN)/mypy --num-workers auto
 	$(BIN)/lint-imports
 
-# Use more workers than cores, because tests that start real processes spend much of their time waiting.
-WORKERS ?= $(shell expr $$(nproc) + 5)
+# Use more workers than cores, because tests spend part of their time waiting, especially those of the second tier.
+# Each worker costs about 9 s of CPU time, because it collects all the tests.
+TIER    := all
+WORKERS ?= $(shell expr $$(nproc) + $(if $(filter first,$(TIER)),2,5))
 pytest: $(READY)
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_OPTIONS)
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder \
+		--tier $(TIER) --durations 10 $(PYTEST_OPTIONS)
 
 pytest-pure: $(READY)
 	DLEDGER_PURE=1 $(BIN)/python -m pytest --quiet $(PYTEST_OPTIONS) tests/broker/produce/test_fast_*.py \
 		tests/broker/consume/test_pull_handler.py tests/ledger/test_peer_frames.py
 
-test: $(READY)   ## Run the checks and all tests, with a sample of the crash points and simulation seeds
-	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure
+test: $(READY)   ## Run the checks and the first tier of tests, with a sample of the crash points and simulation seeds
+	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure \
+		TIER=$(if $(filter --exhaustive,$(PYTEST_OPTIONS)),all,first)
 
-test-all:        ## Run the checks and all tests at full size, with every crash point and simulation seed
+test-slow:       ## Run the second tier of tests, which `make test` leaves out
+	@$(MAKE) --no-print-directory pytest TIER=second
+
+test-all:        ## Run the checks and both tiers of tests at full size, with every crash point and simulation seed
 	@$(MAKE) --no-print-directory test PYTEST_OPTIONS=--exhaustive
 
 release-check: $(READY)  ## Run every long check on this commit, or resume, and print the results. Options: PARTS, INSTALL_ONLY=1

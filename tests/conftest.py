@@ -1,4 +1,6 @@
-"""Sampling of the exhaustive tests, and a shared cluster for tests that do not stop servers.
+"""The tiers and samples of the tests, and a shared cluster for tests that do not stop servers.
+
+`make test` runs the first tier, and `make test-slow` runs the tests that are marked `slow`.
 
 `make test` runs a different sample of the crash points and simulation seeds each time. To repeat a
 sample, pass the seed from the report header, as in `pytest --sample-seed 42`. `make test-all` runs
@@ -49,6 +51,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--sample-seed", type=int, help="run the sample of the run that printed this seed"
     )
+    parser.addoption(
+        "--tier",
+        choices=("first", "second", "all"),
+        default="all",
+        help="run only this tier, unless paths are given; the second has the tests marked `slow`",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -80,6 +88,18 @@ def pytest_report_header(config: pytest.Config) -> str:
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
     if terminalreporter.stats.get("failed"):
         terminalreporter.write_line(f"These tests ran with {_sample_of(config)}.")
+    if _tier_of(config) == "first":
+        line = "The second tier (the tests marked `slow`) did not run. `make test-slow` runs it."
+        terminalreporter.write_line(line, yellow=True)
+
+
+def _tier_of(config: pytest.Config) -> str:
+    """Return the tier to run. Whoever names a path gets all of its tests."""
+    return "all" if config.option.file_or_dir else config.option.tier
+
+
+def _is_in_tier(item: pytest.Item, tier: str) -> bool:
+    return tier in ("all", "second" if item.get_closest_marker("slow") else "first")
 
 
 def _sample_of(config: pytest.Config) -> str:
@@ -110,13 +130,15 @@ def exhaustive(pytestconfig: pytest.Config) -> bool:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Keep only `count` parameter sets of each test that is marked `sampled(count)`."""
+    """Keep only this run's tier, and `count` parameter sets of a test marked `sampled(count)`."""
     items.sort(key=lambda item: not item.nodeid.startswith(SLOW_DIRECTORIES))
     kept: list[pytest.Item] = []
     for name, group in groupby(items, key=lambda item: item.nodeid.partition("[")[0]):
         cases = list(group)
         marker = cases[0].get_closest_marker("sampled")
         kept += some(config, name, cases, *marker.args) if marker else cases
+    # Sampling comes first, so that the tiers divide the same sample between them.
+    kept = [item for item in kept if _is_in_tier(item, _tier_of(config))]
     if len(kept) < len(items):
         chosen = set(kept)
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])
