@@ -178,6 +178,7 @@ async def wait_for_policies(admin):
     await wait_until(marker.cluster_routes, f"the name server knows {name}", retry_on=AccessDenied)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "title", "text"),
     [
@@ -214,6 +215,7 @@ async def test_the_permissions_in_a_sentence_are_sufficient(admin, page, start, 
         await task(scene)
 
 
+@pytest.mark.slow
 async def test_the_commands_on_the_teams_page_set_up_a_team(admin):
     other = await new_scene(admin)
     scene = await new_scene(admin, names=("shop", "shop-orders", "shop-billing"))

@@ -85,6 +85,7 @@ async def responses(broker, by):
                 yield spelling.code, topic, by.answers.pop().body
 
 
+@pytest.mark.slow
 async def test_no_request_shows_a_message_of_a_denied_topic(broker, monkeypatch):
     async def scan(search, wanted, found):  # The harness has no key index.
         places = payroll.stored_places(broker)

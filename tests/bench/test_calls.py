@@ -58,6 +58,7 @@ def test_counts_are_added_up_by_member_and_package_and_compared_with_the_baselin
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("load", ["grpc-fifo", "send", "pop", "grpc-send", "grpc-receive"])

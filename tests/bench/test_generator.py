@@ -87,6 +87,7 @@ async def stored_count(mq: Client, topic: str) -> int:
     return sum([await mq.max_offset(topic, queue.queue_id) for queue in queues])
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_a_stall_counts_towards_the_latency_of_every_message_that_was_due(
     generator: Path, tmp_path: Path
@@ -117,6 +118,7 @@ async def test_a_stall_counts_towards_the_latency_of_every_message_that_was_due(
     assert figures["p99_ms"] > 300
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_the_gap_ends_when_a_new_leader_is_elected(generator: Path, tmp_path: Path) -> None:
     with trio.fail_after(DEADLINE_S):
@@ -142,6 +144,7 @@ async def test_the_gap_ends_when_a_new_leader_is_elected(generator: Path, tmp_pa
     assert 0 < figures["count"] <= count
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dialect", DIALECTS)
 @pytest.mark.parametrize("load", ("send", "drain", "e2e", "gap", "prepare"))
 async def test_a_silent_server_is_reported(generator: Path, load: str, dialect: str) -> None:
@@ -197,6 +200,7 @@ async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch
         assert compute_signature(b"secret", frame.fields, frame.body) == frame.fields["Signature"]
 
 
+@pytest.mark.slow
 async def test_a_server_that_falls_silent_is_reported(generator: Path) -> None:
     async def answer_first(stream: trio.SocketStream) -> None:
         request = await stream.receive_some()
@@ -334,6 +338,7 @@ async def test_batches_and_topics_are_counted_by_message(
     assert len(bodies) == len(ids)
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_each_group_gets_each_message_once(
     generator: Path, shared_cluster: LocalCluster

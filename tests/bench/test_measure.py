@@ -37,6 +37,7 @@ def burnt(threads: int) -> Iterator[tuple[int, float]]:
         process.communicate("")
 
 
+@pytest.mark.slow
 def test_cpu_time_includes_threads_that_have_exited() -> None:
     with burnt(2) as (pid, used_s):
         counted_s = measure.cpu_seconds(pid)

@@ -209,6 +209,7 @@ async def test_an_operator_can_transfer_leadership(tmp_path) -> None:
     assert [b"before", b"after"] == bodies(copy)
 
 
+@pytest.mark.slow
 async def test_a_leader_transfers_leadership_before_it_shuts_down(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -248,6 +249,7 @@ async def test_without_a_majority_writes_fail_or_are_indefinite_but_reads_contin
     assert [b"x"] == bodies(pulled)
 
 
+@pytest.mark.slow
 async def test_a_fourth_member_joins_becomes_leader_and_is_discovered_by_the_others(
     tmp_path,
 ) -> None:

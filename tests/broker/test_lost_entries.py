@@ -75,6 +75,7 @@ def rescue(folder, name):
     rescue_member(RealFiles(), f"{folder}/{name}", Random(1).getrandbits)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("go_back", [restore, rescue, lose_power])
 async def test_a_running_consumer_receives_everything_sent_after_a_loss(tmp_path, go_back):
     async with brokers(tmp_path, 1) as group:
@@ -145,6 +146,7 @@ async def test_restoring_a_backup_of_an_earlier_release_leaves_a_gap(tmp_path, m
             assert list(range(100, 115)) == (await read_from(leader, 10))[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["none", "consumequeue"])
 async def test_gaps_survive_a_restart_and_a_rebuild(tmp_path, damage):
     async with brokers(tmp_path, 1) as group:
@@ -164,6 +166,7 @@ async def test_gaps_survive_a_restart_and_a_rebuild(tmp_path, damage):
         assert before == [await read_from(leader, 0, name) for name in ("orders", "created-later")]
 
 
+@pytest.mark.slow
 async def test_a_clean_stop_and_the_crash_of_a_minority_leave_no_gap(tmp_path):
     async with brokers(tmp_path, 3) as group:
         leader = await start(group)
@@ -182,6 +185,7 @@ async def test_a_clean_stop_and_the_crash_of_a_minority_leave_no_gap(tmp_path):
         assert (list(range(6)), 6) == await read_from(leader, 0)
 
 
+@pytest.mark.slow
 async def test_a_member_that_kept_what_the_majority_lost_follows_the_majority(tmp_path):
     async with brokers(tmp_path, 3) as group:
         leader = await start(group)

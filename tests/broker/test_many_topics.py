@@ -10,6 +10,7 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
+import pytest
 import trio
 
 import dledger_py
@@ -74,6 +75,7 @@ def heartbeat(group):
     return encode_heartbeat(data)
 
 
+@pytest.mark.slow
 async def test_one_more_topic_or_group_costs_the_same_among_many():
     settings = {"register_period_s": 60}
     async with AsyncExitStack() as stack:

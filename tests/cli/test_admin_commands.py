@@ -290,6 +290,7 @@ WRITTEN = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command, warnings",
     [

@@ -52,6 +52,7 @@ async def back_up(world, folder, *contents, local=False):
     return chunks, result
 
 
+@pytest.mark.slow
 async def test_a_restored_group_stays_readable_while_the_original_runs(world, tmp_path):
     (chunk,), result = await back_up(world, tmp_path, b"kept")
     assert (0, True) == (result.exit_code, "kept at least until" in result.stdout)
@@ -93,6 +94,7 @@ async def test_verify_states_the_time_at_which_the_first_object_can_be_deleted(w
     assert 7 == days_kept()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("loss", ["deleted", "replaced"])
 async def test_a_missing_object_is_named_before_anything_is_restored(world, tmp_path, loss):
     (lost, kept), _ = await back_up(world, tmp_path, b"lost", b"kept")

@@ -41,6 +41,7 @@ def status(dledger: Dledger, data: list[str]) -> tuple[int, dict[str, Any]]:
     return ended.code, json.loads(ended.out)
 
 
+@pytest.mark.slow
 def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
     dledger: Dledger, tmp_path: Path
 ) -> None:
@@ -88,6 +89,7 @@ def test_a_detached_cluster_shows_its_status_restarts_a_killed_broker_and_stops(
     assert dledger("cluster", "status", *data).code == 3
 
 
+@pytest.mark.slow
 def test_two_broker_groups_have_leaders_on_different_nodes_until_one_dies(
     dledger: Dledger, tmp_path: Path
 ) -> None:

@@ -92,6 +92,7 @@ def _named(text: str, fake: FakeCluster) -> str:
     return text.replace("BROKER", fake.broker_address).replace("ID", place)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", CHANGES)
 def test_a_change_reaches_the_broker_and_is_reported(
     dledger: Any, fake: FakeCluster, command: str
@@ -181,6 +182,7 @@ FAILURES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", FAILURES)
 def test_an_invalid_group_command_reports_the_reason(
     dledger: Any, fake: FakeCluster, command: str

@@ -102,6 +102,7 @@ def test_an_entry_without_settings_is_rejected(run_import, topics):
     assert "expected an object" in ended.err
 
 
+@pytest.mark.slow
 def test_nothing_is_changed_if_a_topic_is_rejected(run_import, dledger, monkeypatch):
     monkeypatch.setattr(definitions, "BATCH_SIZE", 1)
     before = dledger("export").out

@@ -36,6 +36,7 @@ def located(run, id_or_key):
     return {row["group"]: (row["state"], row["failedAttempts"]) for row in message["groups"]}
 
 
+@pytest.mark.slow
 def test_retries_are_counted_while_they_wait_and_when_they_are_due(run, cluster, client):
     run("admin updateTopic -t Orders -r 1 -w 1")
     for number in range(20):
@@ -79,6 +80,7 @@ def test_a_topic_with_only_delayed_messages_does_not_look_empty(run, client):
             assert {"mail": ("uncommitted", 0)} == located(run, "open")
 
 
+@pytest.mark.slow
 def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run, cluster, client):
     run("admin updateTopic -t Jobs -r 1 -w 1")
     for _ in range(10):
@@ -135,6 +137,7 @@ def test_an_unknown_id_is_reported(run):
     assert "has the id or key 'nothing'" in run("admin locateMessage nothing", code=1).err
 
 
+@pytest.mark.slow
 def test_the_progress_of_a_topic_lists_only_the_groups_that_read_it(run):
     run("admin updateTopic -t Visits")
     run("admin updateSubGroup -g visits")
@@ -192,6 +195,7 @@ def test_a_message_is_found_in_its_dead_letter_topic(run, client):
     run("admin locateMessage refund -t %DLQ%others", code=1)
 
 
+@pytest.mark.slow
 def test_the_progress_of_a_misspelt_topic_names_the_similar_topic(run):
     run("admin updateTopic -t Invoices")
     run("admin updateSubGroup -g invoices")

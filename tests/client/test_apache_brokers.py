@@ -166,6 +166,7 @@ async def test_a_slow_first_send_and_its_connection_outlast_other_timeouts():
         assert (await mq.send("t", b"x")).queue_offset == 0
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("short_attempts")
 @pytest.mark.parametrize("has_slave", [False, True])
 async def test_the_first_send_waits_for_a_master_that_has_never_responded(monkeypatch, has_slave):

@@ -305,6 +305,7 @@ async def test_the_error_for_an_unknown_node_lists_the_known_nodes(tmp_path: Pat
                 await running.kill("n7")
 
 
+@pytest.mark.slow
 def test_no_server_outlives_a_killed_parent_process(tmp_path: Path) -> None:
     keeper = (
         "import sys, trio\n"

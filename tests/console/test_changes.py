@@ -153,6 +153,7 @@ def test_the_key_index_includes_the_keys_of_a_resent_copy():
     assert hash_of("resent-1") == hashes_in(props.encode({props.RESEND_KEYS: "resent-1"}).encode())
 
 
+@pytest.mark.slow
 async def test_users_and_policies_are_managed_without_leaks_or_lockouts(tmp_path, log):
     ClusterKeys.create(tmp_path / "key")
     async with open_orders(tmp_path / "key") as (visitor, admin):

@@ -77,6 +77,7 @@ async def test_lists_are_paged_and_filtered(monkeypatch):
         assert "Application 1 " in (await visitor.get("/groups")).text
 
 
+@pytest.mark.slow
 async def test_invalid_form_fields_are_explained():
     good = {"topic": "Orders", "group": "billing", "broker": "broker-a", "queue": 0, "to": "time"}
     bad = [

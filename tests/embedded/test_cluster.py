@@ -15,6 +15,7 @@ from dledger_py.embedded.memory_files import MemoryFile
 from dledger_py.embedded.network import Network
 
 
+@pytest.mark.slow
 @pytest.mark.rocketmq(**{"ledger.election_timeout_ms": 300})
 @pytest.mark.parametrize("fault", ["pause", "partition"])
 def test_an_unresponsive_leader_is_replaced(rocketmq_cluster, fault):

@@ -116,6 +116,7 @@ def ping(app, name="main@test"):
     return app.control.ping([name], timeout=WAIT_S)
 
 
+@pytest.mark.slow
 def test_rpc_returns_results_while_pool_processes_are_replaced(app):
     results = [app.send_task("add", (number, 1)) for number in range(20)]
     assert list(range(1, 21)) == [result.get(WAIT_S) for result in results]
@@ -135,6 +136,7 @@ def test_a_countdown_waits_in_the_broker_and_retries_work(app):
     assert {"main@test": []} == app.control.inspect(["main@test"], timeout=WAIT_S).scheduled()
 
 
+@pytest.mark.slow
 def test_the_command_line_needs_only_the_url(app, url):
     assert "pong" in command(url, f"inspect ping --destination main@test --timeout {WAIT_S}")
 
@@ -155,6 +157,7 @@ def test_a_revoked_task_is_terminated(app, tmp_path, lock):
     block_until(lambda: "REVOKED" == result.state)
 
 
+@pytest.mark.slow
 def test_a_task_that_outlasts_the_invisible_time_runs_once(app, tmp_path, lock):
     result = app.send_task("hold", (str(tmp_path / "runs"),))
     block_until(lambda: lines(tmp_path / "runs"))
@@ -203,6 +206,7 @@ def test_rejected_tasks_and_foreign_messages_become_dead_letters(app, address):
     assert "the body is not a Kombu message" == found[()].dead_letter_reason
 
 
+@pytest.mark.slow
 def test_priorities_order_a_backlog_also_after_a_countdown(app, address, tmp_path):
     path = tmp_path / "order"
     for priority in (None, 3, 9, 1):
@@ -220,6 +224,7 @@ def test_priorities_order_a_backlog_also_after_a_countdown(app, address, tmp_pat
     assert ["9", "5", "3", "1", "None"] == lines(path)
 
 
+@pytest.mark.slow
 def test_a_second_worker_mingles_gossips_gets_broadcasts_and_stops_warmly(app, url, tmp_path, lock):
     log, runs = tmp_path / "second.log", tmp_path / "runs"
     app.control.revoke("revoked-earlier", destination=["main@test"], reply=True, timeout=WAIT_S)
@@ -294,6 +299,7 @@ def test_processes_share_bindings_and_their_removal(address):
         assert [] == second.default_channel._process.bindings.current("work")
 
 
+@pytest.mark.slow
 def test_a_binding_is_stored_again_after_its_record_is_gone(address):
     binding = bindings.StoredBinding(exchange="work", exchange_type="direct", queue="jobs")
     with connect(address) as mq:
@@ -346,6 +352,7 @@ def test_tasks_that_wait_in_the_worker_do_not_use_up_its_prefetch(app):
     assert app.send_task("eta", countdown=0.01).get(WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_worker_receives_only_what_it_can_start_and_its_pool_can_grow(url, tmp_path, lock):
     runs, words = tmp_path / "runs", "-c 1 --prefetch-multiplier 4 -Q one,two --without-mingle"
     with create_app(url) as app, worker(url, tmp_path / "busy.log", words):
@@ -405,6 +412,7 @@ print(os.waitstatus_to_exitcode(os.wait()[1]), add.delay(4, 4).get(20))
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_reads_rpc_results_after_its_parent_has(app, url):
     program = (sys.executable, "-c", FORKING_CLIENT)
     assert b"7 8\n" == subprocess.check_output(program, **process_options(url))
@@ -419,6 +427,7 @@ def test_an_expired_message_is_discarded(url):
             queue.get_nowait()
 
 
+@pytest.mark.slow
 def test_stored_messages_keep_their_topic_group_and_format(url, address):
     def stored(text):
         properties = {
@@ -455,6 +464,7 @@ def test_namespaces_separate_applications(address):
         assert ("hello", None) == (queues[0].get().payload, queues[1].get())
 
 
+@pytest.mark.slow
 def test_no_task_is_lost_when_the_leader_and_a_worker_are_killed(tmp_path, lock):
     done, runs = tmp_path / "done", tmp_path / "runs"
     with ThreadedCluster(Options(nodes=3)) as cluster:
@@ -475,6 +485,7 @@ def test_no_task_is_lost_when_the_leader_and_a_worker_are_killed(tmp_path, lock)
                 assert "released" == held.get(WAIT_S)
 
 
+@pytest.mark.slow
 def test_a_url_carries_credentials_and_tls_and_its_secret_is_never_shown(tmp_path):
     ca, key_file, secret = tmp_path / "ca.pem", tmp_path / "cluster.key", "hunter2/@:;?+ secret"
     ClusterKeys.create(key_file)
@@ -552,6 +563,7 @@ def test_an_invalid_url_is_rejected_without_its_secret(url, complaint):
     assert "hunter2" not in str(caught.value)
 
 
+@pytest.mark.slow
 def test_a_message_stays_invisible_while_its_consumer_holds_the_gil(address):
     url = f"dledger://{address}?invisible_s=1"
     with Connection(url) as connection, connection.SimpleQueue("frozen") as queue:

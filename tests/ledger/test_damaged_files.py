@@ -192,6 +192,7 @@ async def test_a_log_whose_end_is_known_is_replaced_in_the_same_term(trimmed_gro
     assert events(logs, "log.installed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [

@@ -279,6 +279,7 @@ async def test_install_resumes_from_another_member_when_the_first_source_fails(
         assert leader.machine.commands == group.members[name].machine.commands
 
 
+@pytest.mark.slow
 async def test_install_resumes_after_a_power_failure_at_any_point(open_group, monkeypatch):
     monkeypatch.setattr(fault_injection, "PowerCut", PowerFailure)
     disks = TrimmableDisks()

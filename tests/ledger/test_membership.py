@@ -237,6 +237,7 @@ async def test_member_that_still_has_its_data_directory_is_not_replaced(open_gro
         assert {leader.name, running} == set(members_of(leader).voters)
 
 
+@pytest.mark.slow
 async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, monkeypatch):
     async with open_group(3) as group:
         await group.start()
@@ -347,6 +348,7 @@ def cut(member, other):
     driver.receive = receive_from
 
 
+@pytest.mark.slow
 async def test_member_with_a_wiped_directory_does_not_elect_a_leader_with_a_shorter_log(
     open_group, tmp_path
 ):
@@ -375,6 +377,7 @@ async def test_member_with_a_wiped_directory_does_not_elect_a_leader_with_a_shor
         assert 11 == await back.ledger.commit(b"nothing is lost")
 
 
+@pytest.mark.slow
 async def test_a_member_without_a_vote_neither_elects_nor_is_elected(open_group):
     async with open_group(3, election_timeout_ms=400) as group:
         await group.start()

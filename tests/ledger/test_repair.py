@@ -120,6 +120,7 @@ async def test_member_that_lost_acknowledged_entries_gets_them_again_from_the_sa
         assert leader is await group.wait_leader()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("damaged", [0, 10, 19])
 @pytest.mark.parametrize("segment_bytes", [SEGMENT_BYTES, 1 << 20], ids=["files", "one file"])
 async def test_corrupt_uncommitted_entries_do_not_prevent_a_member_from_rejoining(
@@ -287,6 +288,7 @@ async def test_wrong_bytes_from_a_peer_are_rejected_and_another_peer_is_tried(
         assert commands(40) == group.members[name].machine.commands
 
 
+@pytest.mark.slow
 async def test_repair_restarts_after_a_power_failure_at_any_point(
     open_group, tmp_path, monkeypatch
 ):

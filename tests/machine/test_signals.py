@@ -8,6 +8,7 @@ import ssl
 import subprocess
 import sys
 
+import pytest
 import trustme
 
 from tests.dev.running import DLEDGER, WAIT_S, running, stop, wait_line
@@ -65,6 +66,7 @@ def test_server_stops_gracefully_when_its_terminal_closes():
             server.kill()
 
 
+@pytest.mark.slow
 def test_sighup_reloads_the_console_certificate(tmp_path, reserved_port):
     files = write_files(tmp_path, "127.0.0.1")
     options = ["--certificate", files["certificate"], "--key", files["key"]]

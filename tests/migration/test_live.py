@@ -143,6 +143,7 @@ def send_while_waiting(monkeypatch, site, name, *, wait_number=1):
     monkeypatch.setattr("anyio.sleep", sleep)
 
 
+@pytest.mark.slow
 async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_path):
     async with open_site(tmp_path) as site:
         mode = RequestMode(topic="T", consumer_group="G", mode="POP")
@@ -168,6 +169,7 @@ async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_pa
         assert 1 == (await target.reread()).offsets["T"]["G"][0]
 
 
+@pytest.mark.slow
 async def test_status_lists_everything_that_would_be_lost(tmp_path, monkeypatch):
     async with open_site(tmp_path) as site:
         await site.create_topic("old", "%DLQ%G")
@@ -200,6 +202,7 @@ async def test_a_count_that_the_broker_does_not_report_is_unknown(tmp_path):
         ]
 
 
+@pytest.mark.slow
 async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_path, monkeypatch):
     async with open_site(tmp_path, ("old", "new", "other")) as site:
         await site.create_topic("other", "T")
@@ -233,6 +236,7 @@ async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_pat
         assert "new:2;other:2" == reply.header.value
 
 
+@pytest.mark.slow
 async def test_each_step_can_be_undone(tmp_path):
     async with open_site(tmp_path) as site:
         await site.run(steps.switch, is_paused=False)
@@ -254,6 +258,7 @@ async def test_each_step_can_be_undone(tmp_path):
         assert ["new"] == await site.writers()
 
 
+@pytest.mark.slow
 async def test_users_are_copied_with_the_cluster_key_and_checked_before_writes_move(
     tmp_path, monkeypatch
 ):
@@ -293,6 +298,7 @@ async def test_users_are_copied_with_the_cluster_key_and_checked_before_writes_m
         assert ["new"] == await site.writers()
 
 
+@pytest.mark.slow
 async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
     def run_in_thread(command):
         with pytest.raises(SystemExit) as exit_info:
@@ -345,6 +351,7 @@ async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
             assert message in output
 
 
+@pytest.mark.slow
 async def test_rules_are_copied_and_the_history_that_they_keep_must_be_abandoned(tmp_path):
     async with open_site(tmp_path) as site:
         await site.create_topic("old", "T", attributes="+reserve.time=720")

@@ -73,6 +73,7 @@ async def test_client_activity_is_exported_under_rocketmq_metric_names(
     assert ("leader.elected", "n0") == (events[0].key, events[0].subject)
 
 
+@pytest.mark.slow
 async def test_a_member_is_ready_as_long_as_its_group_has_a_quorum(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start("n0", "n1", "n2")

@@ -9,6 +9,7 @@ from tests.proxy.consumers import GROUP, TOPIC, ack, change, forward, handles, r
 from tests.proxy.harness import subscribing, wait_registered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("queues", [1, 4])
 @pytest.mark.parametrize("auto_renew", [False, True])
 async def test_only_the_failing_message_becomes_a_dead_letter(site, queues, auto_renew):
@@ -72,6 +73,7 @@ async def test_new_consumer_group_for_fifo_topics_preserves_order(site):
     assert [] == await receive(site.client("second"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_fifo", [False, True])
 @pytest.mark.parametrize("is_connected", [False, True])
 async def test_resent_dead_letter_reaches_its_consumer_group(site, is_fifo, is_connected):

@@ -24,6 +24,11 @@ pytestmark = pytest.mark.e2e
 
 DEADLINE_S = 120
 ARCHIVES = sorted(Path(__file__).parent.glob("*.tar.xz"))
+ARCHIVES_IN_TIERS = [
+    pytest.param(path, marks=pytest.mark.slow) if number else path
+    for number, path in enumerate(ARCHIVES)
+]
+"""One release is enough for the first tier."""
 WITH_SITES = [path for path in ARCHIVES if [*map(int, path.name.split(".")[:2])] >= [0, 9]]
 AS_OLD_AS_IT_IS = {
     "retention_hours": "0",
@@ -151,7 +156,9 @@ def unpack(archive, folder):
 
 
 @pytest.mark.parametrize("ended", ["killed", "stopped"])
-@pytest.mark.parametrize("archive", ARCHIVES, ids=lambda path: path.name.removesuffix(".tar.xz"))
+@pytest.mark.parametrize(
+    "archive", ARCHIVES_IN_TIERS, ids=lambda path: path.name.removesuffix(".tar.xz")
+)
 async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_path) -> None:
     folder = unpack(archive, tmp_path) / ended
     expected = json.loads((folder / "expected.json").read_text())
@@ -209,6 +216,7 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
     assert 5 == group.config.retry_max_times
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("archive", WITH_SITES, ids=lambda path: path.name)
 async def test_both_sides_of_a_promotion_are_preserved(archive, tmp_path) -> None:
     folder, export = unpack(archive, tmp_path) / level_7.FOLDER, tmp_path / "lost.jsonl"

@@ -172,6 +172,7 @@ async def check_rules_and_quotas(cluster, admin):
         assert dict([attribute.split("=")]) == json.loads(reply.body)["attributes"]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release", RELEASES)
 async def test_new_features_start_only_after_the_last_member_is_upgraded(release, tmp_path) -> None:

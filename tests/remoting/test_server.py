@@ -450,6 +450,7 @@ def descriptors(limit: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.slow
 async def test_thousand_idle_connections_do_not_slow_down_an_active_connection() -> None:
     gc.collect()
     with descriptors(4096):

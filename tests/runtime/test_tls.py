@@ -90,6 +90,7 @@ async def connected_pair(first: Wire, other: Wire, tmp_path) -> tuple[TlsSocket,
     return dialler, listener
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("seed", range(20))
 async def test_data_arrives_in_order_despite_partial_socket_writes(tmp_path, seed):

@@ -29,6 +29,7 @@ def test_complete_brokers_satisfy_every_invariant(members: int, seed: int) -> No
     assert sum(times for _, times in result.faults) >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed,hash_seed", ((77, "1"), (6, "77")))
 def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str) -> None:
@@ -44,10 +45,12 @@ def test_a_run_is_identical_in_another_process(seed: int, hash_seed: str) -> Non
     assert f"{run(seed, 3, 6.0).trace:08x}" == figures.split("last trace ")[1].strip()
 
 
+@pytest.mark.slow
 def test_different_seeds_give_different_runs() -> None:
     assert run(1, 3, 2.0, mix=PLAIN).trace != run(2, 3, 2.0, mix=PLAIN).trace
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
 def test_a_bug_outside_the_raft_core_is_caught(mutant: Mutant) -> None:

@@ -12,6 +12,7 @@ SEED = 3
 POPS = Mix.of(Workload.ATTEMPTS)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", [SEED, SEED + 4])
 def test_attempts_are_counted_exactly_despite_faults(seed: int) -> None:
@@ -38,6 +39,7 @@ def charge_all_messages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(OrderedState, "count_failure", count_failure)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("plant_bug", [forget_releases, charge_all_messages])
 def test_a_wrong_count_of_attempts_is_caught(monkeypatch, plant_bug) -> None:

@@ -7,6 +7,7 @@ from chaos.sim.nodes.plan import DISASTERS, Fault
 from chaos.sim.nodes.run import run
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("disaster", DISASTERS)
 def test_a_group_is_promoted_and_switches_back(disaster: str) -> None:

@@ -58,6 +58,7 @@ def link(monkeypatch):
     return link
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_outrun", [False, True], ids=["append", "copy of the log"])
 @pytest.mark.parametrize("recovers", [False, True])
 async def test_a_standby_keeps_a_message_in_its_log_until_it_has_the_chunk(
@@ -88,6 +89,7 @@ async def test_a_standby_keeps_a_message_in_its_log_until_it_has_the_chunk(
         assert await sites.read("n1") == [b"old"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("move", ["promotion", "switch"])
 async def test_a_new_leader_supplies_the_copy_that_its_majority_needs(tmp_path, monkeypatch, move):
     monkeypatch.setattr(retention, "LAGGING_MEMBER_BYTES_MAX", 0)
@@ -172,6 +174,7 @@ async def test_files_are_listed_in_pages_and_streamed_after_one_request(tmp_path
         assert [call.args[0].kind.name for call in sent.call_args_list[:2]] == ["STREAM", "VERIFY"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("move", ["switch", "promotion", "way back"])
 async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path, move):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
@@ -219,6 +222,7 @@ async def test_pending_messages_in_chunks_are_delivered_at_the_new_site(tmp_path
             assert await wait_until(pop_again, interval_s=0.05) == [b"popped"]
 
 
+@pytest.mark.slow
 async def test_a_standby_fetches_chunks_under_a_leader_that_joined_during_its_outage(
     tmp_path, monkeypatch
 ):

@@ -1,5 +1,7 @@
 """Health, probes, metrics, events and the console for a broker group with two sites."""
 
+import pytest
+
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, Severity
@@ -38,6 +40,7 @@ async def event_keys(admin):
     return [event.key for event in events if event.key.startswith(("site.", "leader.lost"))]
 
 
+@pytest.mark.slow
 async def test_two_sites_are_healthy_and_ready_and_a_switch_raises_no_alarm(tmp_path):
     async with two_sites(tmp_path, 2, 2) as sites:
         group = await wait_health(sites.admin, Severity.NOTE)
@@ -60,6 +63,7 @@ async def test_two_sites_are_healthy_and_ready_and_a_switch_raises_no_alarm(tmp_
         assert "down standby" in await run(sites.admin, "raftStatus")
 
 
+@pytest.mark.slow
 async def test_a_disaster_and_the_return_of_the_old_site_are_reported(tmp_path):
     async with two_sites(tmp_path) as sites:
         west = Admin(sites.addresses["west"])
@@ -83,6 +87,7 @@ async def test_a_disaster_and_the_return_of_the_old_site_are_reported(tmp_path):
         await wait_health(west, Severity.NOTE)
 
 
+@pytest.mark.slow
 async def test_the_console_adds_a_standby_member_and_works_with_it_alone(tmp_path, patient_console):  # noqa: F811
     async with (
         two_sites(tmp_path, set_up=False) as sites,

@@ -48,6 +48,7 @@ async def stall_a_copy(sites, monkeypatch):
     await stalled.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("recover", [rescue, restore])
 @pytest.mark.parametrize("state", ["fenced", "copying", "marked"])
 async def test_a_standby_member_becomes_a_new_group(tmp_path, monkeypatch, recover, state):

@@ -39,6 +39,7 @@ async def test_an_invalid_or_third_site_is_refused(tmp_path):
                 await sites.admin.add_member("n7", sites.group.peer("n1"), site=site)
 
 
+@pytest.mark.slow
 async def test_the_standby_site_alone_reports_what_it_lacks(tmp_path, monkeypatch):
     async with two_sites(tmp_path) as sites:
         west = Admin(sites.addresses["west"])
@@ -128,6 +129,7 @@ async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path
         await wait_until(lambda: not list((tmp_path / "n1/incoming").glob("*.log")))
 
 
+@pytest.mark.slow
 async def test_a_copy_during_a_promotion_does_not_come_from_the_old_site(tmp_path, monkeypatch):
     monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
     async with two_sites(tmp_path, 2, 2, **SMALL_LOG) as sites:

@@ -126,6 +126,7 @@ def test_a_power_cut_during_recovery_changes_nothing(
         assert nested > 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_entries_recovered_after_a_kill_survive_a_later_power_cut(
@@ -144,6 +145,7 @@ def test_entries_recovered_after_a_kill_survive_a_later_power_cut(
         assert found == all_entries(model.opened.log)
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(5)
 @pytest.mark.parametrize("operation", ["fdatasync", "fsync", "fsync_directory", "pwrite", "remove"])
 @pytest.mark.parametrize("name", SCRIPTS)

@@ -93,6 +93,7 @@ def interesting_offsets(path: str, size: int) -> list[int]:
     return [*header, *slots, 300, 4000, *range(HEADER_BLOCK_BYTES, size)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("persisted", [False, True])
 def test_a_truncated_file_never_silently_loses_entries_below_the_watermark(
     persisted: bool, sample

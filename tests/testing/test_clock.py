@@ -27,6 +27,7 @@ async def fail_all(messages):
         message.nack()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 @pytest.mark.parametrize("watched", [True, False], ids=["here", "as another process"])
 async def test_one_advance_takes_a_worker_through_all_retries(rocketmq, monkeypatch, kind, watched):
@@ -150,6 +151,7 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
     assert "stopped waiting for a producer of group shop" in rocketmq.report()
 
 
+@pytest.mark.slow
 @pytest.mark.rocketmq(retention_hours=3)
 async def test_retention_deletes_only_old_messages(rocketmq_cluster):
     async with client(rocketmq_cluster) as mq:

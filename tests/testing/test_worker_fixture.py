@@ -10,6 +10,7 @@ from dledger_py.client import Client, Message, Sql, sync
 from dledger_py.worker import Worker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"ordered": True}, {"from_": "last"}], ids=str)
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 @pytest.mark.sampled(3)

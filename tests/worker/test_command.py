@@ -16,6 +16,7 @@ def start(rocketmq, tmp_path):
         yield start_program
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("backend", ["asyncio", "trio"])
 def test_sigterm_finishes_the_work_in_progress(start, rocketmq, tmp_path, backend):

@@ -254,6 +254,7 @@ async def test_a_time_limit_cancels_a_task_and_keeps_the_slot_of_a_thread(rocket
     assert (1, 0) == (counters(running, "thread").timed_out, counters(running, "thread").succeeded)
 
 
+@pytest.mark.slow
 @on_asyncio
 async def test_a_long_handler_keeps_its_message_invisible(rocketmq):
     app, attempts = Worker(invisible_s=2), []
@@ -466,6 +467,7 @@ async def test_a_message_cannot_forge_a_log_line(rocketmq, caplog):
     assert "\nFORGED" not in caplog.text
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_message_that_waits_for_its_handler_goes_to_an_idle_worker(rocketmq):
     attempts, release = [], anyio.Event()

@@ -133,6 +133,7 @@ def events(member):
     return [event.key for event in member.broker.monitor.events.all()]
 
 
+@pytest.mark.slow
 async def test_a_store_needs_a_majority_and_a_failed_one_leaves_no_files(tmp_path):
     async with running(tmp_path, 3) as (group, leader):
         first, second = await group.wait_followers()

@@ -46,6 +46,7 @@ async def look_up_keys(client):
     return [await client.call(request) for request in requests]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [pull_with_sql, pop_with_sql, pop_by_message_group, look_up_keys])
 async def test_a_first_read_downloads_little_more_than_it_returns(tmp_path, monkeypatch, read):
     monkeypatch.setattr(retention, "CHECK_INTERVAL_S", 1e9)

@@ -242,6 +242,7 @@ async def read_all(member, topic):
     return messages
 
 
+@pytest.mark.slow
 async def test_every_member_serves_the_compacted_topic_after_trims_and_a_leader_change(
     tmp_path,
 ) -> None:

@@ -32,6 +32,7 @@ async def wait_trimmed(broker):
     await broker.group.wait_until(lambda: broker.state.queues.min_offset("Clicks", 0) > end)
 
 
+@pytest.mark.slow
 async def test_trimming_continues_after_the_table_has_filled_with_small_chunks(broker, monkeypatch):
     monkeypatch.setattr(archive, "ROWS_MAX", 900)
     topics = [f"Topic{number}" for number in range(10)]

@@ -32,6 +32,7 @@ def sizes(broker, topic):
     return [chunk.messages for chunk in broker.state.archive.of_topic(topic)]
 
 
+@pytest.mark.slow
 async def test_the_chunks_on_both_sides_of_a_lost_chunk_are_merged(broker):
     chunks = await archive(broker, "Kept", FOREVER, *"abcdefghXijklmnop")
     restore = broker.lose(chunks[merging.CHUNKS_MIN])

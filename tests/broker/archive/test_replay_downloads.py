@@ -129,6 +129,7 @@ class History:
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queues", "order", "requests_max"),
     [
@@ -218,6 +219,7 @@ def test_a_merge_reads_its_chunks_once_and_in_large_requests():
     assert history.requests <= 12 * history.chunks
 
 
+@pytest.mark.slow
 async def test_memory_is_bounded_however_many_consumers_there_are():
     history = History(2048)
     await history.replay(history.group(batch=12))

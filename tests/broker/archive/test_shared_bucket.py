@@ -64,6 +64,7 @@ async def test_an_idle_group_writes_nothing(world, tmp_path):
         assert puts == world.bucket.requests["put"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_rescued", [False, True])
 async def test_a_copy_that_runs_first_leaves_a_stopped_original_intact(world, tmp_path, is_rescued):
     shared = await copy_with_history(world, tmp_path)
@@ -82,6 +83,7 @@ async def test_a_copy_that_runs_first_leaves_a_stopped_original_intact(world, tm
         assert b"shared" == await original.read(shared)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("files", [RealFiles(), DiskImage()], ids=["files", "image"])
 async def test_a_copy_that_runs_later_neither_overwrites_nor_deletes(world, tmp_path, files):
     world.files = files
@@ -97,6 +99,7 @@ async def test_a_copy_that_runs_later_neither_overwrites_nor_deletes(world, tmp_
         assert [b"shared", b"original"] == [await original.read(c) for c in (shared, later)]
 
 
+@pytest.mark.slow
 async def test_a_former_follower_notices_that_its_group_is_a_copy(world, tmp_path):
     async with world.running(tmp_path / "original", 3) as original:
         shared, leader = await original.archive(b"shared"), (await original.context()).config.node
@@ -110,6 +113,7 @@ async def test_a_former_follower_notices_that_its_group_is_a_copy(world, tmp_pat
     assert names(shared) == world.chunks()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("member", ["lagging", "new"])
 async def test_a_member_that_missed_the_original_s_last_term_leaves_its_claim_alone(
     world, tmp_path, member

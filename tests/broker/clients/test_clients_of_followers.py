@@ -1,5 +1,6 @@
 """Tests that clients connected to a follower through a stable address are fully served."""
 
+import pytest
 import trio
 
 from dledger_py.broker.produce import replies
@@ -10,6 +11,7 @@ from tests.broker.settings.stable_groups import stable_group
 from tests.polling import PATIENCE_S
 
 
+@pytest.mark.slow
 async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp_path, monkeypatch):
     monkeypatch.setattr(replies, "RECONNECT_TIMEOUT_S", PATIENCE_S)
     pushed = []

@@ -107,6 +107,7 @@ async def test_a_single_node_deletes_nothing_after_a_clock_jump_or_a_wrong_start
         assert await (await group.wait_leader()).broker.retention.check() is None
 
 
+@pytest.mark.slow
 async def test_an_upgraded_member_never_uses_timestamps_earlier_than_its_last_entry(
     tmp_path, monkeypatch
 ):

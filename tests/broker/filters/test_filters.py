@@ -280,6 +280,7 @@ PIECES = """
 WORDS = st.sampled_from((*PIECES.split(), "\n"))
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_any_text_compiles_or_raises_filter_error(text) -> None:
     compiles(text)

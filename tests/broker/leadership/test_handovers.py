@@ -2,6 +2,8 @@
 
 from collections.abc import Iterable
 
+import pytest
+
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
@@ -127,6 +129,7 @@ async def test_a_replaced_handle_is_invalid_on_the_next_leader(tmp_path) -> None
     assert 1 == len(states)
 
 
+@pytest.mark.slow
 async def test_a_timed_message_can_be_recalled_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -300,6 +300,7 @@ async def test_the_preferred_member_eventually_becomes_the_leader(tmp_path) -> N
     assert ["n0", "n1"] == watching
 
 
+@pytest.mark.slow
 async def test_leadership_returns_to_the_preferred_member_after_an_outage(
     tmp_path, monkeypatch
 ) -> None:
@@ -317,6 +318,7 @@ async def test_leadership_returns_to_the_preferred_member_after_an_outage(
     assert failures >= 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("instant_syncs")
 async def test_a_preferred_member_that_may_not_lead_does_not_stop_the_others(tmp_path) -> None:
     async with brokers(tmp_path, 3, preferred_leader="n1") as group:

@@ -91,6 +91,7 @@ def consume_all(consumer: PopConsumer) -> list[bytes]:
     return bodies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", KINDS)
 async def test_consumers_receive_what_the_counts_promise(tmp_path, monkeypatch, kind, seed):

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+import pytest
 import trio
 
 from dledger_py.client.transport.connection import Connection
@@ -92,6 +93,7 @@ async def test_a_follower_holds_a_pop_until_a_message_arrives(tmp_path) -> None:
     assert "1" == waiting
 
 
+@pytest.mark.slow
 async def test_messages_in_flight_survive_a_restart_of_all_members(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -85,6 +85,7 @@ def run_history(harness, rng, *, send, pop, ack, change, trim):
             model.remove(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, seed):
     harness, rng = WorkQueueHarness(tmp_path).populate(), random.Random(seed)
@@ -120,6 +121,7 @@ def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, 
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_lite_pops_deliver_every_lite_topic_in_order(tmp_path, seed):
     attributes = {"sub_wildcard": "true"} if seed % 2 else {}

@@ -35,6 +35,7 @@ def pending_halves(group: BrokerGroup) -> set[int]:
     }
 
 
+@pytest.mark.slow
 async def test_a_new_leader_detects_duplicates_of_messages_stored_by_the_old_one(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()
@@ -78,6 +79,7 @@ async def test_leader_changes_do_not_cause_duplicates(tmp_path) -> None:
     assert 3 == stored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 3])
 async def test_a_member_started_from_a_snapshot_detects_duplicates(tmp_path, size) -> None:
     async with brokers(tmp_path, size) as group:
@@ -106,6 +108,7 @@ async def test_deduplication_can_be_disabled_in_the_settings(tmp_path) -> None:
     assert member.broker.context.deduplication_cache is None
 
 
+@pytest.mark.slow
 async def test_a_member_that_installed_a_snapshot_detects_duplicates(tmp_path, monkeypatch) -> None:
     """The others have trimmed the entries that the member is missing.
 

@@ -43,6 +43,7 @@ async def exceed_quota(mq, timeout_s):
     return raised.value
 
 
+@pytest.mark.slow
 async def test_the_command_line_sets_lists_and_clears_the_quotas_that_clients_meet():
     async with open_cluster() as cluster, connect(cluster.address) as mq:
         admin, cli = Admin(cluster.address, PATIENCE_S), partial(run, cluster.address)
@@ -79,6 +80,7 @@ async def test_the_command_line_sets_lists_and_clears_the_quotas_that_clients_me
             assert text in await cli(line, exit_code)
 
 
+@pytest.mark.slow
 async def test_the_quota_of_a_user_survives_a_leader_change(tmp_path):
     ClusterKeys.create(key_file := tmp_path / "key")
     settings = {"access.mode": "enforcing", "access.key_file": str(key_file)}

@@ -55,6 +55,7 @@ async def route(port: int, topic: str, wanted) -> dict[str, str]:
                     return broker["brokerAddrs"]
 
 
+@pytest.mark.slow
 async def test_the_leader_registers_as_id_0_and_followers_use_their_own_ids(tmp_path) -> None:
     ports = PortReservations()
     port = ports.reserve_any()

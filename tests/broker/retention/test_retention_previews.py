@@ -225,6 +225,7 @@ async def test_messages_are_counted_exactly_in_a_chunk_with_gaps(monkeypatch):
         assert [3, 1, 0, 5] == [*map(count, [(0, 3), (3, 19), (4, 19), (0, 20)])]
 
 
+@pytest.mark.slow
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(4))
 async def test_a_preview_matches_what_the_change_deletes(seed):

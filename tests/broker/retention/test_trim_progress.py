@@ -63,6 +63,7 @@ async def test_new_topics_with_rules_do_not_repeat_an_upload(broker, monkeypatch
     assert ({"Kept": 1}, "abc") == (broker.bucket.uploads, await broker.read("Kept"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("moment", [during_uploads, during_replication])
 @pytest.mark.parametrize("change", ["rule", "reset", "commit"])
 async def test_a_topic_that_keeps_changing_is_copied_whole(broker, monkeypatch, moment, change):

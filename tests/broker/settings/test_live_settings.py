@@ -143,6 +143,7 @@ async def test_automatic_creation_of_groups_can_be_changed(tmp_path: Path) -> No
     assert not broker.context.config.auto_create_groups
 
 
+@pytest.mark.slow
 async def test_a_member_that_missed_a_change_is_reported(tmp_path: Path) -> None:
     async with brokers(tmp_path, 3) as group:
         leader = await started(group)

@@ -225,6 +225,7 @@ async def test_consumers_on_different_members_see_each_other_join_and_leave(tmp_
     assert pulled.body
 
 
+@pytest.mark.slow
 async def test_consumers_outlive_their_member_until_they_unregister_elsewhere(tmp_path) -> None:
     async with stable_group(tmp_path) as group:
         leader = await group.wait_leader()
@@ -246,6 +247,7 @@ async def test_consumers_outlive_their_member_until_they_unregister_elsewhere(tm
     assert pulled.body
 
 
+@pytest.mark.slow
 async def test_the_leader_reaches_the_clients_of_a_follower(tmp_path) -> None:
     checks: list[Frame] = []
 
@@ -284,6 +286,7 @@ async def test_a_consumer_pulls_again_after_a_load_balancer_cut_its_connection(t
 # --- lost pulls ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("language", "has_queried", "restarts"),
     [("GO", False, True), ("CPP", False, False), ("GO", True, False), ("JAVA", False, False)],
@@ -381,6 +384,7 @@ async def test_a_member_isolated_from_its_group_disconnects_its_clients(
             assert ResponseCode.SUCCESS == (await client.call(Heartbeat(), heartbeat_of("c1"))).code
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connected_to", ["leader", "successor", "third"])
 async def test_pipelined_sends_succeed_in_order_during_a_handover(
     tmp_path, monkeypatch, connected_to
@@ -425,6 +429,7 @@ async def test_pipelined_sends_succeed_in_order_during_a_handover(
     assert [r.opaque for r in responses] == [int(r.fields["queueOffset"]) for r in responses]
 
 
+@pytest.mark.slow
 async def test_a_successor_loads_its_deduplication_cache_before_it_leads(tmp_path) -> None:
     properties = props.encode({props.UNIQ_KEY: "id-1"})
     roles_when_loaded = []
@@ -459,6 +464,7 @@ async def test_a_prepared_member_drops_its_cache_if_no_handover_follows(tmp_path
         )
 
 
+@pytest.mark.slow
 async def test_the_leader_knows_what_a_follower_has_delivered(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(sharing, "LONG_POLL_WAIT_S", 0.02)
     monkeypatch.setattr(sharing, "PULLED_INTERVAL_S", 0)

@@ -479,6 +479,7 @@ def test_a_row_larger_than_a_chunk_gets_its_own_section(
     assert machine.state() == restore_snapshot(data)[0].state()
 
 
+@pytest.mark.slow
 def test_every_flipped_bit_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for at in range(len(data)):
@@ -488,6 +489,7 @@ def test_every_flipped_bit_is_detected() -> None:
             restore_snapshot(damaged)
 
 
+@pytest.mark.slow
 def test_every_truncation_is_detected() -> None:
     data = encode_snapshot(example(), AT)
     for length in range(len(data)):

@@ -29,6 +29,7 @@ def test_an_exception_is_described_by_its_type_and_text():
         as_reason(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 def test_a_rejected_message_has_its_reason(rocketmq, kind, ordered):
@@ -39,6 +40,7 @@ def test_a_rejected_message_has_its_reason(rocketmq, kind, ordered):
     assert "no\ufffdsuch\ncustomer" == rocketmq.assert_dead_letter("g").dead_letter_reason
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind, options, attempts",
     [

@@ -53,6 +53,7 @@ async def assert_acknowledged_without_a_retry(rocketmq, body=b"0"):
     assert [] == await rocketmq.messages("%RETRY%g+t")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", [*MODES, "lite"])
 async def test_an_extended_message_outlives_its_invisible_time(rocketmq, mode):
     async with popping(rocketmq, mode) as messages:
@@ -64,6 +65,7 @@ async def test_an_extended_message_outlives_its_invisible_time(rocketmq, mode):
         await assert_acknowledged_without_a_retry(rocketmq)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["ordered", "keyed", "lite"])
 async def test_the_successor_of_an_extended_message_waits_for_it(rocketmq, mode):
     async with popping(rocketmq, mode, count=2) as messages:

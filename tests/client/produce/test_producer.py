@@ -158,6 +158,7 @@ async def test_another_member_is_tried_when_leadership_is_lost_during_a_send() -
     assert store.unique_ids == [receipt.message_id]
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_sends_search_for_the_leader_while_the_route_has_none() -> None:
     names, store = FakeNameServer(), Store()
@@ -179,6 +180,7 @@ async def test_sends_search_for_the_leader_while_the_route_has_none() -> None:
     assert route_requests == len(names.requests_of(ROUTE))
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_send_without_a_response_is_uncertain() -> None:
     async with connected() as (cluster, mq):
@@ -193,6 +195,7 @@ async def test_a_send_without_a_response_is_uncertain() -> None:
     assert caught.value.retryable
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_an_error_response_after_a_timeout_leaves_the_send_uncertain() -> None:
     async with connected() as (cluster, mq):
@@ -209,6 +212,7 @@ async def test_an_error_response_after_a_timeout_leaves_the_send_uncertain() -> 
             await mq.send("t", b"body", timeout_s=1)
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_broker_handler_failure_makes_the_send_uncertain() -> None:
     async with connected() as (cluster, mq):
@@ -234,6 +238,7 @@ async def test_a_permanent_error_is_not_retried() -> None:
     assert isinstance(caught.value, Refused)
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_rejections_until_the_deadline_raise_a_definite_retryable_error() -> None:
     async with connected() as (cluster, mq):
@@ -256,6 +261,7 @@ async def test_an_unknown_topic_is_sent_to_a_broker_that_auto_creates_topics() -
     assert (sent.fields["c"], sent.fields["d"]) == ("TBW102", "4")
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_an_unknown_topic_is_named_in_the_error() -> None:
     async with connected() as (_, mq):
@@ -263,6 +269,7 @@ async def test_an_unknown_topic_is_named_in_the_error() -> None:
             await mq.send("nope", b"body", timeout_s=1)
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_a_timeout_of_the_last_request_does_not_hide_the_previous_error() -> None:
     async with connected() as (cluster, mq):
@@ -299,6 +306,7 @@ async def test_a_cancelled_send_leaves_the_connection_usable() -> None:
         assert len(cluster.broker.peers) == 1
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_the_client_reconnects_after_receiving_garbage() -> None:
     async with connected() as (cluster, mq):
