@@ -180,6 +180,7 @@ class Broker:
         context.ledger.on_role_change(self._ledger_role_changed)
         context.ledger.on_members_change(self._members_changed)
         context.leadership.on_handover = self._leading_changed
+        context.leadership.on_forwarding_ended = self._check_readiness
         context.ledger.after_turn(context.flush)
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))

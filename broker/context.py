@@ -249,11 +249,16 @@ class BrokerContext:
         """Return this member's role.
 
         A leader is ready once it knows the group time and has loaded the deduplication cache. The
-        cache is needed to detect resent messages.
+        cache is needed to detect resent messages. The writes that it has forwarded to an earlier
+        leader must also have their responses, because newer writes would overtake rejected ones.
         """
         view = self.ledger.view
         loader = self.deduplication_loader
-        if not view.ready or (self.clock.initialised and (loader is None or loader.loaded)):
+        if not view.ready or (
+            self.clock.initialised
+            and (loader is None or loader.loaded)
+            and not self.leadership.in_flight
+        ):
             return view
         return evolve(view, ready=False)
 

@@ -4,9 +4,10 @@ Invariants:
 
 - A write is sent to the leader only after all earlier writes on its connection have been sent or
   have completed.
-- Once a write has waited for a leader, writes on that connection are sent one at a time until one
-  of them completes. Otherwise, a later write could overtake one that the new leader rejected before
-  it was ready.
+- After a failed attempt or a change of leader, the writes on that connection are sent one at a time
+  until a leader executes one of them. The writes in flight therefore all go to the same leader, and
+  none of them is repeated before the others have their responses.
+- A rejected write is not repeated if the leader may have executed a later one.
 """
 
 from bisect import insort
@@ -33,6 +34,10 @@ class ForwardedWrite:
     """The sequence number, which increases with each write."""
     may_be_stored: bool = False
     """Whether an earlier attempt failed with an unknown outcome."""
+    was_rejected: bool = False
+    """Whether the latest attempt definitely had no effect."""
+    is_overtaken: bool = False
+    """Whether a later write may have been executed after this one was rejected."""
     is_in_flight: bool = False
     has_ended: bool = False
     turn: trio.Event | None = None
@@ -49,6 +54,8 @@ class ConnectionOrder:
     _unsent: list[ForwardedWrite] = field(factory=list)
     _in_flight: int = 0
     _one_at_a_time: bool = False
+    _probe: ForwardedWrite | None = None  # The latest write that was sent alone.
+    _last_unrejected: int = -1  # The highest such number since nothing was in flight.
 
     @property
     def is_empty(self) -> bool:
@@ -72,15 +79,20 @@ class ConnectionOrder:
         self._unsent.remove(write)
         write.is_in_flight = True
         self._in_flight += 1
+        if self._one_at_a_time:
+            self._probe = write
         self._wake_next()
+
+    def leader_changed(self) -> None:
+        """Make the next write wait for the responses to those in flight."""
+        self._one_at_a_time = True
 
     def requeue(self, write: ForwardedWrite) -> None:
         """Record that no leader accepted the write. It keeps its position in the order."""
         self._one_at_a_time = True
         if write.is_in_flight:
-            write.is_in_flight = False
-            self._in_flight -= 1
             insort(self._unsent, write, key=attrgetter("number"))
+            self._end_attempt(write)
             self._wake_next()
 
     def end(self, write: ForwardedWrite) -> None:
@@ -89,13 +101,27 @@ class ConnectionOrder:
             return
         write.has_ended = True
         if write.is_in_flight:
-            self._in_flight -= 1
-            self._one_at_a_time = False
+            self._end_attempt(write)
+            if write is self._probe:
+                self._one_at_a_time = False
         else:
             self._unsent.remove(write)
         if write.turn is not None:
             write.turn.set()
         self._wake_next()
+
+    def _end_attempt(self, write: ForwardedWrite) -> None:
+        write.is_in_flight = False
+        self._in_flight -= 1
+        if not write.was_rejected:
+            self._last_unrejected = max(self._last_unrejected, write.number)
+        if self._in_flight:
+            return
+        for earlier_write in self._unsent:
+            if earlier_write.number >= self._last_unrejected:
+                break
+            earlier_write.is_overtaken = earlier_write.is_overtaken or earlier_write.was_rejected
+        self._last_unrejected = -1
 
     def _is_next(self, write: ForwardedWrite) -> bool:
         return write is self._unsent[0] and not (self._one_at_a_time and self._in_flight)

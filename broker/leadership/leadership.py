@@ -18,7 +18,8 @@ Invariants:
 - During a handover, writes wait for the next leader, as they do during an election.
 - One owner has at most `WINDOW_BYTES` in flight to the leader, so that it cannot congest the
   connection that all owners share.
-- The writes on one connection keep their order (`forwarding_order`).
+- The writes on one connection keep their order (`forwarding_order`). An elected member is not ready
+  while it has writes in flight to an earlier leader, and then handles its queued writes first.
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
   `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
   transit are discarded. This matters because the client retries elsewhere, and a late offset commit
@@ -33,7 +34,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from itertools import count
 from math import inf
-from typing import Any, Final, Never, Protocol
+from typing import Any, Final, Never, Protocol, cast
 
 import trio
 from attrs import define, field, frozen
@@ -44,6 +45,7 @@ from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
+from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
 from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
@@ -126,6 +128,10 @@ class Leadership:
     """Whether this member may write: it is the leader and has applied all earlier entries."""
     on_handover: Callable[[], None] = field(default=lambda: None, init=False)
     """Called when a handover starts or ends. Either event may change `leads`."""
+    in_flight: int = field(default=0, init=False)
+    """The number of forwarded writes that are waiting for a response."""
+    on_forwarding_ended: Callable[[], None] = field(default=lambda: None, init=False)
+    """Called on an elected member once `in_flight` is zero, which may make the member ready."""
     _handovers: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event)
     _nursery: trio.Nursery | None = None
@@ -198,10 +204,18 @@ class Leadership:
         """
         for order in list(self._orders.values()):
             for write in order.unsent():
-                if self.leads and not write.may_be_stored and not write.has_ended:
-                    self._end(write, order)
-                    if not write.deferred.abandoned:
-                        self.broker.redispatch(write.context.connection, write.context.frame)
+                if self.leads and not write.has_ended:
+                    self._serve_locally(write, order)
+
+    def _serve_locally(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
+        self._end(write, order)
+        connection = write.context.connection
+        if write.may_be_stored:
+            connection = cast(ResponseWriter, UncertainWriter(connection))
+        if write.is_overtaken:
+            write.deferred.respond(self._give_up(write, refusal(NoLeader())))
+        elif not write.deferred.abandoned:
+            self.broker.redispatch(connection, write.context.frame)
 
     async def relay_to_member(
         self, member: str, context: RequestContext, timeout_s: float
@@ -278,6 +292,8 @@ class Leadership:
         self.leads = view.role == "leader" and view.ready and not self._handovers
         self._changed.set()
         self._changed = trio.Event()
+        for order in self._orders.values():
+            order.leader_changed()
         leader = view.leader
         for scope, member in self._leader_calls.items():
             if member == leader:
@@ -317,9 +333,15 @@ class Leadership:
                 self._end(write, self._orders[connection_id])
         if response is not None:
             write.deferred.respond(response)
+            self._check_forwarding_ended()
             self.broker.flush()
 
+    def _check_forwarding_ended(self) -> None:
+        if not (self.in_flight or self.leads) and self.broker.view().leader == self.node:
+            self.on_forwarding_ended()
+
     def _end(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
+        self.in_flight -= write.is_in_flight
         order.end(write)
         self._pending.add(write.owner, -1)
         self._pending_bytes.add(write.owner, -write.context.frame.size)
@@ -352,25 +374,32 @@ class Leadership:
             if turn_scope.cancelled_caught and self._sent_bytes.of(write.owner) >= WINDOW_BYTES:
                 self.broker.limits.record("forwarded_requests", write.owner)
                 return self._give_up(write, refusal(TooBusy()))
-            if turn_scope.cancelled_caught or (leader is None and self.broker.ledger.alone):
+            is_alone = leader is None and self.broker.ledger.alone
+            if turn_scope.cancelled_caught or write.is_overtaken or is_alone:
                 return self._give_up(write, rejection)
-            if self.leads and not write.may_be_stored:
-                self._end(write, order)
-                self.broker.redispatch(write.context.connection, write.context.frame)
+            if self.leads:
+                self._serve_locally(write, order)
                 break
             pause_until = deadline
-            if leader is not None and (leader != self.node or self.leads):
-                response, is_final = await self._send_to_leader(leader, write, order, deadline)
-                if response is not None and write.repeatable and _is_outcome_unknown(response):
-                    write.may_be_stored = True
-                    deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
-                elif response is not None and is_final:
-                    return _account_for_unknown_outcome(write, response)
-                rejection = response or rejection
+            if leader is not None and leader != self.node:
+                connection = self._connections.get(leader)
+                if connection is not None and not (connection.closed or connection.is_congested):
+                    response = await self._send_to_leader(connection, leader, write, order)
+                    if write.was_rejected:
+                        rejection = response
+                    elif write.repeatable and _is_outcome_unknown(response):
+                        write.may_be_stored = True
+                        deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
+                    else:
+                        return _account_for_unknown_outcome(write, response)
+                elif await self._wait_connection(leader, write, deadline):
+                    continue  # The leader or the next write may have changed meanwhile.
                 pause_until = min(trio.current_time() + RECONNECT_DELAY_S, deadline)
-            if not write.is_open():
+            if write.has_ended:
                 break
+            self.in_flight -= write.is_in_flight
             order.requeue(write)
+            self._check_forwarding_ended()
             with trio.move_on_at(pause_until):
                 await role_change.wait()
             if trio.current_time() >= deadline and write.is_open():
@@ -381,28 +410,25 @@ class Leadership:
         self._refused += 1
         return _account_for_unknown_outcome(write, rejection)
 
-    async def _send_to_leader(
-        self, leader: str, write: ForwardedWrite, order: ConnectionOrder, deadline: float
-    ) -> tuple[Response[Any] | None, bool]:
-        """Send a write to the leader. Return the response and whether it is final.
+    async def _wait_connection(self, leader: str, write: ForwardedWrite, deadline: float) -> bool:
+        """Wait until the connection to the leader can accept a write, and return whether it can.
 
-        If the response is not final, the leader definitely did not execute the write, so the write
-        may be sent again.
+        Writes that waited for capacity inside `call_frame` would continue in any order.
         """
-        connection = self._connections.get(leader)
-        if connection is None or connection.closed:
-            connection = None
-            try:
-                with (
-                    self._cancel_if_deposed(leader),
-                    trio.move_on_at(max(deadline, write.received_at + DIAL_TIMEOUT_S)),
-                ):
-                    connection = await self._connection(leader)
-            except Unreachable:
-                pass
-        if connection is None or connection.closed or write.has_ended:
-            return None, False
+        with self._cancel_if_deposed(leader), suppress(ClientError):
+            with trio.move_on_at(max(deadline, write.received_at + DIAL_TIMEOUT_S)):
+                connection = await self._connection(leader)
+                await connection.wait_capacity(RESPONSE_TIMEOUT_S)
+                return not connection.closed
+        return False
+
+    async def _send_to_leader(
+        self, connection: Connection, leader: str, write: ForwardedWrite, order: ConnectionOrder
+    ) -> Response[Any]:
+        """Send a write to the leader, set `write.was_rejected`, and return the response."""
         self._forwarded += 1
+        self.in_flight += 1
+        write.was_rejected = False
         order.mark_sent(write)
         remaining_s = max(
             write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
@@ -424,17 +450,16 @@ class Leadership:
             is_serving = self._responses > responses and self.broker.view().leader == leader
             if write.overwrites or not is_serving:
                 connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
-            return refusal(OutcomeUnknown()), True
+            return refusal(OutcomeUnknown())
         self._responses += 1
-        response: Response[Any] = Response(
+        write.was_rejected = (
+            reply.code == ResponseCode.SERVICE_NOT_AVAILABLE and PERMANENT_FIELD not in reply.fields
+        )
+        return Response(
             body=reply.body,
             code=reply.code,
             remark=reply.remark,
             rendered=render_fields(reply.fields),
-        )
-        return (
-            response,
-            reply.code != ResponseCode.SERVICE_NOT_AVAILABLE or PERMANENT_FIELD in reply.fields,
         )
 
     def _forwarded_frame(self, context: RequestContext) -> Frame:
@@ -485,9 +510,8 @@ def _is_outcome_unknown(response: Response[Any]) -> bool:
 def _account_for_unknown_outcome(write: ForwardedWrite, response: Response[Any]) -> Response[Any]:
     """Replace a rejection with `OutcomeUnknown` if an earlier attempt may have stored the write.
 
-    A rejection tells the client that nothing was stored, which would be wrong in that case. Such a
-    write is always sent over a connection, even if this member is the leader, so that its response
-    passes through this function.
+    A rejection tells the client that nothing was stored, which would be wrong in that case.
+    `UncertainWriter` does the same for a write that this member handles itself.
     """
     if write.may_be_stored and response.code != ResponseCode.SUCCESS:
         return refusal(OutcomeUnknown())

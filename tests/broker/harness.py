@@ -283,6 +283,8 @@ class FakeLeadership:
     """The response that each of the other members returns, keyed by member name."""
     asked: list[str] = field(factory=list)
     on_handover: Any = None
+    in_flight: int = 0
+    on_forwarding_ended: Any = None
 
     async def relay_to_member(
         self, member: str, context: RequestContext, timeout_s: float

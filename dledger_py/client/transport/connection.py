@@ -223,6 +223,11 @@ class Connection:
         """Whether the connection has closed. It is never reopened."""
         return self._reason is not None
 
+    @property
+    def is_congested(self) -> bool:
+        """Whether a new call would have to wait before its request is queued."""
+        return self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX
+
     async def wait_closed(self) -> None:
         """Wait until the connection has closed."""
         await self._ended.wait()
@@ -294,7 +299,7 @@ class Connection:
     async def exchange(self, opaque: int, data: bytes, timeout_s: float) -> Frame:
         """Send the encoded request *data*, whose id is *opaque*, and return the response frame."""
         if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
-            await self._wait_capacity(timeout_s)
+            await self.wait_capacity(timeout_s)
         now = self._now()
         call = self._make_call(now, now + timeout_s)
         self._send_request(opaque, data, call)
@@ -340,7 +345,7 @@ class Connection:
         **Blocks** only while the send buffer is full.
         """
         if self._out_bytes > OUT_BYTES_MAX:
-            await self._wait_capacity(CALL_TIMEOUT_S)
+            await self.wait_capacity(CALL_TIMEOUT_S)
         self.send_oneway_nowait(request, body)
 
     def send_oneway_nowait(self, request: schema.Request[HeaderT], body: bytes = b"") -> None:
@@ -355,7 +360,7 @@ class Connection:
     async def send_oneway_encoded(self, data: bytes) -> None:
         """Send the encoded one-way request *data*."""
         if self._out_bytes > OUT_BYTES_MAX:
-            await self._wait_capacity(CALL_TIMEOUT_S)
+            await self.wait_capacity(CALL_TIMEOUT_S)
         self._write_nowait(data)
 
     def respond_nowait(
@@ -411,9 +416,10 @@ class Connection:
         self._out_bytes += len(data)
         self._requests += 1
 
-    async def _wait_capacity(self, timeout_s: float) -> None:
+    async def wait_capacity(self, timeout_s: float) -> None:
+        """Wait until the connection is not congested. **Raises** CallTimedOut after the timeout."""
         with anyio.move_on_after(timeout_s):
-            while self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
+            while self.is_congested:
                 if self._reason is not None:
                     raise self._reason()
                 # Replace the event only if it is set, as other callers may be waiting on it.

@@ -496,3 +496,66 @@ async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() ->
             answer = await member.answer()
 
     assert (1, 0) == (dialled, answer.code)
+
+
+def bodies_at(leader: FakeServer) -> list[bytes]:
+    return [request.body for request in leader.requests]
+
+
+async def test_a_write_to_the_next_leader_waits_for_those_at_the_old_leader(monkeypatch) -> None:
+    monkeypatch.setattr(module, "DEPOSED_GRACE_S", PATIENCE_S)
+    async with server() as leader, server() as next_leader:
+        leader.handlers[FORWARD] = lambda peer, frame: None
+        next_leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader, next_leader) as member:
+            member.become("follower", "n2")
+            await member.answer(body=b"connect")
+            member.become("follower", "n1")
+            member.relay(b"1")
+            member.relay(b"2")
+            await leader.wait_for(lambda: len(leader.requests) == 2)
+            member.become("follower", "n2")
+            member.relay(b"3")
+            await trio.testing.wait_all_tasks_blocked()
+            await leader.peers[0].send(b"".join(encode_response(r, 14) for r in leader.requests))
+            await member.wait_idle()
+
+    assert [b"connect", b"1", b"2", b"3"] == bodies_at(next_leader)
+
+
+@pytest.mark.parametrize("is_elected", [False, True])
+async def test_a_rejected_write_is_not_repeated_after_a_later_one_was_executed(
+    monkeypatch, is_elected
+) -> None:
+    monkeypatch.setattr(module, "RECONNECT_DELAY_S", PATIENCE_S if is_elected else 0)
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda peer, frame: None
+        async with gate(leader) as member:
+            for body in (b"1", b"2", b"3"):
+                member.relay(body)
+            await leader.wait_for(lambda: len(leader.requests) == 3)
+            leader.handlers[FORWARD] = responding_with(0)
+            await leader.peers[0].send(b"".join(map(encode_response, leader.requests, (14, 0, 14))))
+            if is_elected:
+                await wait_until(lambda: member.client.answers and not member.leadership.in_flight)
+                member.become("leader", "n0", ready=True)
+                member.leadership.serve_waiting()
+            await member.wait_idle()
+
+    repeated = bodies_at(leader)[3:] + [frame.body for frame in member.redispatched]
+    assert [b"3"] == repeated
+    assert 14 == next(answer.code for answer in member.client.answers if answer.opaque == 1)
+
+
+async def test_writes_keep_their_order_on_a_congested_connection(monkeypatch) -> None:
+    monkeypatch.setattr("dledger_py.client.transport.connection.OUT_BYTES_MAX", 1)
+    sent = [b"%d" % number for number in range(50)]
+    async with server() as leader:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            await member.answer(body=b"connect")
+            for body in sent:
+                member.relay(body)
+            await member.wait_idle()
+
+    assert sent == bodies_at(leader)[1:]
