@@ -67,10 +67,12 @@ from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
 from dledger_py.remoting.server import Server
+from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import pack_host
 from dledger_py.runtime.addresses import resolve_advertised_address
 from dledger_py.runtime.client_tls import ClientTls
+from dledger_py.runtime.freezes import FreezeWatch
 
 log = structlog.get_logger()
 
@@ -113,6 +115,7 @@ class BrokerContext:
         self.stopping = False  # Whether a graceful shutdown has started.
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
+        self.freezes = self._make_freeze_watch()
 
         # The replicated log and the state derived from it.
         self.state = state
@@ -161,6 +164,7 @@ class BrokerContext:
             node=config.node,
             broker=self,
             wait_ms=config.forward_wait_ms,
+            freezes=self.freezes,
             dialer=self.dialer,
         )
         self.registrar = Registrar(
@@ -238,7 +242,22 @@ class BrokerContext:
             tls=self.tls,
             authenticates=self.config.access.enforces,
             proxy_protocol_from=self.config.proxy_protocol_from,
+            freezes=self.freezes,
         )
+
+    def _make_freeze_watch(self) -> FreezeWatch:
+        return FreezeWatch(
+            self.environment.host.monotonic_s,
+            on_freeze=self._refuse_waiting_requests,
+            # The clients of a single member cannot have continued through another one.
+            is_needed=lambda: len(self.ledger.members.names) > 1,
+        )
+
+    def _refuse_waiting_requests(self) -> None:
+        log.warning("broker.freeze_ended", group=self.config.broker_name)
+        self.server.refuse_waiting_requests()
+        self.quotas.sends.refuse_held(StaleRequest())
+        self.leadership.discard_unsent()
 
     @property
     def config(self) -> BrokerConfig:

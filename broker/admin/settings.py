@@ -64,19 +64,24 @@ class SettingsHandler:
             raise InvalidParameter(
                 f"the request has {len(changes)} settings, but the limit is {CHANGES_MAX}"
             )
+        freezes_before = self.broker.freezes.count
         async with self._change_lock:
             try:
                 await self.broker.settings.change(changes)
             except OSError as error:
                 raise Refused(f"cannot save the settings: {error}") from error
         if FORWARDED_BY not in context.frame.fields:
-            await self._forward_to_members(context)
+            await self._forward_to_members(context, freezes_before)
         return Response()
 
-    async def _forward_to_members(self, context: RequestContext) -> None:
+    async def _forward_to_members(self, context: RequestContext, freezes_before: int) -> None:
         failures: list[str] = []
 
         async def forward(member: str) -> None:
+            self.broker.freezes.check()
+            if self.broker.freezes.count != freezes_before:  # A later change may have followed.
+                failures.append(f"{member} was skipped, because this member was frozen")
+                return
             reply: Any = await self.broker.leadership.relay_to_member(
                 member, context, MEMBER_TIMEOUT_S
             )

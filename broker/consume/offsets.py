@@ -50,7 +50,7 @@ class OffsetHandler:
         broker = self.broker
         broker.lost_pulls.offset_committed(context, request.consumer_group, request.topic)
         if not broker.leadership.leads:
-            return broker.leadership.relay(context, overwrites=True)
+            return broker.leadership.relay(context)
         if request.consumer_group not in broker.state.groups:
             raise GroupNotFound(request.consumer_group)
         known_queue(broker.state, request.topic, request.queue_id)

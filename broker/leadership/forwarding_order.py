@@ -28,7 +28,8 @@ class ForwardedWrite:
     deferred: DeferredResponse[Any]
     owner: str
     repeatable: bool
-    overwrites: bool
+    freezes_before: int
+    """The number of the member's freezes that preceded the write."""
     received_at: float
     number: int
     """The sequence number, which increases with each write."""

@@ -22,11 +22,10 @@ Invariants:
   while it has writes in flight to an earlier leader, and then handles its queued writes first.
 - If the outcome of a request is unknown, the client is told so promptly. A deposed leader has
   `DEPOSED_GRACE_S` to respond. After that, the connection is aborted, and any requests still in
-  transit are discarded. This matters because the client retries elsewhere, and a late offset commit
-  would overwrite newer ones. Another kind of write times out alone if the leader is still
-  responding to other requests.
-- For the same reason, an offset commit is not forwarded if it may have waited through a freeze of
-  this member.
+  transit are discarded. This matters because the client retries elsewhere, and a late write could
+  undo newer ones. A write times out alone only if the leader has responded to a later one, which
+  shows that the write is not in transit.
+- For the same reason, a write that has waited through a freeze of this member is refused.
 """
 
 from collections import deque
@@ -66,8 +65,10 @@ from dledger_py.remoting.router import (
     ResponseWriter,
     refusal,
 )
+from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, render_fields
+from dledger_py.runtime.freezes import FreezeWatch
 
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
@@ -83,7 +84,6 @@ RECONNECT_DELAY_S: Final = (
 ORDERING_TIMEOUT_S: Final = (
     1.5  # The minimum time that a write waits for earlier writes on its connection.
 )
-BACKLOG_S: Final = 0.5  # How long a member may need to read the requests that a freeze held up.
 PREPARE_TIMEOUT_S: Final = 1.0  # How long a handover waits for the successor to prepare.
 DRAIN_TIMEOUT_S: Final = 0.25  # How long a handover waits for the entries in flight.
 DRAIN_POLL_INTERVAL_S: Final = 0.001
@@ -123,6 +123,7 @@ class Leadership:
     node: str
     broker: LocalMember
     wait_ms: int
+    freezes: FreezeWatch
     dialer: Dialer = field(factory=Dialer)
     leads: bool = field(default=False, init=False)
     """Whether this member may write: it is the leader and has applied all earlier entries."""
@@ -146,8 +147,8 @@ class Leadership:
     _pending_bytes: Usage[str] = field(factory=Usage)
     _sent_bytes: Usage[str] = field(factory=Usage)
     _window_opened: dict[str, trio.Event] = field(factory=dict)  # By owner.
-    _responses: int = 0
-    _forwarded: int = 0
+    _forwarded: int = 0  # This also numbers the attempts.
+    _last_answered_attempt: int = 0
     _refused: int = 0
 
     @property
@@ -155,13 +156,10 @@ class Leadership:
         """Whether a client is waiting for a forwarded write."""
         return bool(self._orders)
 
-    def relay(
-        self, context: RequestContext, *, repeatable: bool = False, overwrites: bool = False
-    ) -> DeferredResponse[Any]:
+    def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
         """Forward a request to the leader, and return the client's deferred response.
 
         `repeatable` means that executing the request a second time has no further effect.
-        `overwrites` means that executing it late would undo the client's later requests.
 
         **Raises** NoLeader if another member has already forwarded the request, and TooBusy if its
         owner has too many requests in progress.
@@ -184,7 +182,7 @@ class Leadership:
             deferred=context.deferred(),
             owner=owner,
             repeatable=repeatable,
-            overwrites=overwrites,
+            freezes_before=self.freezes.count,
             received_at=trio.current_time(),
             number=next(self._numbers),
         )
@@ -212,10 +210,24 @@ class Leadership:
         connection = write.context.connection
         if write.may_be_stored:
             connection = cast(ResponseWriter, UncertainWriter(connection))
-        if write.is_overtaken:
-            write.deferred.respond(self._give_up(write, refusal(NoLeader())))
+        if rejection := self._rejection_if_outdated(write):
+            write.deferred.respond(self._give_up(write, rejection))
         elif not write.deferred.abandoned:
             self.broker.redispatch(connection, write.context.frame)
+
+    def _rejection_if_outdated(self, write: ForwardedWrite) -> Response[Any] | None:
+        """Return a rejection if executing the write now could undo a later one."""
+        self.freezes.check()
+        if write.freezes_before != self.freezes.count:
+            return refusal(StaleRequest())
+        if write.is_overtaken:
+            return refusal(NoLeader("the leader rejected this request, but not a later one"))
+        return None
+
+    def discard_unsent(self) -> None:
+        """Keep the requests that are in this member's send buffers from reaching other members."""
+        for connection in self._connections.values():
+            connection.abort_if_unsent(f"member {self.node} was frozen")
 
     async def relay_to_member(
         self, member: str, context: RequestContext, timeout_s: float
@@ -367,15 +379,14 @@ class Leadership:
                     await order.wait_turn(write)
             if not write.is_open():
                 break
-            if write.overwrites and write.received_at < self.broker.ledger.frozen_until + BACKLOG_S:
-                reason = f"member {self.node} was frozen, so the request may be outdated"
-                return self._give_up(write, refusal(NoLeader(reason)))
+            if outdated := self._rejection_if_outdated(write):
+                return self._give_up(write, outdated)
             role_change, leader = self._changed, self.broker.view().leader
             if turn_scope.cancelled_caught and self._sent_bytes.of(write.owner) >= WINDOW_BYTES:
                 self.broker.limits.record("forwarded_requests", write.owner)
                 return self._give_up(write, refusal(TooBusy()))
             is_alone = leader is None and self.broker.ledger.alone
-            if turn_scope.cancelled_caught or write.is_overtaken or is_alone:
+            if turn_scope.cancelled_caught or is_alone:
                 return self._give_up(write, rejection)
             if self.leads:
                 self._serve_locally(write, order)
@@ -433,7 +444,7 @@ class Leadership:
         remaining_s = max(
             write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
         )
-        reply, size_bytes, responses = None, write.context.frame.size, self._responses
+        reply, size_bytes, attempt = None, write.context.frame.size, self._forwarded
         self._sent_bytes.add(write.owner, size_bytes)
         try:
             with self._cancel_if_deposed(leader):
@@ -447,11 +458,10 @@ class Leadership:
             if (opened := self._window_opened.pop(write.owner, None)) is not None:
                 opened.set()
         if reply is None:
-            is_serving = self._responses > responses and self.broker.view().leader == leader
-            if write.overwrites or not is_serving:
+            if self._last_answered_attempt < attempt or self.broker.view().leader != leader:
                 connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
             return refusal(OutcomeUnknown())
-        self._responses += 1
+        self._last_answered_attempt = max(self._last_answered_attempt, attempt)
         write.was_rejected = (
             reply.code == ResponseCode.SERVICE_NOT_AVAILABLE and PERMANENT_FIELD not in reply.fields
         )
@@ -499,6 +509,7 @@ class Leadership:
             raise Unreachable(member, "its client address is not known yet")
         host, port = split_address(address, owner=member)
         async with self.dialer.open_for_clients(host, port) as connection:
+            connection.before_write = self.freezes.check
             task_status.started(connection)
             await connection.wait_closed()
 

@@ -147,6 +147,17 @@ class SendThrottle:
             _delayed(connection).add(-requests, -request_bytes)
             connection.respond_all(requests, request_bytes, responses)
 
+    def refuse_held(self, error: Refused) -> None:
+        """Respond to all held sends with an error, and refund their charges."""
+
+        def refuse(_request: SendMessage, _context: RequestContext) -> SendResult:
+            raise error.with_traceback(None)
+
+        for sends in self.held.values():
+            for send in sends:
+                _release(send._replace(store=refuse))
+        self.held.clear()
+
     def reject(
         self,
         connection: ResponseWriter,

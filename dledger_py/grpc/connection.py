@@ -71,6 +71,7 @@ class Http2Connection:
         self.reader = Http2FrameReader()
         self.streams: dict[int, Stream] = {}
         self.unauthenticated = False
+        self.is_stale = False  # See `remoting.stale_input`.
         self.last_received_s = self.last_used_s = now_s  # times of the last data and the last call
         self.pinged = False
         self.call_bytes = 0  # the memory that the streams use
@@ -143,7 +144,8 @@ class Http2Connection:
             # A gRPC request has no trailers, so each stream has only one HEADERS frame.
             raise Http2Error("received HEADERS with a reused or even stream id")
         self._last_stream_id, self.last_used_s = stream_id, self.last_received_s
-        if len(self.streams) >= self._limits.calls_max or self._last_accepted_id is not None:
+        is_refusing = self.is_stale or self._last_accepted_id is not None
+        if is_refusing or len(self.streams) >= self._limits.calls_max:
             self._charge(1)
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
         elif refusal := headers.http_error_response(metadata):

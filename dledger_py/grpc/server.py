@@ -10,8 +10,11 @@ Invariants:
   and memory are shared between owners, as in the remoting server.
 - The reading task yields after `READ_SLICE_S`, because a broker's heartbeats may share the event
   loop.
+- A call that may have waited through a freeze of the process is refused with REFUSED_STREAM. Its
+  deadline would otherwise start anew (see `remoting.stale_input`).
 """
 
+import select
 import socket
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -35,11 +38,13 @@ from dledger_py.remoting.log_limit import LogRateLimiter
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
+from dledger_py.remoting.stale_input import CLOSE_REASON, StaleInput
 from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
 from dledger_py.runtime import reactor, system
 from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.alarm import Alarm
 from dledger_py.runtime.descriptors import ConnectionShares, ConnectionSlot, connection_budget
+from dledger_py.runtime.freezes import FreezeWatch
 from dledger_py.runtime.host import RealHost, Socket
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
@@ -76,6 +81,7 @@ class GrpcServer:
 
     _nursery: trio.Nursery
     _epoll: Poller
+    _listener: Socket
 
     def __init__(
         self,
@@ -111,6 +117,8 @@ class GrpcServer:
         self._expiry = Alarm()  # for the earliest deadline of the calls that have no task
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._log_limit = LogRateLimiter()
+        self.freezes = FreezeWatch(time.monotonic, self._refuse_waiting_calls)
+        self._stale: StaleInput[Http2Connection] = StaleInput(time.monotonic)
 
     async def run(self, listener: Socket, stop: trio.Event) -> None:
         """Serve until `stop` is set, then close the listener and let open calls finish.
@@ -118,11 +126,13 @@ class GrpcServer:
         Cancellation closes all connections immediately.
         """
         listener.setblocking(False)
+        self._listener = listener
         with closing(system.open_poller()) as self._epoll:
             try:
                 async with trio.open_nursery() as self._nursery:
                     for task in (self._read_ready, self._flush_dirty, self._sweep, self._expire):
                         self._nursery.start_soon(task)
+                    self._nursery.start_soon(self.freezes.run, self._review_stale)
                     async with trio.open_nursery() as accept_nursery:
                         accept_nursery.start_soon(self._accept, listener)
                         await stop.wait()
@@ -204,6 +214,7 @@ class GrpcServer:
     async def _accept(self, listener: Socket) -> None:
         while True:
             await trio.lowlevel.wait_readable(listener)
+            self.freezes.check()
             try:
                 for _ in range(ACCEPTS_MAX):
                     sock, peer = listener.accept()
@@ -231,6 +242,7 @@ class GrpcServer:
             sock.close()
             return
         transport = self._transports[connection] = _Transport(sock, slot)
+        self._stale.admit(connection)
         self._handshakes.add(connection, now_s + limits.handshake_timeout_s)
         if self._authenticates:
             connection.unauthenticated = True
@@ -259,6 +271,7 @@ class GrpcServer:
                 transport.socket = await self._tls.accept(sock) or sock
                 if not self._authenticates and connection in self._transports:
                     self._assign_to_address(connection, transport)
+                self.freezes.check()
                 if early_data:
                     connection.on_received(early_data, trio.current_time())
                 self._epoll.register(sock.fileno(), READABLE)
@@ -305,7 +318,10 @@ class GrpcServer:
         await reactor.while_readable(RealHost(), self._epoll.fileno(), read)
 
     def _read_slice(self) -> None:
-        until_s = time.monotonic() + READ_SLICE_S
+        now_s = time.monotonic()
+        if now_s >= self.freezes.frozen_at_s:
+            self.freezes.check()
+        until_s = now_s + READ_SLICE_S
         # Check the clock after each socket. Epoll returns the ready sockets in rotation.
         while time.monotonic() < until_s and (ready_sockets := self._epoll.poll(0, 1)):
             ((descriptor, events),) = ready_sockets
@@ -314,6 +330,30 @@ class GrpcServer:
                 self._read(connection)
             self._dirty.discard(connection)
             self._flush(connection)
+        if self._stale.exists:
+            self._review_stale()
+
+    def _refuse_waiting_calls(self) -> None:
+        log.warning("grpc.freeze_ended")
+        self._stale.mark_all(self._transports)
+        self._review_stale()
+
+    def _review_stale(self) -> None:
+        if not self._stale.exists:
+            return
+        ready = dict(self._epoll.poll(0, len(self._transports) + 1))
+
+        def has_input(connection: Http2Connection) -> bool:
+            transport = self._transports[connection]
+            return (
+                not transport.events & READABLE
+                or connection.reader.held_bytes() > 0
+                or transport.socket.fileno() in ready
+            )
+
+        is_empty = not _has_pending_connection(self._listener)
+        for connection in self._stale.review(has_input, is_accept_queue_empty=is_empty):
+            self._close(connection, CLOSE_REASON, ErrorCode.NO_ERROR)
 
     def _read(self, connection: Http2Connection) -> None:
         size = 0
@@ -322,6 +362,8 @@ class GrpcServer:
                 size = self._transports[connection].socket.recv_into(self._buffer)
                 if not size:
                     raise ConnectionAbortedError
+                if connection.is_stale:
+                    self._stale.record(connection, size)
             connection.on_received(self._buffer[:size], trio.current_time())
         except BlockingIOError:
             pass
@@ -460,7 +502,16 @@ class GrpcServer:
         self._shares.release(transport.slot)
         self._handshakes.discard(connection)
         self._unauthenticated.discard(connection)
+        self._stale.forget(connection)
         self.budget.forget(connection)
+
+
+def _has_pending_connection(listener: Socket) -> bool:
+    if listener.fileno() < 0:  # The server is shutting down.
+        return False
+    poll = select.poll()
+    poll.register(listener.fileno(), select.POLLIN)
+    return bool(poll.poll(0))
 
 
 def _send(connection: Http2Connection, transport: _Transport) -> None:

@@ -11,19 +11,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Final
 
 import structlog
 import trio
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.runtime.freezes import FREEZE_S
 from dledger_py.runtime.histogram import Histogram
 from dledger_py.runtime.reactor import repeat
 
 log = structlog.get_logger()
-
-FREEZE_S: Final = 1.5
-"""A stall of this length is a *freeze*. Clients try another member after as little as 2 s."""
 
 
 class RaftTicker(SupervisedTask):

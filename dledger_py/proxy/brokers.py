@@ -7,6 +7,8 @@ Invariants:
 - A client's request is either signed with that client's credentials or left unsigned. It is never
   signed with the server's credentials.
 - A request is retried only within the same broker group, so that duplicate sends are detected.
+- A short request that was still unsent when the process froze is discarded. It is retried only if
+  its call's deadline has not passed.
 """
 
 import random
@@ -40,6 +42,7 @@ from dledger_py.remoting.wire.codes import (
     ResponseCode,
 )
 from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_request
+from dledger_py.runtime.freezes import FreezeWatch
 
 DEADLINE_MARGIN_S: Final = 0.15  # Stop retrying this early, to report the error in time.
 POP_TIMEOUT_S: Final = 15.0  # A timed-out pop wastes delivery attempts, so this is long.
@@ -87,6 +90,13 @@ class Brokers:
         self.clocks = BrokerClocks()
         self._clock_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
         self._clock_requested_at: dict[str, float] = {}
+        self._freezes = FreezeWatch(trio.current_time, self._discard_unsent)
+        for pool in (short_requests.shared, short_requests.overflow):
+            pool.check_before_writes(self._freezes.check)
+
+    def _discard_unsent(self) -> None:
+        for pool in (self.short_requests.shared, self.short_requests.overflow):
+            pool.abort_if_unsent("the proxy was frozen")
 
     async def run(self) -> None:
         """Refresh the list of broker groups periodically, and drop unresponsive former leaders."""
@@ -94,6 +104,7 @@ class Brokers:
         kinds = (self.short_requests, self._long_polls, self._pops)
         pools = [pool for kind in kinds for pool in (kind.shared, kind.overflow)]
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._freezes.run)
             while True:
                 with suppress(Transient):
                     await self._name_servers.refresh()

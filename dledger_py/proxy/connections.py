@@ -1,5 +1,6 @@
 """The proxy's connections to brokers and name servers."""
 
+from collections.abc import Callable
 from typing import Final
 from weakref import WeakSet
 
@@ -56,6 +57,20 @@ class Connections(Pool):
     def handle_requests(self, on_request: OnRequest) -> None:
         """Set the handler for the servers' requests. Call this before opening any connection."""
         self._on_request = on_request
+
+    def check_before_writes(self, check: Callable[[], None]) -> None:
+        """Set `Connection.before_write` on each connection that is opened from now on."""
+
+        def opened(address: str) -> None:
+            if connection := self.get_if_open(address):
+                connection.before_write = check
+
+        self.on_opened(opened)
+
+    def abort_if_unsent(self, reason: str) -> None:
+        """Abort the connections whose requests have not all been sent."""
+        for connection in self._connections.values():
+            connection.abort_if_unsent(reason)
 
     def use_local_server(self, connection: Connection) -> None:
         """Bypass the socket of a connection if it leads to a broker in this process.

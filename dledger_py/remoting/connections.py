@@ -33,6 +33,7 @@ from dledger_py.remoting.memory_budget import FREE_SHARE_DIVISOR, MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
 from dledger_py.remoting.proxy_protocol import TrustedBalancers
 from dledger_py.remoting.router import Refused
+from dledger_py.remoting.stale_input import CLOSE_REASON, StaleInput
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.runtime.client_tls import ClientTls
@@ -103,6 +104,9 @@ class ConnectionTable(ABC):
         self._unauthenticated = PendingConnections[InboundConnection]()
         self._log_limit = LogRateLimiter()
         self._queue: FairQueue[InboundConnection] = FairQueue()
+        self._stale: StaleInput[InboundConnection] = StaleInput(host.monotonic_s)
+        self._unpolled: dict[InboundConnection, None] = {}  # See `Server.mark_readable`.
+        self._in_iteration = False
         self._drain_waiters = trio.lowlevel.ParkingLot()
         self._tick = 0
         self._accepted_count = self._rejected_count = 0
@@ -236,6 +240,7 @@ class ConnectionTable(ABC):
         self._accepted_count += 1
         connection.last_active_tick = self._tick
         self._queue.admit(connection)
+        self._stale.admit(connection)
         self._connections[sock.fileno()] = connection
         assert self._epoll is not None
         self._epoll.register(sock.fileno(), READABLE)
@@ -288,6 +293,33 @@ class ConnectionTable(ABC):
             assert self._epoll is not None
             for fd in self._listeners:
                 self._epoll.modify(fd, READABLE)
+
+    # --- after a freeze ------------------------------------------------------------------------
+
+    def refuse_waiting_requests(self) -> None:
+        """Refuse every request that a client has already sent, including those not yet read."""
+        self._stale.mark_all(self._connections.values())
+        if not self._in_iteration:  # An iteration holds frames that it has not dispatched yet.
+            self._review_stale()
+
+    def _review_stale(self) -> None:
+        if not self._stale.exists:
+            return
+        assert self._epoll is not None
+        ready = self._epoll.poll(0, len(self._connections) + len(self._listeners) + 1)
+        readable = {fd for fd, events in ready if events & READABLE}
+
+        def has_input(connection: InboundConnection) -> bool:
+            return (
+                connection.paused
+                or connection.framer.pending_bytes > 0
+                or connection in self._unpolled
+                or connection.socket.fileno() in readable
+            )
+
+        is_empty = self._accepting and readable.isdisjoint(self._listeners)
+        for connection in self._stale.review(has_input, is_accept_queue_empty=is_empty):
+            self.close(connection, CLOSE_REASON)
 
     # --- closing -------------------------------------------------------------------------------
 
@@ -382,6 +414,7 @@ class ConnectionTable(ABC):
         if self._established.pop(fd, None) is None and self._handshakes is not None:
             self._handshakes.forget(connection)
         self._unauthenticated.discard(connection)
+        self._stale.forget(connection)
         self.budget.forget(connection)
         assert self._epoll is not None
         self._epoll.unregister(fd)

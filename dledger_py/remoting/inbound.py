@@ -150,6 +150,7 @@ class InboundConnection:
         "framer",
         "id",
         "is_local",
+        "is_stale",
         "is_watched",
         "last_active_tick",
         "local",
@@ -179,6 +180,7 @@ class InboundConnection:
         self.socket = sock
         self.tls: AcceptedTls | None = None  # the same object as `socket` after a TLS handshake
         self.is_local = False  # whether `socket` is a `LocalSocket`
+        self.is_stale = False  # See `stale_input`.
         self.is_watched = False  # whether keepalive probes replace the idle timeout
         self.unauthenticated = False  # whether the server is waiting for a valid signature
         self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages

@@ -19,6 +19,8 @@ Invariants:
 - Synchronous handlers run inside the iteration and must not block. Each call of an `async` handler
   runs in a separate task.
 - Other tasks run between any two iterations.
+- After `refuse_waiting_requests`, no request that was already waiting reaches a handler (see
+  `stale_input`).
 - A timer or another task may complete responses between iterations. Unless a handler calls `flush`
   directly, a background task calls `flush` shortly afterwards to send them.
 
@@ -48,10 +50,12 @@ from dledger_py.remoting.listeners import AddressUnavailable
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, MemoryBudget, Overloaded
 from dledger_py.remoting.rests import rest
 from dledger_py.remoting.router import Refused, Routes, refusal, respond
+from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire.frame import JSON, Frame, FrameError
 from dledger_py.remoting.wire.schema import Malformed
 from dledger_py.runtime import reactor
 from dledger_py.runtime.client_tls import ClientTls
+from dledger_py.runtime.freezes import FreezeWatch
 from dledger_py.runtime.host import Host, RealHost
 from dledger_py.runtime.pollers import READABLE, WRITABLE, Poller
 from dledger_py.runtime.tls import TlsError
@@ -91,11 +95,13 @@ class Server(ConnectionTable):
         tls: ClientTls | None = None,
         authenticates: bool = False,
         proxy_protocol_from: Sequence[str] = (),
+        freezes: FreezeWatch | None = None,
     ) -> None:
         """Create a server. All servers in a process should share one `budget`.
 
         If `authenticates` is true, each connection is subject to the limits on unauthenticated
-        connections until a handler calls `mark_authenticated` on it.
+        connections until a handler calls `mark_authenticated` on it. The server runs `freezes`,
+        and checks it before it serves requests.
         """
         super().__init__(
             listen,
@@ -118,12 +124,12 @@ class Server(ConnectionTable):
         self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # Pages are mapped lazily.
         self._dirty: list[InboundConnection] = []
         self._large_senders: deque[InboundConnection] = deque()  # connections with large responses
-        self._unpolled: dict[InboundConnection, None] = {}  # See `mark_readable`.
         self._clock = self._host.monotonic_ns
+        self._watches_freezes = freezes is not None
+        self._freezes = freezes or FreezeWatch(self._host.monotonic_s)
         # The iteration ends when the CPU time reaches `_iteration_until_ns`. CPU time is checked
         # only after the monotonic clock has reached `_iteration_checks_from_ns`.
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
-        self._in_iteration = False
         self._flushing = False
         self._wakeups = trio.lowlevel.ParkingLot()
         self._requests = self._received_bytes = self._sent_bytes = 0
@@ -145,6 +151,8 @@ class Server(ConnectionTable):
                     nursery.start_soon(self._serve, epoll)
                     nursery.start_soon(self._serve_deferred)
                     nursery.start_soon(self._sweep)
+                    if self._watches_freezes:
+                        nursery.start_soon(self._freezes.run, self._review_stale)
                     if self._tls is not None:
                         nursery.start_soon(self._tls.files.watch, self._host)
                     if self._handshakes is not None:
@@ -301,9 +309,12 @@ class Server(ConnectionTable):
 
     def _iterate(self, ready: Sequence[tuple[int, int]]) -> None:
         """Serve the ready sockets, or the connections in the fair queue if `ready` is empty."""
-        self._on_iteration_start()
         self._in_iteration = True
         try:
+            freezes = self._freezes
+            if freezes.clock_s() >= freezes.frozen_at_s:
+                freezes.check()
+            self._on_iteration_start()
             limit_ns = ITERATION_NS if ready else QUEUED_ITERATION_NS
             self._iteration_until_ns = self._host.cpu_ns() + limit_ns
             self._iteration_checks_from_ns = self._clock() + limit_ns
@@ -314,6 +325,8 @@ class Server(ConnectionTable):
             self._on_iteration_end()
         finally:
             self._in_iteration = False
+        if self._stale.exists:  # This precedes the refusals, so that an immediate retry succeeds.
+            self._review_stale()
         self.flush()
 
     def _iteration_is_over(self) -> bool:
@@ -322,10 +335,10 @@ class Server(ConnectionTable):
         The limit is in CPU time, so batches do not shrink when other processes preempt this one on
         a busy machine.
         """
-        return (
-            self._clock() >= self._iteration_checks_from_ns
-            and self._host.cpu_ns() >= self._iteration_until_ns
-        )
+        if self._clock() < self._iteration_checks_from_ns:
+            return False
+        self._freezes.check()
+        return self._host.cpu_ns() >= self._iteration_until_ns
 
     def _slice_is_over(self) -> bool:
         return self._host.cpu_ns() >= self._slice_until_ns
@@ -435,7 +448,9 @@ class Server(ConnectionTable):
         Return the number of bytes that the handler consumed.
         """
         bulk, quota = self._routes.bulk, self.quota
-        if bulk is None or self._overloaded or connection.backlog or connection.exceeds(quota):
+        if bulk is None or self._overloaded or connection.is_stale:
+            return 0
+        if connection.backlog or connection.exceeds(quota):
             return 0
         try:
             requests, consumed_bytes = bulk.try_handle_bulk(
@@ -527,6 +542,9 @@ class Server(ConnectionTable):
                 return
             connection.outstanding_requests += 1
             connection.outstanding_bytes += frame.size
+            if connection.is_stale:
+                self._stale.record(connection, 0 if connection.is_local else frame.size)
+                raise StaleRequest
             if (
                 self._overloaded
                 and frame.size > COUNTED_MIN_BYTES
@@ -537,7 +555,7 @@ class Server(ConnectionTable):
             pending_response = self._routes.respond(connection, frame)
         except FailStop:
             raise
-        except Overloaded as error:
+        except (Overloaded, StaleRequest) as error:
             respond(connection, frame, refusal(error))
             return
         except Exception as error:

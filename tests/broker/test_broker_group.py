@@ -1,13 +1,10 @@
 """Tests of request routing and leader changes in a group of three real brokers."""
 
-from math import inf
-
 import pytest
 import trio
 from attrs import evolve
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.broker.leadership.leadership import BACKLOG_S
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.offsets import (
     GetMaxOffset,
@@ -32,26 +29,6 @@ def commit(offset: int) -> UpdateConsumerOffset:
     return UpdateConsumerOffset(
         consumer_group=GROUP, topic="orders", queue_id=0, commit_offset=offset
     )
-
-
-async def test_a_follower_does_not_forward_a_commit_that_waited_through_a_freeze(tmp_path) -> None:
-    async with brokers(tmp_path, 3) as group:
-        await group.start()
-        leader = await group.wait_leader()
-        follower, _other = await group.wait_followers()
-        ticker = follower.broker.context.ledger.parts.ticker
-        async with dial(follower) as client, dial(leader) as at_leader:
-            await send(at_leader, "orders", b"hello")
-            await at_leader.call(commit(1))
-
-            ticker._frozen_until = inf
-            with pytest.raises(ResponseError, match="was frozen"):
-                await client.call(commit(0))
-            assert 1 == (await client.call(offset_query())).header.offset
-
-            ticker._frozen_until = trio.current_time() - BACKLOG_S
-            await client.call(commit(0))
-            assert 0 == (await client.call(offset_query())).header.offset
 
 
 async def test_any_member_accepts_writes_and_serves_reads(tmp_path) -> None:

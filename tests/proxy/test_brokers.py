@@ -84,3 +84,16 @@ async def test_a_pop_outlasts_the_timeouts_of_other_requests(nursery, monkeypatc
             with pytest.raises(ProxyError):
                 await brokers.call(once, "a", GetGroup(group="g"))
         popping.cancel_scope.cancel()
+
+
+async def test_a_request_that_was_unsent_during_a_freeze_is_discarded(nursery):
+    answers = [{"code": 0}, {"code": 0}]
+    brokers = brokers_of(nursery, {"a": await start_member(nursery, answers, trio.Event())})
+    nursery.start_soon(brokers.run)
+    await brokers.call(SENDER, "a", GetGroup(group="g"))
+    await trio.testing.wait_all_tasks_blocked()
+    brokers._freezes.frozen_at_s = 0
+
+    with pytest.raises(ProxyError, match="was frozen"):
+        await brokers.attempt(SENDER, "a", GetGroup(group="g"))
+    assert 1 == len(answers)

@@ -194,6 +194,8 @@ class Connection:
         self.software: Software | None = None
         """The server's software, which is known once the first response has arrived."""
         self.on_identified: Callable[[Software], None] | None = None
+        self.before_write: Callable[[], None] | None = None
+        """Called just before queued requests are written to the socket. It may call `abort`."""
         self.was_silent = False
         """Whether the connection was aborted because the server did not respond."""
         self._apache_deadlines: dict[int, float] = {}
@@ -500,6 +502,11 @@ class Connection:
                 raw_socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_ABORT)
         self.end(reason)
 
+    def abort_if_unsent(self, reason: str) -> None:
+        """Abort the connection if that keeps a request from reaching the server."""
+        if self.has_unsent():
+            self.abort(partial(ConnectionLost, reason))
+
     async def _read(self) -> None:
         framer = Framer()
         while True:
@@ -566,6 +573,8 @@ class Connection:
                 self._write_needed = self._new_event()
                 await self._write_needed.wait()
                 self._idle = self._new_event()
+            if self.before_write is not None:
+                self.before_write()
             data = self.take_unsent()
             self._sends += 1
             try:

@@ -20,6 +20,7 @@ from dledger_py.ledger.machine import RoleView
 from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.router import RequestContext
 from dledger_py.remoting.wire.frame import Frame, Framer, encode_request, encode_response
+from dledger_py.runtime.freezes import FreezeWatch
 from tests.broker.harness import Connection
 from tests.client.fake_servers import FakeServer, running
 from tests.polling import wait_until
@@ -54,7 +55,8 @@ class Gate:
             flush=lambda: None,
             flush_now=lambda: None,
         )
-        self.leadership = Leadership(node="n0", broker=broker, wait_ms=self.wait_ms)
+        freezes = FreezeWatch(trio.current_time, lambda: self.leadership.discard_unsent())
+        self.leadership = Leadership("n0", broker, self.wait_ms, freezes)
 
     def become(self, role: str, leader: str | None, *, ready: bool = False) -> None:
         self.view = RoleView(role=role, term=self.view.term + 1, leader=leader, ready=ready)
@@ -67,6 +69,10 @@ class Gate:
         data = encode_request(FORWARD, self._opaque, {"a": "1"} | fields, body, one_way=one_way)
         context = RequestContext(self.client, Framer().feed(data)[0])
         self.leadership.relay(context, repeatable=repeatable)
+
+    def freeze(self) -> None:
+        """Make the next check find that the member was frozen."""
+        self.leadership.freezes.frozen_at_s = -1
 
     async def wait_idle(self) -> None:
         await wait_until(lambda: not self.leadership.statistics().pending)
@@ -559,3 +565,60 @@ async def test_writes_keep_their_order_on_a_congested_connection(monkeypatch) ->
             await member.wait_idle()
 
     assert sent == bodies_at(leader)[1:]
+
+
+@pytest.mark.parametrize("is_elected", [False, True])
+async def test_a_write_that_was_queued_during_a_freeze_is_refused(is_elected) -> None:
+    async with server() as leader:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            member.become("follower", None)
+            member.relay(b"old")
+            await trio.testing.wait_all_tasks_blocked()
+            member.freeze()
+            member.become(*(("leader", "n0") if is_elected else ("follower", "n1")), ready=True)
+            member.leadership.serve_waiting()
+            await member.wait_idle()
+            await member.answer(body=b"new")
+
+    assert 14 == member.client.answers[0].code
+    assert [b"new"] == bodies_at(leader) + [frame.body for frame in member.redispatched]
+
+
+async def test_a_write_that_was_in_the_send_buffer_during_a_freeze_is_discarded() -> None:
+    async with server() as leader:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            await member.answer(body=b"connect")
+            member.leadership._connections["n1"]._out = FreezingBuffer(member)
+            old = await member.answer(body=b"old", repeatable=True)
+            await member.answer(body=b"new")
+
+    assert 1 == old.code
+    assert [b"connect", b"new"] == bodies_at(leader)
+
+
+class FreezingBuffer(list):
+    """A send buffer that freezes the member as soon as a request has been added."""
+
+    def __init__(self, member: Gate) -> None:
+        self.member = member
+
+    def append(self, data: bytes) -> None:
+        super().append(data)
+        self.member.freeze()
+
+
+async def test_a_write_that_may_still_be_in_transit_is_discarded_when_it_times_out(
+    monkeypatch,
+) -> None:
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 1.0)
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda _peer, frame: (
+            None if frame.body == b"last" else encode_response(frame, 0)
+        )
+        async with gate(leader) as member:
+            member.relay(b"first")
+            await member.answer(body=b"last")
+
+            assert member.leadership._connections["n1"].closed
