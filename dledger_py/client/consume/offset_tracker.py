@@ -57,8 +57,8 @@ class OffsetTracker:
 
     @property
     def span(self) -> int:
-        """The distance from the oldest unfinished message to the read position."""
-        return self.next_offset - self.commit_offset
+        """The number of messages that have been read, starting at the oldest unfinished one."""
+        return len(self._pending_offsets)
 
     @property
     def unfinished(self) -> int:

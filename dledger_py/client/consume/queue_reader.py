@@ -5,7 +5,7 @@ Invariants:
 * Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
   fetched once per assignment.
 * The reader holds at most `UNFINISHED_MAX` unfinished messages, totalling at most
-  `UNFINISHED_BYTES_MAX` bytes. It reads at most `SPAN_MAX` offsets beyond the oldest
+  `UNFINISHED_BYTES_MAX` bytes. It reads at most `SPAN_MAX` messages beyond the oldest
   unfinished message, which limits the number of duplicates after a crash.
 * Reading starts only after the previous reader has released the queue (see `handover`). A reader's
   commits are sequential, so an older offset never overwrites a newer one.
@@ -77,7 +77,10 @@ UNFINISHED_BYTES_MAX = 32 * 1024 * 1024
 """The maximum total size of a queue's unfinished messages. The Java client allows 100 MiB."""
 
 SPAN_MAX = 2000
-"""The maximum read-ahead from the oldest unfinished message, as in the Java client."""
+"""The number of messages to read ahead of the oldest unfinished one.
+
+The Java client has the same limit, but counts offsets, including those that have no message.
+"""
 
 PULL_BATCH_SIZE = 256
 """The number of messages to request per pull. Apache's brokers return at most 32, and this

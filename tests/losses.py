@@ -1,0 +1,14 @@
+"""Leaves the gap that follows a loss in the offsets of a running broker."""
+
+from dledger_py.broker.state.commands.log import RaiseFeatureLevel
+from dledger_py.broker.state.feature_level import GAPS
+from dledger_py.ledger.machine import LOSS_COMMAND
+
+
+async def leave_gap(group):
+    """Report a loss to a group of one member, and return the offset at which queues continue."""
+    (member,) = group.members.values()
+    broker = member.broker.context
+    await broker.ledger.commit(LOSS_COMMAND)
+    await broker.proposer.commit(RaiseFeatureLevel(stamped_ms=broker.now_ms(), level=GAPS))
+    return broker.state.queues.lowest_new_offset
