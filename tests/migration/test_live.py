@@ -15,7 +15,7 @@ from dledger_py.cli.main import main
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live import rules, steps
 from dledger_py.migration.live.accounts import Server
-from dledger_py.migration.live.backlog import read_pending
+from dledger_py.migration.live.backlog import read_backlog, read_pending
 from dledger_py.migration.live.cluster_view import (
     ORDER_NAMESPACE,
     Migration,
@@ -40,6 +40,7 @@ from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import TopicConfig
 from tests.access.acls import acl
 from tests.broker.running_brokers import brokers
+from tests.losses import leave_gap
 from tests.proxy.harness import wait_registered
 
 
@@ -50,6 +51,7 @@ class Site:
     migration: Migration
     addresses: dict[str, str]
     reports: list[str]
+    groups: dict
 
     @property
     def admin(self):
@@ -100,7 +102,7 @@ class Site:
 
 @asynccontextmanager
 async def open_site(folder, names=("old", "new"), *, secured=False):
-    access, credentials = AccessSettings(), {}
+    access, credentials, groups = AccessSettings(), {}, {}
     if secured:
         ClusterKeys.create(folder / "key")
         access = AccessSettings(mode="enforcing", key_file=str(folder / "key"))
@@ -114,6 +116,7 @@ async def open_site(folder, names=("old", "new"), *, secured=False):
         async with brokers(folder / name, 1, **settings) as group:
             await group.start()
             await wait_registered(group)
+            groups[name] = group
             task_status.started("{}:{}".format(*group.members["n0"].address))
             await trio.sleep_forever()
 
@@ -122,7 +125,8 @@ async def open_site(folder, names=("old", "new"), *, secured=False):
         namesrv = f"{host}:{port}"
         addresses = {name: await nursery.start(run_group, name) for name in names}
         admin = Admin(namesrv, **credentials)
-        site = Site(Migration(admin=admin, source="old", target="new", settle_s=0), addresses, [])
+        migration = Migration(admin=admin, source="old", target="new", settle_s=0)
+        site = Site(migration, addresses, [], groups)
         await site.create_topic("old", "T")
         await site.ask("old", CreateGroup(), GroupConfig(group_name="G", retry_max_times=3))
         await site.commit("old", 0)
@@ -190,6 +194,39 @@ async def test_status_lists_everything_that_would_be_lost(tmp_path, monkeypatch)
         await site.send("old", properties="TIMER_DELAY_SEC\x013600\x02")
         await site.send("old", properties="TRAN_MSG\x01true\x02PGROUP\x01P\x02UNIQ_KEY\x01A\x02")
         assert ["delayed messages (1)", "half messages (1)", "timers (1)"] == await site.left()
+
+
+async def test_status_does_not_count_the_gap_after_a_loss(tmp_path, monkeypatch):
+    async with open_site(tmp_path) as site:
+        await site.run(steps.switch, is_paused=False)
+        await site.send("old")
+        await site.commit("old", 1)
+        await leave_gap(site.groups["old"])
+        assert [] == await site.left()
+
+        await site.send("old")
+        await leave_gap(site.groups["old"])
+        await site.send("old")
+        assert ["lag in T for G (2)"] == await site.left()
+
+        await site.create_topic("old", "T", attributes="+reserve.time=720", perm=4)
+        assert ["history in T (3)"] == await site.left(abandoned=frozenset({"G"}))
+
+
+async def test_a_gap_between_two_inspections_is_not_an_arrival(tmp_path):
+    async with open_site(tmp_path) as site:
+
+        async def inspect():
+            return await read_backlog((await read_cluster(site.migration)).source, ["T"], ())
+
+        unused = await inspect()
+        await leave_gap(site.groups["old"])
+        await site.send("old")
+        used = await inspect()
+        await leave_gap(site.groups["old"])
+
+        assert ["new messages in T (1)"] == list(map(str, used.arrivals_since(unused)))
+        assert [] == (await inspect()).arrivals_since(used)
 
 
 async def test_a_count_that_the_broker_does_not_report_is_unknown(tmp_path):

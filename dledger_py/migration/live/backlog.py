@@ -61,15 +61,18 @@ class Backlog:
     """The unconsumed messages of some topics."""
 
     remainders: tuple[Remainder, ...]
-    ends: Mapping[str, int]
-    """The sum of each topic's end offsets, which grows whenever a message is stored."""
+    queues: Mapping[str, Mapping[int, QueueOffsets]]
+    """The offsets of the queues, keyed by topic and queue id."""
 
     def arrivals_since(self, earlier: "Backlog") -> list[Remainder]:
         return [
-            Remainder(kind="new messages", topic=topic, count=end - earlier.ends.get(topic, 0))
-            for topic, end in self.ends.items()
-            if end > earlier.ends.get(topic, 0)
+            Remainder(kind="new messages", topic=topic, count=count)
+            for topic, queues in self.queues.items()
+            if (count := _lag(queues, earlier._ends(topic)))
         ]
+
+    def _ends(self, topic: str) -> dict[int, int]:
+        return {number: queue.max_offset for number, queue in self.queues.get(topic, {}).items()}
 
 
 def consumed_topics(broker_group: BrokerGroup) -> list[str]:
@@ -87,17 +90,16 @@ async def read_backlog(
 ) -> Backlog:
     """Count the messages in these topics that some consumer group has yet to consume."""
 
-    async def read(topic: str) -> tuple[int, list[Remainder]]:
+    async def read(topic: str) -> tuple[Mapping[int, QueueOffsets], list[Remainder]]:
         queues = await broker_group.queues(topic)
-        end = sum(queue.max_offset for queue in queues.values())
         if topic in abandoned:
-            return end, []
-        return end, await _unconsumed(broker_group, topic, queues, abandoned)
+            return queues, []
+        return queues, await _unconsumed(broker_group, topic, queues, abandoned)
 
     results = await map_concurrently(topics, read)
     return Backlog(
         remainders=tuple(item for _, items in results for item in items if item.count != 0),
-        ends={topic: end for topic, (end, _) in zip(topics, results, strict=True)},
+        queues={topic: queues for topic, (queues, _) in zip(topics, results, strict=True)},
     )
 
 
@@ -145,10 +147,7 @@ def _kind_of(topic: str) -> str:
 
 
 def _lag(queues: Mapping[int, QueueOffsets], offsets: Mapping[int, int]) -> int:
-    return sum(
-        max(0, queue.max_offset - max(queue.min_offset, offsets.get(queue_id, 0)))
-        for queue_id, queue in queues.items()
-    )
+    return sum(queue.count_from(offsets.get(queue_id, 0)) for queue_id, queue in queues.items())
 
 
 async def _broadcast_lag(

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
+from attrs import evolve
+
 from dledger_py.admin.requester import map_concurrently
 from dledger_py.admin.units import format_retention
 from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS, short_rule_note
@@ -58,9 +60,11 @@ async def read_history(
         rule = parse_rule(broker_group.all_topics[topic].attributes)
         if rule is None or rule.until_consumed or topic in abandoned:
             return None
-        queues = (await broker_group.queues(topic)).values()
-        # The minimum offset of Apache's broker does not account for its compaction log.
-        count = sum(q.max_offset - (0 if rule.compacted else q.min_offset) for q in queues)
+        queues = list((await broker_group.queues(topic)).values())
+        if rule.compacted and broker_group.is_apache:
+            # Its minimum offset does not account for its compaction log.
+            queues = [evolve(queue, min_offset=0) for queue in queues]
+        count = sum(queue.count_from(0) for queue in queues)
         advice = "send every key again" if rule.compacted else "copy them if you need them"
         detail = f"kept by the rule '{format_retention(rule)}'; {advice}, then use --abandon"
         return Remainder(kind="history", topic=topic, count=count, detail=detail) if count else None

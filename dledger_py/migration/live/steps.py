@@ -233,7 +233,8 @@ async def _ordered_backlogs(view: ClusterView, topics: Collection[str]) -> dict[
 
 def _check_idle_and_consumed(before: Mapping[str, Backlog], after: Mapping[str, Backlog]) -> None:
     for name, backlog in after.items():
-        if arrivals := backlog.arrivals_since(before.get(name, Backlog(remainders=(), ends={}))):
+        earlier = before.get(name, Backlog(remainders=(), queues={}))
+        if arrivals := backlog.arrivals_since(earlier):
             raise MigrationRefused(
                 f"ordered topics still receive messages on {name}: {_describe(arrivals)}. No "
                 "writes were moved. Pause all producers of these topics, and run the command again"
