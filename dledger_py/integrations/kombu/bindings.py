@@ -5,7 +5,7 @@ Each record in the topic adds or removes one binding, and the latest record for 
 Invariants:
 
 * A process knows the bindings that it has declared, even if it cannot use the topic.
-* A process stores such a binding again if its record has been trimmed or has become old.
+* A process stores such a binding again if its record has been trimmed or lost, or has become old.
 * A failure to read or write the topic is reported, and the known bindings stay in use.
 
 See also: docs/decisions/celery-routing-and-prefetch.md.
@@ -30,9 +30,11 @@ from dledger_py.client import (
     ClientError,
     Message,
     NoRoute,
+    PullResult,
     ResponseError,
     UnsupportedCompression,
 )
+from dledger_py.client.gaps import may_include_gap
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu.threads import sigterm_blocked
 
@@ -234,17 +236,35 @@ class BindingTable:
                 self._forget(broker)
 
     def _read_broker(self, broker: str) -> None:
+        offset = self._offsets.get(broker, range(0)).stop
+        result = self._client.pull(self._topic, QUEUE_ID, offset, broker=broker)
+        if self._may_have_lost_records(broker, offset, result):
+            self._forget(broker)
+            offset, result = 0, self._client.pull(self._topic, QUEUE_ID, 0, broker=broker)
         while True:
-            offset = self._offsets.get(broker, range(0)).stop
-            result = self._client.pull(self._topic, QUEUE_ID, offset, broker=broker)
-            if result.next_offset < offset:  # The broker group has lost its data, or lags.
-                self._forget(broker)
-                continue
             for message in result.messages:
                 self._apply(message)
             self._offsets[broker] = range(result.min_offset, result.next_offset)
             if not offset < result.next_offset < result.max_offset:
                 return
+            offset = result.next_offset
+            result = self._client.pull(self._topic, QUEUE_ID, offset, broker=broker)
+
+    def _may_have_lost_records(self, broker: str, offset: int, result: PullResult) -> bool:
+        """Check whether a loss has happened since the queue was read up to *offset*.
+
+        A loss leaves a gap, but only with the broker group's next write, and not in a queue that
+        has lost all of its messages. Apache's brokers never leave one.
+        """
+        if may_include_gap(offset, result.max_offset):
+            return True
+        written = (known.offset + 1 for known in self._records.values() if known.broker == broker)
+        end = max([offset, *written])
+        # The pull may come from a follower that lags, so only the leader can confirm the end.
+        return (
+            result.max_offset < end
+            and self._client.max_offset(self._topic, QUEUE_ID, broker=broker) < end
+        )
 
     def _forget(self, broker: str) -> None:
         self._offsets.pop(broker, None)

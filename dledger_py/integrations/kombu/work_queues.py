@@ -27,6 +27,7 @@ from dledger_py.client import (
     NoRoute,
     UnsupportedCompression,
 )
+from dledger_py.client.gaps import count_backlog
 from dledger_py.client.sync import Client, Message
 from dledger_py.client.worker_consumer import open_blocking_worker_consumer
 from dledger_py.integrations.kombu import formats
@@ -98,11 +99,7 @@ def backlog(client: Client, topic: str) -> int:
             queues = client.queues(name)
         except NoRoute:
             continue
-        for queue in queues:
-            start = client.committed_offset(group, name, queue.queue_id, broker=queue.broker)
-            oldest = client.min_offset(name, queue.queue_id, broker=queue.broker)
-            end = client.max_offset(name, queue.queue_id, broker=queue.broker)
-            count += max(0, end - max(oldest, start or 0))
+        count += count_backlog(client, group, queues)
     return count
 
 
