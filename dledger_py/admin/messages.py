@@ -341,7 +341,9 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         status = ConsumeStatus.PULL
     else:
         status = ConsumeStatus.NOT_CONSUME_YET
-    backlog = progress.distance_to(message.queue_offset) if progress else message.queue_offset
+    if progress is None:
+        return Track(group=group, status=status, detail="no offset is reported for its queue")
+    backlog = progress.distance_to(message.queue_offset)
     return Track(group=group, status=status, detail=f"{backlog} messages ahead of it in the queue")
 
 

@@ -18,7 +18,7 @@ from dledger_py.admin.records import QueueState, UnknownName
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client import Message, Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
-from dledger_py.remoting.commands.gaps import Gaps
+from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
 from dledger_py.remoting.commands.progress import QueryConsumeQueue, QueueEntries
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -62,12 +62,12 @@ async def read(admin: Admin, queue: Queue, offset: int, count: int) -> tuple[Lis
 
 
 async def read_before(
-    admin: Admin, queue: Queue, first: int, end: int, count: int
+    admin: Admin, queue: Queue, first: int, end: int, count: int, gaps: Gaps = NO_GAPS
 ) -> tuple[ListedMessage, ...]:
     """Return the last *count* messages from offset *first* up to, but not including, *end*."""
     address = await address_of(admin, queue.broker)
     return await _fetch_messages(
-        admin, address, await _last_entries(admin, address, queue, first, end, count)
+        admin, address, await _last_entries(admin, address, queue, first, end, count, gaps)
     )
 
 
@@ -101,10 +101,10 @@ async def newest(
         broker_queues = [candidate for candidate in recent if candidate.broker_name == broker]
         entries: list[ListedMessage] = []
         for state in broker_queues:
-            queue = Queue(topic, broker, state.queue_id)
+            queue, gaps = Queue(topic, broker, state.queue_id), Gaps(state.gaps)
             try:
                 entries += await _last_entries(
-                    admin, address, queue, state.min_offset, state.max_offset, count
+                    admin, address, queue, state.min_offset, state.max_offset, count, gaps
                 )
             except ResponseError as error:
                 if error.code != ResponseCode.SERVICE_NOT_AVAILABLE:
@@ -195,24 +195,26 @@ async def _list_entries(
 
 
 async def _last_entries(
-    admin: Admin, address: str, queue: Queue, first: int, end: int, count: int
+    admin: Admin, address: str, queue: Queue, first: int, end: int, count: int, gaps: Gaps
 ) -> list[ListedMessage]:
     """Return the last *count* entries before *end*.
 
     Brokers list entries only forwards, so this searches for the highest offset that is followed
-    by enough entries. A queue without gaps needs one request.
+    by enough entries. The search uses the ranks of the offsets, so it needs only one request unless
+    messages have been removed from the middle of the queue.
     """
-    low, high = first, max(first, end - count)
+    low = gaps.rank(first)
+    high = max(low, gaps.rank(end) - count)
     start, best = high, list[ListedMessage]()
     while low <= high:
-        listed = await _list_entries(admin, address, queue, start, count)
+        listed = await _list_entries(admin, address, queue, gaps.at_rank(start), count)
         entries = [entry for entry in listed if entry.offset < end]
         if len(entries) >= len(best):
             best = entries
         if len(entries) < count:
             high = start - 1
         else:
-            low = entries[0].offset + 1
+            low = gaps.rank(entries[0].offset) + 1
         start = (low + high) // 2
     return best
 

@@ -196,9 +196,10 @@ def clone_offsets(
 
     async def request(admin: "Admin") -> "tuple[OffsetMove, ...]":
         from dledger_py.admin import UnknownName, groups, reset_preview
+        from dledger_py.remoting.commands.gaps import Gaps
 
         progress = await admin.consumer_progress(source, topic=topic)
-        if not any(queue.consumer_offset for queue in progress.queues):
+        if not any(Gaps(queue.gaps).rank(queue.consumer_offset) for queue in progress.queues):
             raise UnknownName(
                 f"consumer group {source!r} has not consumed any messages from topic {topic!r}"
             )

@@ -1,11 +1,14 @@
 """Tests that the console and the commands count and select messages across the gap of a loss."""
 
-from dledger_py.admin import Admin, groups
+from contextlib import asynccontextmanager
+
+from dledger_py.admin import Admin, groups, queue_browser
 from dledger_py.client import connect
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.ledger.machine import LOSS_COMMAND
 from tests.console.scenes import run
 from tests.console.visitor import Visitor, open_console
+from tests.losses import leave_gap
 
 LETTERS = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
 
@@ -33,3 +36,67 @@ async def test_dead_letters_on_both_sides_of_a_gap_are_counted_and_resent():
         assert "4 dead letters" in preview.text
         found = await run(admin, f"queryMsgById -t Orders -i {receipt.offset_message_id}")
         assert "3 messages ahead of it" in found
+
+
+@asynccontextmanager
+async def open_orders(*runs, queues=1):
+    """Yield a cluster whose topic Orders has these numbers of messages, each followed by a gap."""
+    async with open_cluster() as cluster, connect(cluster.address, timeout_s=30) as client:
+        await client.create_topic("Orders", queues=queues)
+        for count in runs:
+            for _ in range(count):
+                await client.send("Orders", "order")
+            await leave_gap(cluster.group)
+        yield cluster, client, Admin(cluster.address, 30)
+
+
+async def test_a_queue_that_ends_with_a_gap_has_no_newer_page():
+    async with open_orders(2) as (cluster, _, _), open_console(cluster.address) as port:
+        page = await Visitor(port).wait_for(
+            "/topic/queue?topic=Orders&broker=broker-a&queue=0", "2 messages"
+        )
+
+    assert "2 messages, at offsets 0 to 1 " in page.text
+    assert "Fewer" not in page.text
+    assert "Newer" not in page.text
+
+
+async def test_the_newest_messages_are_found_with_one_request_across_gaps(monkeypatch):
+    list_entries, starts = queue_browser._list_entries, []
+
+    async def record_start(admin, address, queue, offset, count):
+        starts.append(offset)
+        return await list_entries(admin, address, queue, offset, count)
+
+    monkeypatch.setattr(queue_browser, "_list_entries", record_start)
+    async with open_orders(3, 1) as (_, _, admin):
+        queues = await admin.topic_status("Orders")
+        newest = await queue_browser.newest(admin, "Orders", queues, 3)
+
+    assert [queues[0].gaps[0][1], 2, 1] == [entry.offset for entry in newest]
+    assert [1] == starts
+
+
+async def test_the_offsets_of_a_group_that_has_consumed_nothing_are_not_cloned():
+    async with open_orders(0) as (_, client, admin):
+        receipt = await client.send("Orders", "order")
+        for group in ("idle", "copy"):
+            await groups.update(admin, group, {})
+        clone = "cloneGroupOffset -s idle -d copy -t Orders"
+
+        assert "copied" not in await run(admin, clone, exit_code=1)
+        await client.commit_offset("idle", "Orders", 0, receipt.queue_offset + 1)
+        assert "copied the offsets" in await run(admin, clone)
+
+
+async def test_an_offset_is_not_reported_as_the_number_of_messages_ahead():
+    async with open_orders(0, queues=2) as (_, client, admin):
+        await groups.update(admin, "billing", {})
+        receipt = await client.send("Orders", "order", queue=1)
+        await client.commit_offset("billing", "Orders", 1, receipt.queue_offset + 1)
+        await admin.update_topic("Orders", read_queues=1, write_queues=1)
+
+        found = await run(admin, f"queryMsgById -t Orders -i {receipt.offset_message_id}")
+
+    assert "billing" in found
+    assert "messages ahead of it" not in found

@@ -20,6 +20,7 @@ from dledger_py.cli.consume_command import consume
 from dledger_py.cli.definition_commands import export_definitions, import_definitions
 from dledger_py.client import Queue, connect
 from dledger_py.embedded import Options, open_cluster
+from dledger_py.remoting.commands.gaps import NO_GAPS
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.progress import QueueEntries, QueueEntry
 from tests.console.scenes import open_orders, run
@@ -201,6 +202,6 @@ async def test_the_last_entries_are_found_across_gaps(offsets):
     admin, queue = SimpleNamespace(ask=ask), Queue("T", "broker-a", 0)
     for end in (0, 8, 60, 10**9 + 1, 10**10):
         requests.clear()
-        entries = await queue_browser._last_entries(admin, "", queue, 0, end, 3)
+        entries = await queue_browser._last_entries(admin, "", queue, 0, end, 3, NO_GAPS)
         assert [o for o in offsets if o < end][-3:] == [entry.offset for entry in entries]
         assert len(requests) <= (1 if end - 1 in offsets and len(offsets) > 5 else 35)

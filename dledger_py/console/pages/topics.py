@@ -12,6 +12,7 @@ from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.pages.send import RESEND_BATCH_MAX
 from dledger_py.console.settings import READ_QUEUES, summarise, topic_settings
+from dledger_py.remoting.commands.gaps import Gaps
 
 NEWEST_MESSAGES: Final = 8
 QUEUE_MESSAGES: Final = 20
@@ -69,6 +70,9 @@ async def queue(ctx: PageRequest) -> Response:
     end = rows[-1].offset + 1 if rows else state.max_offset
     # A short page that was read backwards has reached the first message.
     has_older = first > state.min_offset and ("offset" in ctx.fields or len(rows) == QUEUE_MESSAGES)
+    # The count includes messages that compaction has removed, which only the rows reveal.
+    gaps = Gaps(state.gaps)
+    is_count_too_high = gaps.count(first if has_older else state.min_offset, end) > len(rows)
     older = ctx.current_url(before=first, offset=None, unselected=None)
     newer = ctx.current_url(offset=end, before=None, unselected=None)
     return ctx.show(
@@ -76,10 +80,12 @@ async def queue(ctx: PageRequest) -> Response:
         queue=requested_queue,
         state=state,
         rows=rows,
+        is_count_too_high=is_count_too_high,
+        last_offset=gaps.previous(state.max_offset),
         scheduled=None if rows else await states.scheduled(reader, requested_queue.topic),
         resent=await resends.find(reader, requested_queue, [row.offset for row in rows]),
         older=older if has_older else None,
-        newer=newer if end < state.max_offset else None,
+        newer=newer if state.count_from(end) else None,
         resend_max=RESEND_BATCH_MAX,
     )
 
@@ -87,11 +93,11 @@ async def queue(ctx: PageRequest) -> Response:
 async def _queue_rows(ctx: PageRequest, state: QueueState) -> Sequence[ListedMessage]:
     """Return the messages from the field `offset`, or else the last ones before `before`."""
     reader, requested_queue, count = ctx.viewer.reader, ctx.queue(), QUEUE_MESSAGES
-    first, end = state.min_offset, state.max_offset
+    first, end, gaps = state.min_offset, state.max_offset, Gaps(state.gaps)
     if ctx.text("offset", ""):
-        offset = max(first, min(ctx.number("offset"), end - 1))
+        offset = max(first, min(ctx.number("offset"), gaps.previous(end)))
         if rows := await queue_browser.read(reader, requested_queue, offset, count):
             return rows
     end = min(end, ctx.number("before", end))
-    rows = await queue_browser.read_before(reader, requested_queue, first, end, count)
+    rows = await queue_browser.read_before(reader, requested_queue, first, end, count, gaps)
     return rows or await queue_browser.read(reader, requested_queue, first, count)
