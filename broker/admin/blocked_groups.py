@@ -46,14 +46,15 @@ class BlockedGroupHandler:
             raise InvalidParameter(f"invalid maxCount {limit} (expected 0 to {BLOCKED_GROUPS_MAX})")
         count = waiting = full_queues = 0
         top: list[BlockedGroup] = []
-        for queue_id, end in list(broker.state.queues.ends(topic).items()):
-            queue = broker.state.pops.get((request.consumer_group, topic, queue_id))
+        for queue_id in broker.state.queues.ends(topic):
+            group_queue = (request.consumer_group, topic, queue_id)
+            queue = broker.state.pops.get(group_queue)
             if queue is None or not queue.order.by_key:
                 continue
             backlogs = [row for row in key_backlogs(queue, broker.now_ms()) if row.delivered]
             count += len(backlogs)
             waiting += sum(backlog.waiting for backlog in backlogs)
-            full_queues += is_look_ahead_full(broker, request.consumer_group, queue, end)
+            full_queues += is_look_ahead_full(broker, group_queue, queue)
             top += [
                 BlockedGroup(
                     topic=topic,

@@ -11,7 +11,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states.leases import failures
 from dledger_py.broker.pop.keyed_selection import admission_room
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED
-from dledger_py.broker.state.pops import PopQueue
+from dledger_py.broker.state.pops import GroupQueue, PopQueue
 
 
 class KeyBacklog(NamedTuple):
@@ -36,7 +36,9 @@ def key_backlogs(queue: PopQueue, now_ms: int) -> Iterator[KeyBacklog]:
         yield KeyBacklog(offset, failures(first, now_ms), delivered, len(sequence.held) - delivered)
 
 
-def is_look_ahead_full(broker: BrokerContext, group: str, queue: PopQueue, end: int) -> bool:
+def is_look_ahead_full(broker: BrokerContext, group_queue: GroupQueue, queue: PopQueue) -> bool:
     """Check whether the queue has later messages that pops cannot reach."""
-    has_later_messages = bool(queue.order.by_key) and queue.next_offset < end
+    (group, topic, queue_id), queues = group_queue, broker.state.queues
+    end, gaps = queues.next_offset(topic, queue_id), queues.gaps(topic, queue_id)
+    has_later_messages = bool(queue.order.by_key) and gaps.skip(queue.next_offset) < end
     return has_later_messages and admission_room(broker, group, queue.order) <= 0

@@ -180,7 +180,7 @@ class LagSurvey:
                 next_offset = pop_queue.next_offset
                 lag.in_flight += pop_queue.in_flight
                 if pop_queue.order.by_key:
-                    keyed_queues.append((pop_queue, end))
+                    keyed_queues.append((queue_id, pop_queue))
             else:
                 lag.in_flight += gaps.count(offset, next_offset)
             lag.ready += gaps.count(next_offset, end)
@@ -201,12 +201,12 @@ class LagSurvey:
             )
         self._queues_seen += max(1, len(ends))
         await pacer.step(2 + len(ends))
-        for pop_queue, end in keyed_queues:
-            self._count_blocked(lag, pop_queue, end)
+        for queue_id, pop_queue in keyed_queues:
+            self._count_blocked(lag, queue_id, pop_queue)
             await pacer.step(len(pop_queue.order.by_key))
         return lag
 
-    def _count_blocked(self, lag: Lag, queue: PopQueue, end: int) -> None:
+    def _count_blocked(self, lag: Lag, queue_id: int, queue: PopQueue) -> None:
         """Count a queue's blocked message groups. Undelivered messages are not in flight."""
         for backlog in key_backlogs(queue, self.broker.now_ms()):
             undelivered = min(backlog.waiting, lag.in_flight)
@@ -216,7 +216,7 @@ class LagSurvey:
                 lag.blocked_groups += 1
                 lag.failing_groups += backlog.failed_attempts > 0
                 lag.waiting += backlog.waiting
-        lag.full_queues += is_look_ahead_full(self.broker, lag.group, queue, end)
+        lag.full_queues += is_look_ahead_full(self.broker, (lag.group, lag.topic, queue_id), queue)
         self._queues_seen += len(queue.order.by_key) // KEYS_PER_QUEUE
 
     async def _measure_lite(self, group: str, parent: str) -> Lag:

@@ -141,7 +141,8 @@ class Returns:
                 key = (group, topic, queue_id)
                 first, end = self._queues.bounds(topic, queue_id)
                 offset = max(first, committed, taken_until.get(key, 0))
-                end = min(end, max(first, committed) + HELD_MAX)
+                gaps = self._state.queues.gaps(topic, queue_id)
+                end = min(end, gaps.at_rank(gaps.rank(max(first, committed)) + HELD_MAX))
                 with suppress(ArchiveUnavailable):
                     while offset < end:
                         units = self._queues.range(topic, queue_id, offset, _LOOKUP_MESSAGES)

@@ -2,10 +2,12 @@
 
 import pytest
 
+from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.message_groups import BlockedGroups, GetBlockedGroups
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
 from dledger_py.remoting.commands.statistics import ConsumeStats, TopicStats
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
@@ -39,6 +41,33 @@ def test_pops_continue_after_the_gap(harness, ordered):
 
     assert [b"a", b"b", b"c", b"d"] == bodies
     assert not harness.machine.pops.count
+
+
+def test_keyed_pops_keep_the_order_of_each_message_group_across_gaps(tmp_path):
+    harness, bodies = WorkQueueHarness(tmp_path).populate(), []
+    for words in ("a1 b1", "a2 c1", "a3 b2"):
+        harness.send_keyed(words)
+        harness.ledger.apply(LOSS_COMMAND)
+    while (result := harness.pop_keyed(2)).records:
+        bodies += result.bodies
+        assert [0] * len(result.handles) == [harness.ack(handle) for handle in result.handles]
+
+    assert b"a1 a2 a3 b1 b2 c1".split() == sorted(bodies, key=lambda body: body[0])
+
+
+async def test_a_gap_is_not_a_backlog_beyond_the_look_ahead(tmp_path, monkeypatch):
+    monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MAX", 2)
+    harness, full_queues = WorkQueueHarness(tmp_path).populate(), []
+    harness.send_keyed("a1 b1")
+    harness.pop_keyed()
+    harness.ledger.apply(LOSS_COMMAND)
+    harness.create_topic("other", "")
+    for topic in ("other", "orders"):
+        harness.send_with(topic, b"x", {})
+        frame = await harness.ask_async(GetBlockedGroups(consumer_group=GROUP, topic="orders"))
+        full_queues.append(decode_body(BlockedGroups, frame.body).full_queues)
+
+    assert [0, 1] == full_queues
 
 
 def test_messages_in_flight_are_redelivered_across_the_gap(tmp_path):

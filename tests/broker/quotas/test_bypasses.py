@@ -2,11 +2,13 @@
 
 import pytest
 import trio
+from attrs import evolve
 
 from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.quotas.returns import CREDIT_MS
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC
 from dledger_py.broker.transaction.check_back import CheckTimes
+from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import PeekMessage
 from dledger_py.remoting.commands.queries import ViewMessage
@@ -111,6 +113,15 @@ def test_a_message_that_another_member_delivered_can_be_returned(broker, shop, g
     commit(broker, 0)
     records = decode_records(broker.ask(pull()).body)  # This member sees no delivery to `shop`.
     assert [True] * 20 == [give_back(broker, shop, record) for record in records]
+
+
+def test_a_message_that_another_member_delivered_after_a_gap_can_be_returned(broker, shop):
+    broker.send(BODY)
+    commit(broker, 1)
+    broker.ledger.apply(LOSS_COMMAND)
+    broker.send(*[BODY] * 20)
+    records = decode_records(broker.ask(evolve(pull(), queue_offset=1)).body)
+    assert [True] * 20 == [send_back(broker, shop, record) for record in records]
 
 
 @returns
