@@ -68,6 +68,13 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/worker/running.py",
     "dledger_py/runtime/settings.py",
 }
+QUEUE_ENDS = {"max_offset", "broker_offset", "next_offset", "pull_offset"}
+OFFSET_SUBTRACTION_ALLOWED = {
+    "dledger_py/client/consume/queue_reader.py",  # `FilterMonitor` recognises a gap by its length.
+    "dledger_py/embedded/journal.py",  # Lite topics have no gaps.
+    "dledger_py/migration/offline/verification.py",  # An imported log has had no loss.
+    "dledger_py/storage/chunk_format.py",  # This is how a chunk detects gaps.
+}
 TEST_FILE = re.compile(r"(^|/)(test|check)_\w+\.py$")
 POLLING_ALLOWED = {
     "tests/polling.py",
@@ -189,12 +196,42 @@ def the_broker_proposes_through_its_proposer(tree: ast.Module, name: str) -> Ite
             yield f"{node.lineno}: use BrokerContext.proposer instead of the ledger"
 
 
+def offsets_are_not_subtracted(tree: ast.Module, name: str) -> Iterator[str]:
+    """Find subtractions from the end of a queue outside the broker, also through a variable.
+
+    See docs/decisions/gaps-after-a-loss.md.
+    """
+    if not name.startswith("dledger_py/") or name in OFFSET_SUBTRACTION_ALLOWED:
+        return
+    variables = {
+        target.id
+        for node in nodes_of(tree)
+        if isinstance(node, ast.Assign) and _is_queue_end(node.value, set())
+        for target in node.targets
+        if isinstance(target, ast.Name)
+    }
+    for node in nodes_of(tree):
+        match node:
+            case ast.BinOp(op=ast.Sub(), left=left) if _is_queue_end(left, variables):
+                yield f"{node.lineno}: offsets have gaps, so use Gaps.count or Gaps.previous"
+
+
+def _is_queue_end(node: ast.expr, variables: set[str]) -> bool:
+    match node:
+        case ast.Await(value=inner) | ast.Call(func=inner):
+            return _is_queue_end(inner, variables)
+        case ast.Attribute(attr=name) | ast.Name(id=name):
+            return name in QUEUE_ENDS or (isinstance(node, ast.Name) and name in variables)
+    return False
+
+
 RULES: tuple[Callable[[ast.Module, str], Iterator[str]], ...] = (
     every_module_has_a_docstring,
     events_are_literal_names,
     functions_fit_on_a_screen,
     broad_excepts_stand_at_edges,
     the_broker_proposes_through_its_proposer,
+    offsets_are_not_subtracted,
 )
 
 
@@ -357,6 +394,13 @@ def test_each_rule_catches_its_example(
     rule: Callable[[ast.Module, str], Iterator[str]], source: str
 ) -> None:
     assert 1 == len(list(rule(ast.parse(source), "broker/example.py")))
+
+
+@pytest.mark.parametrize(
+    "source", ["lag = queue.max_offset - committed", "end = client.max_offset(t, 0)\nend - 10"]
+)
+def test_a_subtraction_of_offsets_is_caught(source: str) -> None:
+    assert 1 == len(list(offsets_are_not_subtracted(ast.parse(source), "dledger_py/example.py")))
 
 
 def test_the_patterns_catch_their_examples() -> None:
