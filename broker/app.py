@@ -87,6 +87,7 @@ from dledger_py.broker.pop.future_pops import FuturePops
 from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
+from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
@@ -155,7 +156,8 @@ class Broker:
         self.lite_cleanup = components.lite_cleanup(context)
         self.pop_owners = PopOwners(context)
         self.sharing = ClientSharing(context, ClientCalls(context))
-        self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.sharing)
+        self.relayed = RelayedConnections(context, self.pop_owners)
+        self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.relayed, self.sharing)
         self.effects = EffectPerformer(
             context, self.deliveries, self.redelivery, self.lite_clients, self.monitor.events
         )

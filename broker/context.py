@@ -65,6 +65,7 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
+from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.stale_input import StaleRequest
@@ -153,7 +154,9 @@ class BrokerContext:
             state, queues, monotonic_ms, config.metrics.names_max, has_users=self.guard.checks
         )
         self.tls = ClientTls.of(config.tls)
-        self.dialer = Dialer(environment.client.dial, self.guard.keys, self.tls)
+        self.dialer = Dialer(
+            environment.client.dial, self.guard.keys, self.tls, self.connection_reporter
+        )
 
         # Statistics.
         self.rates = Rates(names_max=config.metrics.names_max, limits=self.limits)
@@ -181,6 +184,7 @@ class BrokerContext:
     def _make_client_tables(self) -> None:
         """Create the tables of the clients and their long polls."""
         self.client_table = ClientTable(self.limits)
+        self.connection_reporter = ConnectionReporter()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls()
         self.lost_pulls = LostPulls(self.client_table)

@@ -2,12 +2,13 @@
 
 from contextlib import AbstractAsyncContextManager
 
-from attrs import frozen
+from attrs import field, frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import Dial, dial
-from dledger_py.client.transport.connection import Connection, open_connection
+from dledger_py.client.transport.connection import Connection, OnRequest, open_connection
+from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.runtime.client_tls import ClientTls
 
 
@@ -18,6 +19,7 @@ class Dialer:
     _dial: Dial = dial
     keys: ClusterKeys | None = None
     _tls: ClientTls | None = None
+    _reporter: ConnectionReporter = field(factory=ConnectionReporter)
 
     def open_as_server(
         self, host: str, port: int, *, ip: str | None = None
@@ -27,15 +29,20 @@ class Dialer:
         `ip` selects one of the host's addresses. The server's certificate must still be valid for
         `host`.
         """
-        credentials = Credentials(SERVER_USER, self.keys.server_secrets[0]) if self.keys else None
-        return self._open(host, port, credentials, lambda *_: self._dial(ip or host, port))
+        return self._open(host, port, None, lambda *_: self._dial(ip or host, port))
 
     def open_for_clients(self, host: str, port: int) -> AbstractAsyncContextManager[Connection]:
-        """Open a connection for forwarded requests, which keep their clients' signatures."""
-        return self._open(host, port, None, self._dial)
+        """Open a connection for forwarded requests, which keep their clients' signatures.
+
+        The other member can watch the connections of those clients.
+        """
+        return self._open(host, port, self._reporter.on_request, self._dial)
 
     def _open(
-        self, host: str, port: int, credentials: Credentials | None, connect: Dial
+        self, host: str, port: int, on_request: OnRequest | None, connect: Dial
     ) -> AbstractAsyncContextManager[Connection]:
         context = self._tls.outgoing if self._tls else None
-        return open_connection(host, port, dial=connect, credentials=credentials, tls=context)
+        credentials = Credentials(SERVER_USER, self.keys.server_secrets[0]) if self.keys else None
+        return open_connection(
+            host, port, on_request=on_request, dial=connect, credentials=credentials, tls=context
+        )

@@ -79,7 +79,7 @@ def request_handlers(
 ) -> Routes:
     """Create all handlers, and return their routes by request code."""
     lookups = LookupHandler(broker, KeySearch(broker, key_index))
-    calls = heartbeats.sharing.calls
+    calls, relayed = heartbeats.sharing.calls, heartbeats.relayed
     topic_checks = TopicChecks(broker)
     lite_queues = LiteQueues(broker, pop_queues.selection, clients=lite_clients)
     cache = broker.deduplication_cache
@@ -97,10 +97,11 @@ def request_handlers(
                 OffsetHandler(broker),
                 LockHandler(broker),
                 AssignmentHandler(broker, TopicQueues(broker)),
-                PopHandler(broker, pop_queues, lite_queues, pop_owners),
+                PopHandler(broker, pop_queues, lite_queues, pop_owners, relayed),
                 PeekHandler(broker, pop_queues, lite_queues),
                 LiteSubscriptionHandler(broker, lite_clients),
-                AckHandler(broker, pop_owners),
+                AckHandler(broker, pop_owners, relayed),
+                relayed,
                 heartbeats,
                 heartbeats.sharing,
                 ReplyHandler(broker, calls),

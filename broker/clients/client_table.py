@@ -472,6 +472,10 @@ class ClientTable:
         self._after_removal(group, old_size_bytes)
         return (group,)
 
+    def consumer_groups_on(self, connection: Connection) -> list[str]:
+        """Return the names of the consumer groups that a connection has joined."""
+        return [name for _, name in self._consumer_names.keys_with(0, connection.id)]
+
     def connection_closed(self, connection: Connection) -> tuple[ConsumerGroup, ...]:
         """Remove a connection's clients, and return the consumer groups that they left."""
         consumers = [name for _, name in self._consumer_names.remove_with(0, connection.id)]

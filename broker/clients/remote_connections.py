@@ -20,7 +20,7 @@ from dledger_py.broker.clients.client_calls import (
 )
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.shared_clients import CallSharedClient, SharedClient
+from dledger_py.remoting.commands.shared_clients import CallSharedClient
 from dledger_py.remoting.wire.frame import RESPONSE, Frame
 from dledger_py.remoting.wire.message import pack_host
 from dledger_py.remoting.wire.schema import Request, encode
@@ -66,16 +66,16 @@ class MemberLink:
 
 
 class RemoteConnection:
-    """A `router.Connection` to a client of another member.
+    """A `router.Connection` to a client of another member or of a proxy.
 
-    The connection counts as `closed` while that member is unreachable.
+    The connection of a shared client counts as `closed` while its member is unreachable.
     """
 
-    def __init__(self, client: SharedClient) -> None:
+    def __init__(self, name: str, remote: tuple[str, int]) -> None:
         self.id = next(_IDS)
-        self.name = client.connection
-        self.remote = self.local = (client.host, client.port)
-        self.packed_remote = pack_host(client.host, client.port)
+        self.name = name
+        self.remote = self.local = remote
+        self.packed_remote = pack_host(*remote)
         self.attributes: dict[str, Any] = {}
         self.closed = True
         self._link: MemberLink | None = None

@@ -342,7 +342,8 @@ class ClientSharing(SupervisedTask):
             return
         connection = self._remote_connections.get(identity)
         if connection is None or connection.name != shared_client.connection:
-            connection = RemoteConnection(shared_client)
+            remote = (shared_client.host, shared_client.port)
+            connection = RemoteConnection(shared_client.connection, remote)
         connection.use(link if shared_client.presence is Presence.CONNECTED else None)
         broker.guard.adopt(connection, shared_client.users)
         broker.guard.record_producer(

@@ -17,7 +17,7 @@ from typing import Any, Final
 import structlog
 from attrs import define, evolve
 
-from dledger_py.access.forwarding import BORN_HOST
+from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.broker.clients.client_table import (
     CLOSE_CALLBACK_KEY,
     ConnectedClient,
@@ -36,6 +36,7 @@ from dledger_py.broker.consume_checks import filter_of, is_by_tag
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.limits import body_size_error, heartbeat_error
 from dledger_py.broker.pop.owners import PopOwners
+from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import client_host
 from dledger_py.broker.state import names
 from dledger_py.remoting.commands.clients import (
@@ -78,6 +79,7 @@ class HeartbeatHandler:
 
     broker: BrokerContext
     pop_owners: PopOwners
+    relayed: RelayedConnections
     sharing: ClientSharing
 
     @handles(Heartbeat)
@@ -129,6 +131,7 @@ class HeartbeatHandler:
         changes = broker.client_table.beat(data, client, heartbeat_ms)
         if not is_proxied:  # A proxy's connection also carries other consumers' requests.
             self._release_unsubscribed_polls(connection, data, changes)
+            self.relayed.beat(connection)
             if not changes.limit_error:
                 self.sharing.record_heartbeat(client, data, user)
         notify_consumers(self.broker, changes.changed)
@@ -176,11 +179,20 @@ class HeartbeatHandler:
         return deferred
 
     @handles(UnregisterClient)
-    def unregister(self, request: UnregisterClient, context: RequestContext) -> Response[Any]:
-        """Remove the client from the consumer group and producer group named in the request."""
+    def unregister(
+        self, request: UnregisterClient, context: RequestContext
+    ) -> Response[Any] | DeferredResponse[Any]:
+        """Remove the client from the consumer group and producer group named in the request.
+
+        If a consumer has popped through this follower, the request is also forwarded, so that the
+        leader releases its messages. Unlike a report, it cannot overtake the acknowledgements.
+        """
         if request.consumer_group:
-            self._release_long_polls(context.connection, request.consumer_group)
-            self.pop_owners.left(context.connection, request.consumer_group)
+            consumer = self.relayed.of(context)
+            self._release_long_polls(consumer, request.consumer_group)
+            self.pop_owners.left(consumer, request.consumer_group)
+        if FORWARDED_BY in context.frame.fields:
+            return Response()
         notify_consumers(
             self.broker,
             self.broker.client_table.unregister(
@@ -196,6 +208,9 @@ class HeartbeatHandler:
             ClientIdentity(request.client_id, request.producer_group or "", False, user),
         ):
             self.sharing.unregistered(context.connection, identity)
+        is_watched = request.consumer_group and self.relayed.is_watched(context.connection)
+        if is_watched and not self.broker.leadership.leads:
+            return self.broker.leadership.relay(context)
         return Response()
 
     @handles(CheckClientConfig)
@@ -239,6 +254,7 @@ class HeartbeatHandler:
         """Remove clients whose heartbeats have timed out."""
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
         self.pop_owners.release_expired()
+        self.relayed.check_links()
         self._record_subscriptions()  # A proposal may have failed, or the feature level has risen.
 
     def _record_subscriptions(self) -> None:

@@ -25,7 +25,8 @@ from dledger_py.broker.errors import (
     NothingFound,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
-from dledger_py.broker.pop.owners import PopOwners
+from dledger_py.broker.pop.owners import PopOwners, consumer_on
+from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
@@ -85,6 +86,7 @@ class AckHandler:
 
     broker: BrokerContext
     owners: PopOwners
+    relayed: RelayedConnections
 
     @handles(AckMessage)
     def ack(self, request: AckMessage, context: RequestContext) -> DeferredResponse[Any]:
@@ -177,12 +179,13 @@ class AckHandler:
         """
         broker = self.broker
         if not broker.leadership.leads:
+            self.relayed.offer(context, request)
             return broker.leadership.relay(context)
         request, handle = self._resolve(request)
         check_invisible_time(request.invisible_time, least_ms=0)
         deferred = context.deferred()
         handle = self._renewed_handle(request, handle) or handle
-        self._propose_change(request, handle, context.connection, deferred)
+        self._propose_change(request, handle, self.relayed.of(context), deferred)
         return deferred
 
     def _is_exhausted(self, request: ChangeInvisibleTime, handle: Handle) -> bool:
@@ -248,9 +251,7 @@ class AckHandler:
 
     def _is_java_push_consumer(self, request: ChangeInvisibleTime, connection: Connection) -> bool:
         """Identify the consumer by its heartbeats, which proxies do not send."""
-        group = self.broker.client_table.consumer_group(request.consumer_group)
-        client_id = group.consumer_id_on(connection) if group is not None else None
-        client = group.clients.get(client_id) if group is not None and client_id else None
+        client = consumer_on(self.broker, connection, request.consumer_group)
         return client is not None and client.language == "JAVA"
 
     def _renewed_handle(

@@ -46,7 +46,7 @@ from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, threads_for
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
-from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
+from dledger_py.remoting.router import Connection, DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 
 LOST_RACES_MAX: Final = 16
@@ -80,6 +80,8 @@ class PopOperation:
     broker: BrokerContext
     queues: PopQueues
     owners: PopOwners
+    consumer: Connection
+    """The consumer's own connection, or its stand-in if the request was relayed."""
     gate: SuspectGate
     request: PopMessage
     context: RequestContext
@@ -160,7 +162,7 @@ class PopOperation:
     def _withhold(self) -> bool:
         """Wait without messages, because of a suspect. Return True, as `_run_search` does."""
         self.broker.held_pops.release(self._held_pulls)
-        self.wait(self.broker.now_ms() + suspects.RECHECK_MS)
+        self._hold(self.broker.now_ms() + suspects.RECHECK_MS)
         return True
 
     def _on_subscribed(self, error: Exception | None) -> None:
@@ -263,8 +265,14 @@ class PopOperation:
 
     def wait(self, blocked_until_ms: int | None = None) -> None:
         """Suspend the pop until a message arrives or an ordered queue is unblocked."""
+        if self.may_wait:
+            self._hold(blocked_until_ms)
+        else:
+            self._respond_empty("no message was found")
+
+    def _hold(self, blocked_until_ms: int | None) -> None:
         broker = self.broker
-        if not self.may_wait or broker.monotonic_ms() >= self.until_ms:
+        if broker.monotonic_ms() >= self.until_ms:
             self._respond_empty("no message was found")
         elif not broker.held_pops.admits(self._owner):
             self._respond_full("too many long polls are waiting on this broker")
@@ -309,7 +317,9 @@ class PopOperation:
         broker.held_pops.release(self._held_pulls)
         if not self._is_waiting():
             return
-        if broker.held_pops.ending or broker.monotonic_ms() >= self.until_ms:
+        if broker.held_pops.ending:
+            self.until_ms = broker.monotonic_ms()
+        if broker.monotonic_ms() >= self.until_ms:
             self.may_wait = False
         if not broker.leadership.leads:
             self._respond_empty("no message was found")
@@ -404,11 +414,11 @@ class PopOperation:
             self.owners.release_undelivered(pops)
             self._respond_empty("the consumer has left")
             return
-        self.owners.record_pops(self.context.connection, self.request, pops)
+        self.owners.record_pops(self.consumer, self.request, pops)
         if self._search.has_suspect:
             self.gate.record_suspect(pops[0])
             if self.request.confirms_suspects:
-                self.owners.await_confirmation(self.context.connection, pops[0])
+                self.owners.await_confirmation(self.consumer, pops[0])
         self.broker.cold_reads.read(
             self._read_records, self._on_read, self._on_read_failed, self._owner
         )
@@ -491,5 +501,5 @@ class PopOperation:
         return True
 
     def _consumer_has_left(self) -> bool:
-        connection = self.context.connection
-        return self.broker.held_pops.has_left(connection, self.request, self.departures)
+        consumer, held_pops = self.consumer, self.broker.held_pops
+        return consumer.closed or held_pops.has_left(consumer, self.request, self.departures)

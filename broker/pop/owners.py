@@ -12,10 +12,10 @@ A message that the consumer has renewed stays invisible until its lease expires,
 consumer leaves.
 
 Only the leader tracks owners. A consumer is tracked only if its heartbeats and pop requests use the
-same connection. A proxy pops on behalf of many consumers and sends no heartbeats for them. Those
-consumers may still be running when the proxy's connection closes, so their messages stay hidden
-until the invisible time expires. After a leader change, the same is true of each message until its
-consumer renews it.
+same connection, or if it has a stand-in (see `relayed_connections`). Apache's proxy pops on behalf
+of many consumers and sends no heartbeats for them. Those consumers may still be running when its
+connection closes, so their messages stay hidden until the invisible time expires. After a leader
+change, the same is true of each message until its consumer renews it.
 
 If the connection closes or the consumer leaves before the pop's response is sent, the messages are
 released immediately, and the delivery does not count as an attempt.
@@ -26,12 +26,17 @@ Invariants:
 - Ownership is local to the leader, but releases are replicated through `ExpirePops`.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from attrs import define, field, frozen
 
-from dledger_py.broker.clients.client_table import CLOSE_CALLBACK_KEY, RECONNECT_GRACE_MS
+from dledger_py.broker.clients.client_table import (
+    CLOSE_CALLBACK_KEY,
+    RECONNECT_GRACE_MS,
+    ConnectedClient,
+)
+from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.leadership.scheduler import Scheduler
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
@@ -44,6 +49,7 @@ from dledger_py.broker.state.commands.pops import (
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
 from dledger_py.broker.state.handles import PopHandle
+from dledger_py.remoting.commands.connection_reports import ReportedConsumer
 from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
 from dledger_py.remoting.router import Connection
 
@@ -57,6 +63,9 @@ HELD_INVISIBLE_MS_MIN: Final = 1_000
 
 SILENCE_FRACTION: Final = 1.5 * HOLD_INTERVAL_FRACTION
 """The fraction of its invisible time after which a consumer without requests counts as silent."""
+
+REPORTED_CONSUMERS_KEY: Final = "reported consumers"
+"""The attribute of a stand-in that lists the consumers that send heartbeats on the connection."""
 
 Owner = tuple[int, str]
 """(connection id, consumer group)."""
@@ -73,6 +82,8 @@ class _OwnedPops:
     """The suspect that the consumer has not started to process."""
     invisible_ms: int = 0
     """The invisible time of the consumer's last request that had a `hold_time`."""
+    hold_ms: int = 0
+    """The `hold_time` of that request."""
     silent_at_ms: int = 0
     """When the leases are next renewed, unless the consumer sends a request."""
     held_until_ms: int = 0
@@ -142,15 +153,25 @@ class PopOwners(Scheduler[Owner]):
 
     def heard_from(self, connection: Connection, request: PopMessage | ChangeInvisibleTime) -> None:
         """Record a request with a `hold_time`, which shows that its consumer is not silent."""
-        owner, now_ms = (connection.id, request.consumer_group), self.broker.now_ms()
+        owner = (connection.id, request.consumer_group)
         if (owned_pops := self._owned_pops.get(owner)) is None:
             return
         if not owned_pops.invisible_ms:
             connection.watch_peer()
         if isinstance(request, PopMessage) or not owned_pops.invisible_ms:
             owned_pops.invisible_ms = max(HELD_INVISIBLE_MS_MIN, request.invisible_time)
+        owned_pops.hold_ms = min(request.hold_time or 0, INVISIBLE_MS_MAX)
+        self._postpone_silence(owner, owned_pops)
+
+    def polled(self, connection: Connection, group: str) -> None:
+        """Like `heard_from`, for a pop that waits on a follower."""
+        if owned_pops := self._owned_pops.get((connection.id, group)):
+            self._postpone_silence((connection.id, group), owned_pops)
+
+    def _postpone_silence(self, owner: Owner, owned_pops: _OwnedPops) -> None:
+        now_ms = self.broker.now_ms()
         owned_pops.silent_at_ms = now_ms + int(owned_pops.invisible_ms * SILENCE_FRACTION)
-        owned_pops.held_until_ms = now_ms + min(request.hold_time or 0, INVISIBLE_MS_MAX)
+        owned_pops.held_until_ms = now_ms + owned_pops.hold_ms
         if owner not in self.due:
             self.schedule(owner)
 
@@ -220,10 +241,12 @@ class PopOwners(Scheduler[Owner]):
                     InterruptPops(stamped_ms=self.broker.now_ms(), pops=rows)
                 )
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
-            group = self.broker.client_table.consumer_group(owner[1])
-            client_id = group.consumer_id_on(connection) if group is not None else None
-            if client_id is not None:
-                self._orphaned_pops.append(_OrphanedPops(due_ms, client_id, owner[1], pops))
+            if client := consumer_on(self.broker, connection, owner[1]):
+                self._orphaned_pops.append(_OrphanedPops(due_ms, client.client_id, owner[1], pops))
+
+    def forget(self, connection: Connection) -> None:
+        """Stop tracking a connection whose consumers may still be running."""
+        self._owned_pops.remove_with(0, connection.id)
 
     def release_expired(self) -> None:
         """Release the messages of clients that have not reconnected in time."""
@@ -274,5 +297,17 @@ class PopOwners(Scheduler[Owner]):
 
 
 def is_tracked(connection: Connection) -> bool:
-    """Check whether a connection sends heartbeats, so that its end is that of a consumer."""
+    """Check whether the end of a connection is that of a consumer."""
     return CLOSE_CALLBACK_KEY in connection.attributes
+
+
+def consumer_on(
+    broker: BrokerContext, connection: Connection, name: str
+) -> ConnectedClient | ReportedConsumer | None:
+    """Return the client that sends heartbeats for a consumer group on a connection, if any."""
+    reported: Sequence[ReportedConsumer] | None = connection.attributes.get(REPORTED_CONSUMERS_KEY)
+    if reported is not None:
+        return next((consumer for consumer in reported if consumer.group == name), None)
+    group = broker.client_table.consumer_group(name)
+    client_id = group.consumer_id_on(connection) if group is not None else None
+    return group.clients.get(client_id) if group is not None and client_id else None

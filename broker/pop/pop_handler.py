@@ -7,13 +7,16 @@ the response is lost, the messages are redelivered when their invisible time exp
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
 Followers also suspend pops. A follower forwards a pop to the leader once a message seems to be
-available. The leader does not suspend a forwarded pop.
+available. The leader suspends a forwarded pop only briefly, and only because of a suspect.
 
 See also: `operation` contains the steps of a pop, and `acknowledgements` handles acknowledgements.
 
 Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java,
 PopLongPollingService.java.
 """
+
+from math import inf
+from typing import Final
 
 from attrs import define
 
@@ -25,10 +28,17 @@ from dledger_py.broker.pop.lite_requests import as_lite_pop
 from dledger_py.broker.pop.operation import PopOperation
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
+from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.pop.suspects import gate_of
 from dledger_py.remoting.commands.lite import PopLiteMessage
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
+
+FORWARDED_WAIT_MS: Final = 250
+"""How long a forwarded pop waits while its consumer may receive nothing because of a suspect.
+
+The follower sees available messages, so without a wait the consumer would pop in a busy loop.
+"""
 
 
 @define(eq=False)
@@ -39,6 +49,7 @@ class PopHandler:
     pop_queues: PopQueues
     lite_queues: LiteQueues
     owners: PopOwners
+    relayed: RelayedConnections
 
     @handles(PopMessage)
     def pop(
@@ -63,27 +74,35 @@ class PopHandler:
         broker = self.broker
         wait_ms = broker.held_pops.wait_ms(request.poll_time)
         is_leader = broker.leadership.leads
-        if not is_leader and not queues.knows(request):
-            return broker.leadership.relay(context)  # The leader's state may be more recent.
+        if not is_leader:
+            self.relayed.offer(context, request)
+            if not queues.knows(request):
+                return broker.leadership.relay(context)  # The leader's state may be more recent.
+        consumer = self.relayed.of(context)
+        if is_forwarded := FORWARDED_BY in context.frame.fields:
+            wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
         operation = PopOperation(
             broker=broker,
             queues=queues,
             owners=self.owners,
-            gate=gate_of(self.owners, context.connection),
+            consumer=consumer,
+            gate=gate_of(self.owners, consumer),
             request=request,
             context=context,
             deferred=context.deferred(),
             message_filter=filter_for_pop(broker, context, request, queues.validate(request)),
             until_ms=broker.monotonic_ms() + wait_ms,
-            may_wait=wait_ms > 0 and FORWARDED_BY not in context.frame.fields,
+            may_wait=wait_ms > 0 and not is_forwarded,
             departures=broker.held_pops.departures,
         )
         if is_leader:
             if request.hold_time:
-                self.owners.heard_from(context.connection, request)
+                self.owners.heard_from(consumer, request)
             operation.search()
-        elif operation.may_wait and not queues.available(request):
-            operation.wait()
+        elif operation.may_wait and (available_at_ms := queues.available_at_ms(request)):
+            if request.hold_time:
+                self.relayed.polled(consumer, request.consumer_group)
+            operation.wait(None if available_at_ms == inf else int(available_at_ms))
         else:
             return broker.leadership.relay(context)
         return operation.deferred

@@ -78,7 +78,7 @@ class SuspectGate:
 
     def take(self, request: PopMessage) -> bool:
         """Return whether a pop may claim the suspect that it has found. If not, start to drain."""
-        if not is_tracked(self._connection):  # The pops of a proxy belong to many consumers.
+        if not is_tracked(self._connection):  # The pops may belong to many consumers.
             return True
         now_ms = self._owners.broker.monotonic_ms()
         drain = self._drain = self._drain or _Drain(_source(request), now_ms, now_ms)

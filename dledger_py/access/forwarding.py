@@ -30,11 +30,7 @@ def forwarded_fields(
 
     If the request came through a proxy, the original client's address is preserved.
     """
-    if (
-        keys is not None
-        and BORN_HOST in fields
-        and verified_client_address(fields, keys) is not None
-    ):
+    if BORN_HOST in fields and (keys is None or verified_client_address(fields, keys) is not None):
         client = fields[BORN_HOST]
     return proxied_fields(fields | {FORWARDED_BY: member}, client=client, keys=keys)
 

@@ -290,6 +290,8 @@ class InboundConnection:
 
     def watch_peer(self) -> None:
         """Close the connection if the client's machine stops responding, but never when idle."""
+        if self.is_watched:
+            return
         self.is_watched = True
         options = (
             (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),

@@ -644,6 +644,7 @@ class Server(ConnectionTable):
         self.flush()
         while self._large_senders:
             self._send_large_responses(0)
+        self.closes_after_responses = True  # This tells the close callbacks the cause.
         for connection in list(self._connections.values()):
             self.close(connection, STOPPED)
         self.close_listeners()

@@ -62,6 +62,7 @@ CODES_WITHOUT_RULE = {
     Code.GET_USER_TABLE: UPDATES,
     Code.GET_SHARED_CLIENTS: UPDATES,
     Code.CALL_SHARED_CLIENT: UPDATES,
+    Code.REPORT_CONNECTION: UPDATES,
     Code.SET_QUOTA: UPDATES,
     Code.GET_QUOTAS: READS,
     Code.GET_UNREADABLE_CHUNKS: READS,
@@ -89,6 +90,7 @@ SENT_TO_CLIENTS = {
     Code.GET_CONSUMER_STATUS_FROM_CLIENT,
     Code.PUSH_REPLY_MESSAGE_TO_CLIENT,
     Code.NOTIFY_UNSUBSCRIBE_LITE,
+    Code.WATCH_CONNECTION,
 }
 """The requests that no server handles. They need the same permissions as an unknown code."""
 

@@ -142,6 +142,8 @@ class RequestCode(IntEnum):
     TAKE_OVER = 59035  # extension: between the members of a broker group
     REJOIN_SITE = 59036  # extension: from admin tools to brokers
     EXPORT_MESSAGES = 59037  # extension: from admin tools to brokers
+    WATCH_CONNECTION = 59040  # extension: from brokers to followers and proxies
+    REPORT_CONNECTION = 59041  # extension: from followers and proxies to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -1,0 +1,96 @@
+"""A follower reports its consumers' deaths, departures and silences, on real brokers."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
+from dledger_py.remoting.wire import properties as props
+from tests.broker.clients.consumer_requests import BEAT
+from tests.broker.pop.pop_requests import LONG_MS, popped, populate
+from tests.broker.running_brokers import brokers, dial
+from tests.polling import PATIENCE_S
+
+QUEUE = ("shop", "orders", 0)
+
+
+@pytest.fixture
+async def group(tmp_path):
+    async with brokers(tmp_path, 3, drain_ms=0) as group:
+        await group.start()
+        await group.wait_initialised()
+        async with dial(await group.wait_leader()) as client:
+            await populate(client, 1)
+            await client.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
+        yield group
+
+
+@asynccontextmanager
+async def consumer_on(member):
+    async with dial(member) as consumer:
+        await consumer.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
+        yield consumer
+
+
+def lease_on(member):
+    (checkpoint,) = member.broker.context.state.pops.get(QUEUE).checkpoints.values()
+    return checkpoint
+
+
+async def test_the_delivery_to_a_consumer_that_dies_is_not_an_attempt(group):
+    follower, other = await group.wait_followers()
+    async with consumer_on(follower) as consumer:
+        assert [b"0"] == (await popped(consumer, invisible_time=1_000)).bodies
+    async with consumer_on(other) as consumer:
+        (record,) = (await popped(consumer, poll_time=15_000)).records
+
+    assert (0, "1") == (record.reconsume_times, record.property(props.CONSUMER_DEATHS))
+
+
+async def test_the_messages_of_a_consumer_that_leaves_are_available_immediately(group):
+    follower, _other = await group.wait_followers()
+    async with consumer_on(follower) as consumer:
+        await popped(consumer, invisible_time=LONG_MS)
+        leave = UnregisterClient(client_id="c1", consumer_group="shop")
+        await consumer.call(leave, timeout_s=PATIENCE_S)
+
+        assert [b"0"] == (await popped(consumer, poll_time=15_000)).bodies
+
+
+async def test_a_worker_keeps_its_lease_while_it_is_silent_and_its_polls_are_heard(group):
+    leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
+    async with consumer_on(follower) as worker:
+        got = await popped(worker, invisible_time=2_000, hold_time=LONG_MS)
+        await group.wait_until(lambda: lease_on(leader).until_ms > got.reply.pop_time + 2_000)
+        (owned_pops,) = leader.broker.pop_owners._owned_pops.values()
+        held_until_ms = owned_pops.held_until_ms
+        await group.wait_all_applied()
+        await popped(worker, invisible_time=2_000, hold_time=LONG_MS, poll_time=1)
+
+        assert await group.wait_until(lambda: owned_pops.held_until_ms > held_until_ms)
+
+
+async def test_the_consumers_of_a_follower_that_sends_them_away_have_not_died(group):
+    leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
+    async with consumer_on(follower) as consumer:
+        await popped(consumer, invisible_time=LONG_MS)
+        assert leader.broker.pop_owners.all_keys()
+        follower.broker.context.server.closes_after_responses = True
+        follower.broker.context.server.close_idle()
+        await group.wait_until(lambda: not leader.broker.pop_owners.all_keys())
+    async with dial(leader) as client:
+        await populate(client, 1)  # Any entry about the lease precedes this message.
+
+    assert 0 == lease_on(leader).deaths
+
+
+async def test_a_pop_on_a_follower_stops_waiting_when_an_ordered_lease_expires(group):
+    leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
+    async with consumer_on(follower) as consumer:
+        await popped(consumer, order=True, invisible_time=300)
+        await group.wait_all_applied()
+        started_ms = leader.broker.context.now_ms()
+        while not (got := await popped(consumer, order=True, poll_time=15_000)).bodies:
+            pass
+
+    assert got.reply.pop_time < started_ms + 15_000
