@@ -45,6 +45,13 @@ class GrpcCall(Protocol):
         **Raises** GrpcError if the user has too many. The connection then stays unauthenticated.
         """
 
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
+        """Call `callback` when this call's connection closes, or immediately if it has closed.
+
+        The callback replaces any earlier one of the connection. It is not called while the server
+        is shutting down.
+        """
+
 
 class Cancellable(Protocol):
     """The work that a service has started for a call."""

@@ -74,6 +74,7 @@ class _Transport:
     handshake: trio.CancelScope = Factory(trio.CancelScope)
     events: int = 0  # the events that epoll monitors, or 0 during the handshake
     unsent: memoryview = _EMPTY_BUFFER
+    on_closed: Callable[[], None] | None = None
 
 
 class GrpcServer:
@@ -113,6 +114,7 @@ class GrpcServer:
         self._unauthenticated: PendingConnections[Http2Connection] = PendingConnections()
         self._dirty: set[Http2Connection] = set()
         self._is_corked = False
+        self._is_stopping = False
         self._flusher = trio.lowlevel.ParkingLot()
         self._expiry = Alarm()  # for the earliest deadline of the calls that have no task
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
@@ -138,9 +140,11 @@ class GrpcServer:
                         await stop.wait()
                         accept_nursery.cancel_scope.cancel()
                     listener.close()
+                    self._is_stopping = True
                     await self._drain()
                     self._nursery.cancel_scope.cancel()
             finally:
+                self._is_stopping = True
                 trailers = encode_trailers(GrpcStatus.UNAVAILABLE, _SHUTDOWN_REASON)
                 for connection in list(self._transports):
                     for stream in list(connection.streams.values()):
@@ -172,6 +176,12 @@ class GrpcServer:
     def start_task(self, stream: Stream, serve: Callable[[GrpcCall], Awaitable[None]]) -> None:
         with suppress(RuntimeError):  # The nursery has closed, and `run` is about to end the call.
             self._nursery.start_soon(stream.run, serve, name="grpc call")
+
+    def on_disconnect(self, connection: Http2Connection, callback: Callable[[], None]) -> None:
+        if transport := self._transports.get(connection):
+            transport.on_closed = callback
+        elif not self._is_stopping:
+            callback()
 
     def flush_soon(self, connection: Http2Connection) -> None:
         """Schedule a flush, which sends the connection's output and updates its memory use."""
@@ -504,6 +514,8 @@ class GrpcServer:
         self._unauthenticated.discard(connection)
         self._stale.forget(connection)
         self.budget.forget(connection)
+        if transport.on_closed is not None and not self._is_stopping:
+            transport.on_closed()
 
 
 def _has_pending_connection(listener: Socket) -> bool:

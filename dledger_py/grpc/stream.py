@@ -172,6 +172,9 @@ class Stream:
         if self._connection.unauthenticated:
             self._connection.server.mark_authenticated(self._connection, user)
 
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
+        self._connection.server.on_disconnect(self._connection, callback)
+
     def _next_size(self) -> int:
         """Return the next message's size including its prefix, or the prefix size if the length is
         unknown.

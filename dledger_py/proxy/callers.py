@@ -10,7 +10,7 @@ from math import inf
 
 from attrs import define, evolve, field
 
-from dledger_py.access.forwarding import proxied_fields
+from dledger_py.access.forwarding import BORN_HOST, proxied_fields
 from dledger_py.access.permissions import SUB, Actions, Permission, on_group, on_topic
 from dledger_py.client.credentials import Credentials
 from dledger_py.proxy.names import check_group, check_topic
@@ -101,6 +101,9 @@ class Caller:
             fields = self._credentials.signed(fields, body)
         return proxied_fields(fields, client=self.address, keys=self._users.keys)
 
+    def as_consumer(self) -> "ConsumerSender":
+        return ConsumerSender(self, self.deadline)
+
     def _has_permission(
         self, users: UserTables, permission: Permission, broker: str | None
     ) -> bool:
@@ -120,3 +123,17 @@ class Caller:
         users.log_refusal(self.user, self.remote[0], reason)
         if users.enforces:
             raise ProxyError(pb.UNAUTHORIZED, f"access denied: user {self.user} has {reason}")
+
+
+@define(eq=False)
+class ConsumerSender:
+    """Sends pops and renewals, from which the broker learns whose messages they are.
+
+    They have the client's address even without a cluster key. Other requests do not need it then.
+    """
+
+    _caller: Caller
+    deadline: float
+
+    def signed(self, fields: dict[str, str], body: bytes) -> dict[str, str]:
+        return self._caller.signed(fields, body) | {BORN_HOST: self._caller.address}

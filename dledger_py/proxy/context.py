@@ -7,6 +7,7 @@ from dledger_py.limits import LimitRecorder
 from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.sessions import Sessions
+from dledger_py.remoting.connection_reporter import ConnectionReporter
 
 
 @frozen(kw_only=True)
@@ -17,4 +18,5 @@ class ProxyContext:
     brokers: Brokers
     metadata: Metadata
     sessions: Sessions
+    connection_reporter: ConnectionReporter
     reached: LimitRecorder

@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import trio
@@ -32,6 +33,8 @@ from dledger_py.proxy.sessions import Sessions
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.proxy.taskless import TasklessRequest, error_response
 from dledger_py.proxy.users import UserTables
+from dledger_py.remoting.commands.connection_reports import ConnectionDetails
+from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.runtime.client_tls import ClientTls
 
@@ -78,6 +81,10 @@ class MessagingService:
         try:
             caller = await self._authenticator.authenticate_call(call)
             CURRENT_OWNER.set(caller.owner)
+            reporter, address = self.proxy.connection_reporter, caller.address
+            if address not in reporter:
+                reporter.put(address, ConnectionDetails())
+                call.on_disconnect(partial(reporter.remove, address))
             await method.serve(caller, call)
         except ProxyError as error:
             await call.send(error_response(method, error))
@@ -119,6 +126,7 @@ async def open_service(
             brokers=brokers,
             metadata=metadata,
             sessions=Sessions(reached),
+            connection_reporter=ConnectionReporter(),
             reached=reached,
         )
         transactions = TransactionHandler(proxy)

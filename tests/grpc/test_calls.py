@@ -8,6 +8,7 @@ from urllib.parse import unquote
 import h2.connection
 import h2.events
 import pytest
+import trio
 
 from dledger_py.grpc import frames as f
 from dledger_py.grpc.calls import GrpcError, GrpcStatus
@@ -250,3 +251,22 @@ async def test_shutdown_lets_open_calls_finish_and_rejects_new_calls(mock_clock)
         mock_clock.jump(1)
         assert GrpcStatus.UNAVAILABLE == await client.status(3)
         assert 5 == (await client.closed()).last_stream_id
+
+
+@pytest.mark.parametrize("server_stops", [False, True])
+async def test_a_disconnection_is_reported_unless_the_server_stops(server_stops):
+    disconnected, late = trio.Event(), []
+    async with serving(drain_s=0) as running:
+        client = await running.connect()
+        await client.check()
+        (call,) = running.service.calls
+        call.on_disconnect(disconnected.set)
+        if server_stops:
+            running.stop.set()
+            await client.closed()
+        else:
+            running.sockets.close()
+            await disconnected.wait()
+        call.on_disconnect(lambda: late.append(True))
+
+    assert (not server_stops,) * 2 == (disconnected.is_set(), bool(late))

@@ -65,6 +65,7 @@ class MemoryCall:
         self.method, self.metadata, self.remote = PATH + name, client.metadata, client.remote
         self.deadline = trio.current_time() + timeout_s
         self.authenticated = False
+        self._client = client
         self.answers = []
         self.started = trio.Event()  # set once the part without a task is over
         self.serve = None  # the function that the call's task runs, if it needed one
@@ -83,6 +84,9 @@ class MemoryCall:
 
     def mark_authenticated(self, user):
         self.authenticated = True
+
+    def on_disconnect(self, callback):
+        self._client.disconnect = callback
 
     def complete(self, data):
         self.answers.append(self._response.FromString(data))

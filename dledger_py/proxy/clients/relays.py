@@ -67,6 +67,9 @@ class ClientRelays:
     def on_request(self, connection: Connection, frame: Frame) -> None:
         if frame.code == RequestCode.NOTIFY_CONSUMER_IDS_CHANGED:
             return
+        if frame.code == RequestCode.WATCH_CONNECTION:
+            self.proxy.connection_reporter.on_request(connection, frame)
+            return
         group = frame.fields.get("consumerGroup")
         owner = f"group {group}" if group else f"topic {frame.fields.get('topic')}"
         if not self._usage.has_room(IN_PROGRESS_BYTES_MAX, owner, frame.size + _TASK_BYTES):

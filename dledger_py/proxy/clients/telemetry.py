@@ -90,6 +90,7 @@ class Telemetry:
         group = caller.group(request.group) if request.group.name else None
         self.proxy.sessions.terminate(caller)
         if group:
+            self.proxy.connection_reporter.end_watches(caller.address)
             await self.lite_subscriptions.remove_all(caller, group)
         return rpc.NotifyClientTerminationResponse(status=OK)
 

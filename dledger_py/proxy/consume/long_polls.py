@@ -56,7 +56,7 @@ class _WaitList:
 
     brokers: Collection[str] = ()
     receives: dict[Receive, None] = field(factory=dict)
-    """The waiting receive calls, in order of arrival."""
+    """The waiting receive calls, in the order in which they pop."""
     watched_brokers: set[str] = field(factory=set)
     """The broker groups for which a `ReceivePolls._watch` task is running."""
 
@@ -72,6 +72,10 @@ class _WaitList:
                     return receive
                 fallback = fallback or receive
         return fallback
+
+    def move_to_end(self, receive: Receive) -> None:
+        """Let the others pop first, because a broker may withhold messages from one consumer."""
+        self.receives[receive] = self.receives.pop(receive)
 
 
 @define(eq=False)
@@ -181,6 +185,7 @@ class ReceivePolls:
             if receive := wait_list.next_for(broker):
                 await receive.schedule(broker).wait()
                 if not receive.is_closed:
+                    wait_list.move_to_end(receive)
                     await trio.sleep_until(started_at + POLL_INTERVAL_S_MIN)
         wait_list.watched_brokers.remove(broker)
 

@@ -144,7 +144,7 @@ class PopSender:
         started_at = trio.current_time()
         try:
             reply = await self.proxy.brokers.attempt(
-                poll.caller, broker, request, accept=_POP_RESPONSE_CODES
+                poll.caller.as_consumer(), broker, request, accept=_POP_RESPONSE_CODES
             )
             if reply.code == ResponseCode.POLLING_FULL:
                 raise ProxyError(pb.TOO_MANY_REQUESTS, "polling full")

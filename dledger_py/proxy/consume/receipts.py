@@ -141,7 +141,8 @@ class ReceiptHandle:
             lite_topic=self.lite_topic,
         )
         try:
-            pop_ms = (await brokers.call(caller, handle.broker_name, request)).header.pop_time
+            sender = caller.as_consumer()
+            pop_ms = (await brokers.call(sender, handle.broker_name, request)).header.pop_time
         except ProxyError as error:
             if error.broker_code in _NOT_FOUND_CODES:
                 raise Expired from error

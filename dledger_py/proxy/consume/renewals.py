@@ -168,7 +168,9 @@ class Renewals:
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
         """Start the renewals that are due, and drop the leases that have expired."""
         for consumer in list(self._consumers.values()):
-            if not consumer.leases or now - consumer.last_heartbeat_at > HEARTBEAT_TIMEOUT_S:
+            # A consumer with a session is still connected, and may only be too busy to send calls.
+            is_silent = now - consumer.last_heartbeat_at > HEARTBEAT_TIMEOUT_S
+            if not consumer.leases or (is_silent and not self.proxy.sessions.get(consumer.caller)):
                 self.disconnected(consumer.caller)
             due_receipts: dict[str, list[ReceiptHandle]] = {}
             for lease in list(consumer.leases.values()):

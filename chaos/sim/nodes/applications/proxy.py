@@ -6,7 +6,7 @@ The service reaches the brokers over the simulated network. HTTP/2 and TLS are n
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime, timedelta
 from itertools import count
 from typing import Any
@@ -50,6 +50,9 @@ class _Call:
         self.responses += messages
 
     def mark_authenticated(self, user: str) -> None:
+        pass
+
+    def on_disconnect(self, callback: Callable[[], None]) -> None:
         pass
 
 
