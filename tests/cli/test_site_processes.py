@@ -8,7 +8,7 @@ import pytest
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.cluster.attached import AttachedCluster
 from dledger_py.cluster.state import read_state
-from tests.polling import block_until
+from tests.polling import WaitTimedOut, block_until
 from tests.runtime.certificates import settings_in
 
 pytestmark = [
@@ -49,7 +49,17 @@ class Rehearsal:
         return [row["state"] for row in self.json("site status")]
 
     def wait_states(self, *, main, west):
-        block_until(lambda: [main, west] * 2 == self.states(), f"{main}, {west}", interval_s=0.2)
+        seen = []
+
+        def reached():
+            seen.append(self.states())
+            return [main, west] * 2 == seen[-1]
+
+        try:
+            block_until(reached, f"{main}, {west}", interval_s=0.2)
+        except WaitTimedOut as error:
+            error.add_note(f"The last states of main and west, for each group, were {seen[-1]}.")
+            raise
 
     def check_voters(self, options, code=0):
         (west,) = read_state(self.data).named("namesrv-west")
