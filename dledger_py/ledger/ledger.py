@@ -721,10 +721,15 @@ class Ledger:
             has_snapshots=isinstance(self._machine, SnapshottingMachine),
             on_delay=self._refuse_peers,
         )
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(_cancel_when_closed, inbox, nursery.cancel_scope)
-            recovered = await opener.open()
-            nursery.cancel_scope.cancel()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_when_closed, inbox, nursery.cancel_scope)
+                recovered = await opener.open()
+                nursery.cancel_scope.cancel()
+        except BaseException:
+            if recovered is not None:  # The nursery has raised a cancellation at its exit.
+                await opener.close(recovered)
+            raise
         return recovered
 
     def _refuse_peers(self) -> None:

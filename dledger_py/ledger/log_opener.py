@@ -60,7 +60,8 @@ class LogOpener:
         """Lock and recover the data directory, and return the result.
 
         If a file is damaged, this method waits until other members have sent the missing data. If
-        the call is cancelled, the repair continues at the next startup.
+        the call is cancelled, the directory is unlocked, and the repair continues at the next
+        startup.
 
         **Raises** FailStop if the directory cannot be opened or repaired.
         """
@@ -87,6 +88,11 @@ class LogOpener:
         )
         return recovered
 
+    async def close(self, recovered: RecoveryResult) -> None:
+        """Close and unlock the directory even if cancelled, so that this process can reopen it."""
+        with trio.CancelScope(shield=True):
+            await self.host.run_in_thread(recovered.close)
+
     async def _recover(self) -> RecoveryResult:
         config = self.config
         identity = Identity(cluster=config.cluster, group=config.group, member=config.node)
@@ -102,9 +108,7 @@ class LogOpener:
         for _ in range(OPENINGS_MAX):
             try:
                 recovered = await self._recover_or_repair(run_recovery, identity)
-                if await self.host.run_in_thread(
-                    is_marked_for_replacement, self.files, config.data_dir
-                ):
+                if await self._is_marked(recovered):
                     await self._install(recovered, identity)
                     continue
                 if self.has_snapshots:
@@ -133,6 +137,16 @@ class LogOpener:
             await repairer.run(damage)
         return await self.host.run_in_thread(run_recovery)
 
+    async def _is_marked(self, recovered: RecoveryResult) -> bool:
+        """Check whether the log must be replaced. On failure, close the directory."""
+        try:
+            return await self.host.run_in_thread(
+                is_marked_for_replacement, self.files, self.config.data_dir
+            )
+        except BaseException:
+            await self.close(recovered)
+            raise
+
     async def _repair_snapshots(self, recovered: RecoveryResult, identity: Identity) -> None:
         """Ensure that the log continues an intact snapshot. On failure, close the directory."""
         repairer = SnapshotRepairer(
@@ -150,11 +164,11 @@ class LogOpener:
                 self.on_delay()
                 await repairer.fetch(others)
         except BaseException as error:
-            with trio.CancelScope(shield=True):
-                if isinstance(error, Reopen):
+            if isinstance(error, Reopen):
+                with trio.CancelScope(shield=True):
                     directory = self.config.data_dir
                     await self.host.run_in_thread(remove_all_summaries, self.files, directory)
-                await self.host.run_in_thread(recovered.close)
+            await self.close(recovered)
             raise
 
     async def _install(self, recovered: RecoveryResult, identity: Identity) -> None:
@@ -166,7 +180,7 @@ class LogOpener:
             previous_term=local_log.start.term,
         )
         others = self._others(recovered, recovered.hard_state.term)
-        await self.host.run_in_thread(recovered.close)
+        await self.close(recovered)
         self.on_delay()
         await self._new_installer(identity, others, view).run()
 
