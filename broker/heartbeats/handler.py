@@ -253,7 +253,7 @@ class HeartbeatHandler:
     def expire(self) -> None:
         """Remove clients whose heartbeats have timed out."""
         notify_consumers(self.broker, self.broker.client_table.expire(self.broker.monotonic_ms()))
-        self.pop_owners.release_expired()
+        self.pop_owners.expire_orphaned()
         self.relayed.check_links()
         self._record_subscriptions()  # A proposal may have failed, or the feature level has risen.
 

@@ -1,8 +1,8 @@
-"""Tracks which consumer popped each message, and releases the message if that consumer leaves.
+"""Tracks which consumer popped each message, and expires its lease if that consumer leaves.
 
-- If the consumer unregisters, its messages are released immediately, because a consumer finishes or
+- If the consumer unregisters, its leases expire immediately, because a consumer finishes or
   abandons its work before it unregisters.
-- If its connection closes, its messages are released after `RECONNECT_GRACE_MS`, unless the client
+- If its connection closes, its leases expire after `RECONNECT_GRACE_MS`, unless the client
   has reconnected by then. The consumer may have died, so the deliveries are marked as interrupted
   (see `suspects`).
 - If it is connected but silent, for example because a handler holds the GIL, its leases are renewed
@@ -23,7 +23,7 @@ released immediately, and the delivery does not count as an attempt.
 Invariants:
 - A handle is valid until its message is moved to the retry topic, so a late acknowledgement still
   takes effect.
-- Ownership is local to the leader, but releases are replicated through `ExpirePops`.
+- Ownership is local to the leader, but expiries are replicated through `ExpirePops`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -220,13 +220,13 @@ class PopOwners(Scheduler[Owner]):
         self.finish(owner)
 
     def left(self, connection: Connection, group: str) -> None:
-        """Release the messages of a consumer that is leaving its group."""
+        """Expire the leases of a consumer that is leaving its group."""
         owned_pops = self._owned_pops.pop((connection.id, group), None)
         if owned_pops is not None:
-            self.release(pop for pop, is_renewed in owned_pops.pops.items() if not is_renewed)
+            self.expire(pop for pop, is_renewed in owned_pops.pops.items() if not is_renewed)
 
     def closed(self, connection: Connection) -> None:
-        """Schedule a closed connection's messages for release.
+        """Schedule the expiry of a closed connection's leases.
 
         This must be called before the connection's clients are removed from the client table.
         """
@@ -248,16 +248,16 @@ class PopOwners(Scheduler[Owner]):
         """Stop tracking a connection whose consumers may still be running."""
         self._owned_pops.remove_with(0, connection.id)
 
-    def release_expired(self) -> None:
-        """Release the messages of clients that have not reconnected in time."""
+    def expire_orphaned(self) -> None:
+        """Expire the leases of clients that have not reconnected in time."""
         now_ms = self.broker.monotonic_ms()
         while self._orphaned_pops and self._orphaned_pops[0].due_ms <= now_ms:
             orphaned_pops = self._orphaned_pops.pop(0)
             group = self.broker.client_table.consumer_group(orphaned_pops.group)
             if group is None or orphaned_pops.client_id not in group.clients:
-                self.release(orphaned_pops.pops)
+                self.expire(orphaned_pops.pops)
 
-    def release(self, pops: Iterable[PopHandle]) -> None:
+    def expire(self, pops: Iterable[PopHandle]) -> None:
         """Expire the invisible time of these messages, if they are still in flight."""
         for rows in self._rows(filter(self._is_in_flight, pops), LIFECYCLES):
             self.broker.proposer.propose(ExpirePops(stamped_ms=self.broker.now_ms(), pops=rows))
@@ -266,7 +266,7 @@ class PopOwners(Scheduler[Owner]):
         """Release popped messages that never reached a consumer, without counting an attempt."""
         broker = self.broker
         if not broker.leadership.leads or not broker.state.feature_level.has(EXACT_ATTEMPTS):
-            self.release(pops)
+            self.expire(pops)
             return
         changes = tuple(
             HandleChange(*pop, offset, 0)
