@@ -136,6 +136,8 @@ class BrokerGroup:
         config = self.config(name, **settings)
         config.data_dir.mkdir(exist_ok=True)
         broker = Broker(config, environment=self.environments.get(name))
+        # A stalled test process must not look like a frozen member.
+        broker.context.freezes.clock_s = lambda: 0.0
         broker.context.ledger.on_role_change(lambda view: self._changes.notify())
         broker.context.ledger.after_turn(self._changes.notify)
         member = self.members[name] = Member(broker)
