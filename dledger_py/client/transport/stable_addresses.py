@@ -37,6 +37,9 @@ A silent member is detected within this interval plus `SILENCE_TIMEOUT_S`. An id
 request per interval.
 """
 
+TIMER_TOLERANCE_S: Final = 0.001
+"""A timer may fire a rounding error early, and a virtual clock would never cover the remainder."""
+
 
 class StableConnections:
     """Maintains one client's connections to stable addresses."""
@@ -96,7 +99,7 @@ async def _probe_when_idle(connection: Connection) -> None:
     """
     with anyio.move_on_after(max(0.0, PROBE_INTERVAL_S - connection.silent_s())):
         await connection.wait_closed()
-    if connection.closed or connection.silent_s() >= PROBE_INTERVAL_S:
+    if connection.closed or connection.silent_s() >= PROBE_INTERVAL_S - TIMER_TOLERANCE_S:
         await connection.call(
             GetFeatureLevel(), timeout_s=SILENCE_TIMEOUT_S
         )  # A timeout aborts the connection.

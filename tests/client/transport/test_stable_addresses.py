@@ -2,6 +2,7 @@
 
 import json
 from contextlib import asynccontextmanager
+from unittest.mock import AsyncMock, Mock
 
 import anyio
 import pytest
@@ -104,6 +105,16 @@ async def test_a_server_that_hangs_just_after_a_response_is_abandoned(monkeypatc
             await connection.call(GetBrokerRuntime(), timeout_s=0.1)
 
         assert connection.closed
+
+
+async def test_an_idle_connection_is_probed_although_the_timer_fired_a_rounding_error_early():
+    connection = Mock(closed=False, call=AsyncMock(), wait_closed=anyio.sleep_forever)
+    connection.silent_s.return_value = (30.3 + stable_addresses.PROBE_INTERVAL_S) - 30.3
+
+    await stable_addresses._probe_when_idle(connection)
+
+    assert connection.silent_s() < stable_addresses.PROBE_INTERVAL_S
+    assert 1 == connection.call.await_count
 
 
 def test_the_backoff_stays_short_while_a_load_balancer_looks_for_the_leader():
