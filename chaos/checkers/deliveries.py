@@ -5,7 +5,8 @@ A group need not handle a message only if one of the following applies:
 
 - It was sent before the group was known to be subscribed.
 - An operator has since deleted the topic or the group, or has reset the group's offsets.
-- It was acknowledged in a period whose writes were lost, unless a promoted site has stored it.
+- It was acknowledged in a period whose writes its broker group has lost, unless a promoted site has
+  stored it.
 - It is in a ruined chunk, or waits behind one that has not been given up.
 - Compaction may have superseded it, or its key always fails.
 - No rule keeps it, and a broker has reported the loss. A report excuses only as many messages as it
@@ -82,24 +83,30 @@ def invented(history: History) -> tuple[str, ...]:
 
 
 def overtaken(history: History) -> tuple[str, ...]:
-    """Check that an ordered group first handles each key's messages in the order of their sends."""
+    """Check that an ordered group first handles each key's messages in the order of their sends.
+
+    Order is checked within each queue. A key moves to another queue if the number of queues
+    changes, or while a broker group is missing from the route.
+    """
     ordered = {event.group: event.topic for event in history.of(Subscribed) if event.is_ordered}
     lost_until_s = max((loss.ended_s for loss in history.of(WritesLost)), default=0.0)
     findings = []
     for group, topic in ordered.items():
         due = {
-            message.value: message
+            (message.broker, message.value): message
             for message in _due(history, group, topic)
             if message.keeps_order and message.began_s > lost_until_s
         }
-        newest: dict[tuple[str, int | None], Published] = {}
+        newest: dict[tuple[str, str, int | None], Published] = {}
         for event in history.of(Handled):
-            if event.group == group and event.succeeded and (message := due.pop(event.value, None)):
-                other = newest.setdefault((message.key, message.queue_id), message)
+            copy = event.broker, event.value  # A retried send may leave a copy in another group.
+            if event.group == group and event.succeeded and (message := due.pop(copy, None)):
+                key = message.key, message.broker, message.queue_id
+                other = newest.setdefault(key, message)
                 if message.ended_s < other.began_s:
                     findings.append(f"{group} handled {other.value} before {message.value}")
                 elif other.began_s < message.began_s:
-                    newest[message.key, message.queue_id] = message
+                    newest[key] = message
     return tuple(findings)
 
 
@@ -117,7 +124,7 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
     losses, since_s = list(history.of(WritesLost)), _due_since_s(history, group, topic)
     failing = {event.key for event in history.of(Failing) if event.group == group}
     ruined = {value for chunk in history.of(Ruined) for value in chunk.values}
-    waiting = set[int]() if any(history.of(GaveUp)) else _ruined_queues(history, topic)
+    waiting = set() if any(history.of(GaveUp)) else _ruined_queues(history, topic)
     messages = [message for message in history.of(Published) if message.topic == topic]
     superseded = _superseded(messages)
     for message in messages:
@@ -126,7 +133,7 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
             and message.began_s >= since_s
             and not any(_may_include(loss, message) for loss in losses)
             and message.value not in ruined
-            and message.queue_id not in waiting
+            and (message.broker, message.queue_id) not in waiting
             and not (waiting and message.queue_id is None)
             and message.key not in failing
             and message.value not in superseded
@@ -135,7 +142,7 @@ def _due(history: History, group: str, topic: str) -> Iterator[Published]:
 
 
 def _may_include(loss: WritesLost, message: Published) -> bool:
-    if message.value in loss.survivors:
+    if message.value in loss.survivors or message.broker not in ("", loss.broker):
         return False
     return message.began_s <= loss.ended_s if message.is_repeated else _overlap(message, loss)
 
@@ -186,9 +193,9 @@ def _overlap(first: _Period, second: _Period) -> bool:
     return first.began_s <= second.ended_s and second.began_s <= first.ended_s
 
 
-def _ruined_queues(history: History, topic: str) -> set[int]:
+def _ruined_queues(history: History, topic: str) -> set[tuple[str, int]]:
     chunks = (chunk for chunk in history.of(Ruined) if chunk.topic == topic)
-    return {queue_id for chunk in chunks for queue_id in chunk.queue_ids}
+    return {(chunk.broker, queue_id) for chunk in chunks for queue_id in chunk.queue_ids}
 
 
 def _superseded(messages: Sequence[Published]) -> set[str]:

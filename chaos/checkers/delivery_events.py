@@ -16,6 +16,8 @@ class Published:
     topic: str
     value: str
     key: str = ""
+    broker: str = ""
+    """The broker group that acknowledged the message, if that is known."""
     queue_id: int | None = None
     began_s: float
     ended_s: float
@@ -47,6 +49,7 @@ class Handled:
     group: str
     topic: str
     value: str
+    broker: str = ""
     succeeded: bool = True
 
 
@@ -84,8 +87,9 @@ class Reported:
 
 @frozen(kw_only=True)
 class WritesLost:
-    """A restore, a rescue or a power failure has undone the writes in this period."""
+    """A restore, a rescue or a power failure has undone a broker group's writes in this period."""
 
+    broker: str = ""
     began_s: float
     ended_s: float
     survivors: tuple[str, ...] = ()
@@ -96,6 +100,7 @@ class WritesLost:
 class Ruined:
     """Every copy of a chunk is damaged. Its queues may wait until it has been given up."""
 
+    broker: str = ""
     topic: str
     queue_ids: tuple[int, ...]
     values: tuple[str, ...]

@@ -10,7 +10,7 @@ consumption and retries. Their times are wall-clock milliseconds, because broker
 for timestamps and everything runs on one machine.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from enum import Enum
 from typing import TypeVar
 
@@ -101,6 +101,14 @@ class Stored:
     broker: str = ""
     queue_id: int
     offset: int
+
+
+@frozen(kw_only=True)
+class GapLeft:
+    """After a report of a loss, all queues of a broker group continued at this offset."""
+
+    broker: str = ""
+    next_offset: int
 
 
 @frozen(kw_only=True)
@@ -328,6 +336,7 @@ Event = (
     | OffsetCommitted
     | OffsetRead
     | Stored
+    | GapLeft
     | Fault
     | Tried
     | Timed
@@ -359,3 +368,12 @@ class History:
 
     def of(self, kind: type[Kind]) -> Iterator[Kind]:
         return (event for event in self.events if isinstance(event, kind))
+
+    def starts(self, broker: str) -> set[int]:
+        """Return the offsets that need no predecessor in the queues of a broker group."""
+        return {0, *(gap.next_offset for gap in self.of(GapLeft) if gap.broker == broker)}
+
+    def has_hole(self, broker: str, offsets: Collection[int]) -> bool:
+        """Check whether a queue with these offsets lacks one that no gap accounts for."""
+        starts = self.starts(broker)
+        return any(offset not in starts and offset - 1 not in offsets for offset in offsets)

@@ -96,14 +96,14 @@ def reordered(history: History) -> tuple[str, ...]:
 
 
 def holes(history: History) -> tuple[str, ...]:
-    """Check that queue offsets are contiguous. A gap could make a reader skip messages or hang."""
-    offsets: dict[str, set[int]] = defaultdict(set)
+    """Check that queue offsets are contiguous, apart from the gaps that follow a loss."""
+    offsets: dict[tuple[str, str], set[int]] = defaultdict(set)
     for event in history.of(Stored):
-        offsets[_queue(event)].add(event.offset)
+        offsets[_queue(event), event.broker].add(event.offset)
     return tuple(
         f"{queue} has {len(queue_offsets)} messages up to offset {max(queue_offsets)}"
-        for queue, queue_offsets in sorted(offsets.items())
-        if len(queue_offsets) != max(queue_offsets) + 1
+        for (queue, broker), queue_offsets in sorted(offsets.items())
+        if history.has_hole(broker, queue_offsets)
     )
 
 

@@ -50,7 +50,7 @@ def left_out(history: History) -> tuple[str, ...]:
     findings = []
     for event in history.of(Consumed):
         queue = (event.broker, event.queue_id)
-        if event.offset > next_offsets[queue]:
+        if event.offset > next_offsets[queue] and event.offset not in history.starts(event.broker):
             findings.append(
                 f"{event.owner} handled offset {event.offset} of {_name(queue)}, but the next "
                 f"offset was {next_offsets[queue]}"

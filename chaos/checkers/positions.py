@@ -47,7 +47,7 @@ def moved(history: History) -> tuple[str, ...]:
 
 
 def gaps(history: History) -> tuple[str, ...]:
-    """Check that the offsets of every queue are contiguous."""
+    """Check that the offsets of every queue are contiguous, apart from the gaps after a loss."""
     offsets: dict[tuple[str, str, int], set[int]] = defaultdict(set)
     for found in history.of(Found):
         if found.at_end:
@@ -55,7 +55,7 @@ def gaps(history: History) -> tuple[str, ...]:
     return tuple(
         f"queue {queue_id} of {topic} {broker} has {len(found)} messages up to offset {max(found)}"
         for (topic, broker, queue_id), found in sorted(offsets.items())
-        if len(found) != max(found) + 1
+        if history.has_hole(broker, found)
     )
 
 

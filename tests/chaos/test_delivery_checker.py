@@ -1,6 +1,7 @@
 """Tests which missing, wrong and reordered messages the delivery checker reports or excuses."""
 
 import pytest
+from attrs import evolve
 
 from chaos.checkers import deliveries
 from chaos.checkers.delivery_events import (
@@ -68,6 +69,7 @@ NOT_EXCUSED = {
     "a promoted site stored it": [WritesLost(began_s=9, ended_s=19, survivors=("m",))],
     "later writes were lost": [WritesLost(began_s=12, ended_s=19)],
     "another queue is ruined": [Ruined(topic="T", queue_ids=(1,), values=("other",))],
+    "another broker group's queue is ruined": [evolve(RUINED_QUEUE, broker="other")],
     "the chunk before it was given up": [RUINED_QUEUE, GaveUp()],
     "another key always fails": [Failing(group="g", key="other")],
 }
@@ -114,6 +116,23 @@ def test_an_ordered_group_handles_each_key_in_order(order, key, findings):
     events = [subscribed(is_ordered=True), published("a", 10), published("b", 20, key=key)]
 
     assert findings == len(deliveries.overtaken(History([*events, *map(handled, order)])))
+
+
+@pytest.mark.parametrize(("first_copy", "findings"), [("x", 1), ("y", 0)])
+def test_order_applies_to_the_copies_that_were_acknowledged(first_copy, findings):
+    sends = [published("a", 10, broker="x"), published("b", 20, broker="x")]
+    handlings = [handled("b", broker=first_copy), *(handled(name, broker="x") for name in "ab")]
+    history = History([subscribed(is_ordered=True), *sends, *handlings])
+
+    assert findings == len(deliveries.overtaken(history))
+
+
+@pytest.mark.parametrize(("broker", "findings"), [("a", 0), ("", 0), ("b", 1)])
+def test_a_loss_does_not_excuse_the_messages_of_another_broker_group(broker, findings):
+    loss = WritesLost(broker="a", began_s=10.5, ended_s=12)
+    history = History((subscribed(), published(broker=broker), loss))
+
+    assert findings == len(deliveries.skipped(history))
 
 
 @pytest.mark.parametrize(("lost_at_s", "findings"), [(5, 1), (15, 0)])

@@ -10,6 +10,7 @@ from chaos.checkers.history import (
     Ended,
     Event,
     Found,
+    GapLeft,
     History,
     Outcome,
     PopAcknowledged,
@@ -23,7 +24,7 @@ from chaos.checkers.history import (
     Timed,
     Tried,
 )
-from chaos.checkers.messages import repeated
+from chaos.checkers.messages import holes, repeated
 from chaos.semantics import CHECKERS
 
 DONE, REFUSED, UNKNOWN = Outcome.DONE, Outcome.REFUSED, Outcome.UNKNOWN
@@ -427,3 +428,29 @@ def test_the_summary_lines_are_reported() -> None:
         "pops: 4 popped, 2 of them redelivered; 2 acknowledgements got no response"
         == pops.figures(history)
     )
+
+
+@pytest.mark.parametrize(
+    ("checker", "event_at"),
+    [
+        (holes, lambda offset: Stored(value=f"m{offset}", queue_id=0, offset=offset)),
+        (positions.gaps, lambda offset: delivered(f"m{offset}", offset)),
+        (order.left_out, handled),
+    ],
+    ids=["holes", "gaps", "left_out"],
+)
+@pytest.mark.parametrize(
+    ("offsets", "broker", "count"),
+    [
+        ((0, 1, 900, 901), "", 0),
+        ((900, 901), "", 0),
+        ((901, 902), "", 1),
+        ((900, 902), "", 1),
+        ((0, 2, 900), "", 1),
+        ((900, 901), "other", 1),
+    ],
+)
+def test_offsets_may_jump_only_to_the_end_of_a_gap(checker, event_at, offsets, broker, count):
+    gap = GapLeft(broker=broker, next_offset=900)
+
+    assert count == len(checker(History([gap, *map(event_at, offsets)])))
