@@ -55,6 +55,8 @@ class ArchiveHistory:
     """The highest offset that each consumer group has tried to commit."""
     _acknowledged: dict[Queue, dict[int, SentMessage]] = field(factory=dict)
     _uncertain: dict[str, SentMessage] = field(factory=dict)
+    first_offset: int = 0
+    """The offset at which the queues start."""
     has_gaps: bool = False
     """Whether a loss has been reported. Only acknowledged offsets must then have a message."""
     _newest_offsets: dict[str, int] = field(factory=dict)
@@ -102,6 +104,7 @@ class ArchiveHistory:
         ):
             raise Violation(f"{invariant}: a read of {offsets} in {where} returned {list(found)}")
         acknowledged = self._acknowledged.get(queue, {})
+        offsets = range(max(offsets.start, self.first_offset), offsets.stop)
         for offset in filter(offsets.__contains__, acknowledged) if self.has_gaps else offsets:
             message = acknowledged.get(offset)
             if offset not in found and self._is_kept(topic, offset, message):

@@ -2,8 +2,9 @@
 
 None of them has a workload, a plan or a check of its own. They are hunted with the same random runs
 as any other seed. `python -m chaos.sim.nodes.delivery_mutants` runs the seeds that are known to
-find them, without a second site. If a change in the code has altered such a run, it tries other
-task orders, and then other seeds with the same features. It also hunts `site_mutants`.
+find them, without a second site or an awkward situation. If a change in the code has altered such a
+run, it tries other task orders, and then other seeds with the same features. It also hunts
+`site_mutants`.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from chaos.doubles.memory_store import MemoryStore
 from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes import site_mutants
 from chaos.sim.nodes.archive_mutants import keep_for_no_time
-from chaos.sim.nodes.mix import SITES, Mix
+from chaos.sim.nodes.mix import SITES, SITUATIONS, Mix
 from chaos.sim.nodes.mutants import Mutant, hunt
 from chaos.sim.nodes.run import SECONDS, mix_of
 from dledger_py.broker.archive import claims, rewriter
@@ -75,7 +76,7 @@ def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
         seeds=SEEDS,
         seconds=SECONDS,
         schedules=SCHEDULES,
-        mix=Mix(mix.workloads, mix.features.difference(SITES)),
+        mix=Mix(mix.workloads, mix.features.difference(SITES, SITUATIONS)),
     )
 
 

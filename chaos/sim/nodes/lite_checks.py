@@ -62,7 +62,8 @@ class LiteChecks:
             await commit(cleanup, **expired)
 
         def record_and_trim(command: TrimLog, tables: Tables) -> Applied:
-            self._discard(None, tables.log_losses.position_of(command.position))
+            if tables.topics.get(KEYED_TOPIC) is not None:  # A second broker group lacks it.
+                self._discard(None, tables.log_losses.position_of(command.position))
             # If another topic cannot be archived, queues are trimmed well before the log is.
             for topic, queue_id, first_offset in command.queues:
                 if topic == KEYED_TOPIC:

@@ -16,7 +16,7 @@ from chaos.sim.nodes.applications.model import PREFIX, values_in
 from chaos.sim.nodes.applications.run import Applications
 from chaos.sim.nodes.archive_checks import folder_of
 from chaos.sim.nodes.event_log import Violation
-from chaos.sim.nodes.members import Member
+from chaos.sim.nodes.members import FIRST_GROUP, Member
 from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.scheduling import random_source
@@ -83,6 +83,7 @@ def _damage_everywhere(world: World, chunk: Chunk) -> bytes:
     if world.applications is not None:
         world.applications.context.record(
             Ruined(
+                broker=FIRST_GROUP,
                 topic=chunk.topic,
                 queue_ids=tuple(span.queue_id for span in chunk.spans),
                 values=values_in(content),

@@ -29,6 +29,8 @@ CLIENT_PORT = 10911
 PEER_PORT = 10912
 STANDBY_SITE = "west"
 STANDBY_NAMES = ("n5", "n6", "n7")
+FIRST_GROUP, SECOND_GROUP = "broker-a", "broker-b"
+SECOND_GROUP_MEMBER = "n8"
 
 
 def _set_event() -> trio.Event:

@@ -63,6 +63,12 @@ class Feature(StrEnum):
     STANDBY = "standby"
     SWITCH = "switch"
     PROMOTION = "promotion"
+    # A follower has received clients from the load balancer, and has forwarded requests.
+    FOLLOWERS = "followers"
+    # Both broker groups have acknowledged messages of one topic.
+    TWO_GROUPS = "two-groups"
+    # The plain clients' queues start after a gap in their offsets.
+    INITIAL_GAP = "initial-gap"
 
 
 class Workload(StrEnum):
@@ -88,6 +94,9 @@ BAD_JOBS = (Feature.OUTAGE, Feature.HOT_KEY, Feature.POISON, Feature.SILENCE)
 SITES = (Feature.STANDBY, Feature.SWITCH, Feature.PROMOTION)
 """The features that need a second site."""
 
+SITUATIONS = (Feature.FOLLOWERS, Feature.TWO_GROUPS, Feature.INITIAL_GAP)
+"""The awkward clusters. They are drawn independently of each other and of all other features."""
+
 _NOT_STRICT = LOSSES | {Feature.DRILL, Feature.DEAD_MEMBER, Feature.LOST_CHUNK}
 _NEED_TRIMMING = {Feature.RULES, Feature.BUCKET, Feature.DRILL, Feature.LOST_CHUNK}
 
@@ -99,6 +108,7 @@ BAD_JOB_PROBABILITY = 0.75
 GREEDY_TENANT_FACTOR = 0.7  # Its runs are slower, so it is drawn less often than other features.
 STANDBY_FACTOR = 0.6  # The same applies to a second site.
 SITE_MOVE_PROBABILITY = 0.8
+SITUATION_PROBABILITY = 0.4
 
 
 @frozen
@@ -122,8 +132,10 @@ class Mix:
             features.add(Feature.MESSAGE_GROUPS)
         if Workload.ARCHIVE in parts or features & _NEED_TRIMMING:
             features.add(Feature.TRIMMING)
-        workloads = frozenset(part for part in parts if isinstance(part, Workload))
-        return cls(workloads, frozenset(features))
+        workloads = {part for part in parts if isinstance(part, Workload)}
+        if Feature.TWO_GROUPS in features:
+            workloads.add(Workload.APPLICATIONS)
+        return cls(frozenset(workloads), frozenset(features))
 
     def __contains__(self, part: Workload | Feature) -> bool:
         return part in (self.workloads if isinstance(part, Workload) else self.features)
@@ -142,7 +154,7 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
-    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES)
+    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES, *SITUATIONS)
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
     }
@@ -164,4 +176,5 @@ def draw_mix(random: Random) -> Mix:
         moves = (Feature.SWITCH,) if workloads else (Feature.SWITCH, Feature.PROMOTION)
         features.add(Feature.STANDBY)
         features.update(move for move in moves if random.random() < SITE_MOVE_PROBABILITY)
+    features.update(feature for feature in SITUATIONS if random.random() < SITUATION_PROBABILITY)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

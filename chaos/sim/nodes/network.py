@@ -82,6 +82,8 @@ class Network:
         self._descriptor = 1000
         self.tap: Callable[[SimSocket, bytes], None] | None = None
         """A callback that receives all data sent by the connecting side."""
+        self.balancers: dict[Address, Callable[[], Address]] = {}
+        """For each address of a load balancer, the function that chooses a connection's target."""
 
     # ---- faults
 
@@ -147,6 +149,9 @@ class Network:
         if self._listeners.get(sock.address) is sock:
             del self._listeners[sock.address]
 
+    def is_listening(self, address: Address) -> bool:
+        return address in self._listeners
+
     async def dial(
         self, machine: str, to: Address, pause: Callable[[float], Awaitable[None]]
     ) -> SimSocket:
@@ -155,6 +160,7 @@ class Network:
         **Raises** ConnectionRefusedError if nothing accepts connections there, and TimeoutError
         after a long wait if the machine does not respond.
         """
+        to = self.balancers[to]() if to in self.balancers else to
         link, reverse_link = (machine, to[0]), (to[0], machine)
         for retry_delay_s in SYN_RETRY_S:
             await pause(self._delay_s(link) + self._delay_s(reverse_link))

@@ -8,20 +8,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 
 from chaos.checkers import messages, sequences
-from chaos.checkers.history import Acknowledged, History, Received, Sent, Stored
+from chaos.checkers.history import Acknowledged, GapLeft, History, Received, Sent, Stored
 from chaos.sim.nodes.applications.run import Applications
+from chaos.sim.nodes.clients import QUEUES, TOPIC
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.lost_chunks import give_up_all
-from chaos.sim.nodes.mix import Feature
+from chaos.sim.nodes.mix import SITUATIONS, Feature
 from chaos.sim.nodes.scale import LAGGING_MEMBER_BYTES, TRIMMED_SEGMENT_BYTES
 from chaos.sim.nodes.world import World
 from chaos.verdict import Checker
 from dledger_py.client import ClientError
 from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
+from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 
 RECOVERY_TIMEOUT_S = 10.0
 """A healed cluster must respond to a send within this time."""
@@ -97,6 +100,19 @@ async def settle(world: World) -> None:
     await _check_plain_clients(world)
     if world.standbys:
         await _check_routes(world)
+    _check_situations(world)
+
+
+def _check_situations(world: World) -> None:
+    """Check that the situations which the run has drawn were real."""
+    offsets = [event.offset for event in world.recorder.history().of(Acknowledged)]
+    if min(offsets) >= OFFSET_GAP_MIN:
+        world.exercised |= world.mix.features & {Feature.INITIAL_GAP}
+    if any(balancer.has_caused_forwarding for balancer in world.balancers):
+        world.exercised.add(Feature.FOLLOWERS)
+    for situation in SITUATIONS:
+        if situation in world.mix and situation not in world.exercised:
+            raise Violation(f"W36: the situation {situation} did not occur")
 
 
 async def _check_routes(world: World) -> None:
@@ -106,10 +122,13 @@ async def _check_routes(world: World) -> None:
         while True:
             with suppress(ClientError):
                 groups = (await world.site_operator.admin.cluster_routes()).broker_addr_table
-                addresses = [at for group in groups.values() for at in group.broker_addrs.values()]
+                addresses = [at for group in groups.values() for at in group.members.values()]
+                offered = {at for group in groups.values() for at in group.broker_addrs.values()}
                 living, leader = world.living_members(), world.leader()
                 routed = [member.name for member in living if member.config.advertised in addresses]
-                if leader and routed == [m.name for m in living if m.site == leader.site]:
+                active = [m for m in living if leader and m.site == leader.site]
+                is_offered = all(member.config.routed_address in offered for member in active)
+                if leader and routed == [member.name for member in active] and is_offered:
                     return
             await trio.sleep(1.0)
     raise Violation(f"W34: the routes contain {routed}: {_describe_members(world)}")
@@ -121,6 +140,9 @@ async def _finish_applications(world: World, applications: Applications) -> None
     excess -= LAGGING_MEMBER_BYTES if world.dead is not None else 0
     await applications.repair()
     await trio.sleep(HEALTHY_S)
+    if Feature.TWO_GROUPS in world.mix:
+        has_spread = partial(world.exercised.__contains__, Feature.TWO_GROUPS)
+        await _within(world, DELIVERY_TIMEOUT_S, "topic in both groups", has_spread, "W36")
     if Feature.TRIMMING in world.mix:
 
         def is_trimmed() -> bool:
@@ -166,14 +188,26 @@ async def _check_plain_clients(world: World) -> None:
         raise Violation(
             f"W9: the queues could not be read within {DELIVERY_TIMEOUT_S:g} s of healing"
         )
-    skipped = [*(() if is_complete else COMPLETENESS_CHECKERS)]
-    skipped += [messages.holes] if world.has_gaps or world.mix.may_lose_writes else []
+    skipped = () if is_complete else COMPLETENESS_CHECKERS
+    _record_gaps(world)
     checkers = LOSS_CHECKERS if world.checks.losses else messages.CHECKERS
     history = recorder.history()
     for since_s, until_s in world.checks.losses:
         history = _without_revived(history, since_s * 1e9, until_s * 1e9)
     _check_history(world, [checker for checker in checkers if checker not in skipped], history)
     _check_history(world, sequences.SAFETY_CHECKERS)
+
+
+def _record_gaps(world: World) -> None:
+    """Record where the plain clients' queues continue after each report of a loss."""
+    ends = {world.first_offset}
+    if world.has_gaps or world.mix.may_lose_writes:
+        broker = world.living_members()[0].broker
+        assert broker is not None
+        queues = (broker.context.state.queues.gaps(TOPIC, queue) for queue in range(QUEUES))
+        ends.update(end for gaps in queues for _start, end in gaps.ranges)
+    for end in sorted(ends):
+        world.recorder.add(GapLeft(next_offset=end))
 
 
 def _without_revived(history: History, since_ns: float, until_ns: float) -> History:

@@ -56,8 +56,9 @@ class SiteChecks:
             return message
 
         async def register(*args: Any) -> RegisterReply | None:
-            if any(isinstance(argument, RegisterBroker) for argument in args):
-                self._check_permitted(self.members[TASKS.get().name], "registered for the routes")
+            member = self.members.get(TASKS.get().name)
+            if member and any(isinstance(argument, RegisterBroker) for argument in args):
+                self._check_permitted(member, "registered for the routes")
             reply = await original_register(*args)
             if reply is not None and reply.ledger_promoted_term:
                 self._tell(reply.ledger_promoted_term)

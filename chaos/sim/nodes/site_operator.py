@@ -13,7 +13,7 @@ import trio
 from attrs import define, field, frozen
 
 from chaos.sim.nodes.clients import Clients
-from chaos.sim.nodes.members import NAME_SERVER_ADDRESS, Member, newest_leader
+from chaos.sim.nodes.members import FIRST_GROUP, NAME_SERVER_ADDRESS, Member, newest_leader
 from dledger_py.admin.sites import GroupSites, SiteAdmin
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import HeaderT, Reply, parse_address
@@ -92,7 +92,7 @@ class SiteOperator:
         self, name: str, command: Callable[[GroupSites, str], Awaitable[object]], site: str
     ) -> bool:
         try:
-            (group,) = await self.admin.site_status()
+            (group,) = await self.admin.site_status(broker_name=FIRST_GROUP)
             await command(group, site)
         except ClientError as error:
             self.clients.event_log.add("op", f"site {name} {site} failed: {error}")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVarTuple, Unpack
 
@@ -36,7 +36,11 @@ from chaos.sim.nodes.host import Machine
 from chaos.sim.nodes.lease_clients import LeaseClients
 from chaos.sim.nodes.lite_checks import LiteChecks
 from chaos.sim.nodes.members import (
+    CLIENT_PORT,
+    FIRST_GROUP,
     NAME_SERVER,
+    SECOND_GROUP,
+    SECOND_GROUP_MEMBER,
     Member,
     address_of,
     config_of,
@@ -53,6 +57,7 @@ from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.nodes.site_checks import SiteChecks
 from chaos.sim.nodes.site_operator import SiteOperator
+from chaos.sim.nodes.situations import BALANCERS, LoadBalancer, leave_gap, stable_address_of
 from chaos.sim.nodes.steadiness import Steadiness
 from chaos.sim.nodes.transaction_clients import TransactionClient
 from dledger_py.access.cluster_keys import SERVER_USER
@@ -95,6 +100,9 @@ class World:
     transaction_client: TransactionClient | None = None
     archive: ArchiveRun | None = None
     members: dict[str, Member] = field(factory=dict)
+    balancers: list[LoadBalancer] = field(factory=list)
+    second_group: Member | None = None
+    """The only member of the second broker group. It has no faults and no bucket."""
     copies: list[Member] = field(factory=list)
     """The restored copies of the group, which share only the bucket with it."""
     shared_settings: dict[str, Any] = field(init=False)
@@ -123,6 +131,8 @@ class World:
     _namesrv_enabled: trio.Event = field(factory=trio.Event)
     has_gaps: bool = False
     """Whether a loss has been reported, so that offsets need not be consecutive."""
+    first_offset: int = 0
+    """The offset at which the first broker group's queues start."""
     failure: Violation | None = None
 
     def __attrs_post_init__(self) -> None:
@@ -144,11 +154,16 @@ class World:
         if Feature.TRIMMING in self.mix:
             settings = evolve(settings, segment_size_bytes=scale.TRIMMED_SEGMENT_BYTES)
         self.checks = Checks(self.members, is_async=Feature.ASYNC_FLUSH in self.mix)
-        self.server_logs = ServerLogs(members=self.members, injected=self.injected, fail=self.fail)
+        reporters = (*self.names, *self.standbys, SECOND_GROUP_MEMBER)
+        self.server_logs = ServerLogs(members=reporters, injected=self.injected, fail=self.fail)
         self.event_log.on_server_event = self.server_logs.observe
         self.network = Network(self.agenda, random_source(self.seed, "network"), conditions)
         self.network.tap = self._guarded(self.checks.record_frame)
         self._create_members(settings)
+        if Feature.FOLLOWERS in self.mix:
+            self._create_balancers()
+        if Feature.TWO_GROUPS in self.mix:
+            self._create_second_group(settings)
         self.operator = Operator(self.members, self.clients)
         self.namesrv_machine = self.new_machine("ns", NAME_SERVER[0])
         self._create_clients(rng.choice((0.1, 0.4, 1.0)))
@@ -168,6 +183,29 @@ class World:
             if Feature.BUCKET in self.mix:
                 self.members[name].bucket = self.bucket.store
                 self.bucket.machines[name] = machine
+
+    def _create_balancers(self) -> None:
+        for site, name in BALANCERS.items():
+            members, rng = self.members_at(site), random_source(self.seed, name)
+            self.balancers.append(balancer := LoadBalancer(members, self.network, rng))
+            self.network.balancers[address_of(name), CLIENT_PORT] = balancer.choose
+            for member in members:
+                member.config = evolve(member.config, stable_address=stable_address_of(site))
+
+    def _create_second_group(self, settings: LedgerSettings) -> None:
+        """Add a broker group that has only the topics which the applications define."""
+        name = SECOND_GROUP_MEMBER
+        ledger = evolve(settings, peers={name: peer_address_of(name)})
+        own = config_of(name, (name,), self.folders.root, ledger)
+        own = evolve(own, broker_name=SECOND_GROUP, auto_create_topics=False)
+        config = evolve(own, **self.shared_settings)
+        self.second_group = Member(self.new_machine(name), config, self.event_log, lambda _: None)
+
+    def _entry_points(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Return what a client dials in order to reach any of these members."""
+        if Feature.FOLLOWERS in self.mix:
+            return tuple(BALANCERS[self.members[name].site] for name in names)
+        return tuple(names)
 
     def _create_clients(self, pause_s: float) -> None:
         access = self.shared_settings["access"]
@@ -199,12 +237,14 @@ class World:
             )
             self.server_logs.report = context.record
             self.checks.on_loss = lambda since_s, until_s, kept: context.record(
-                WritesLost(began_s=since_s, ended_s=until_s, survivors=values_in(kept))
+                WritesLost(
+                    broker=FIRST_GROUP, began_s=since_s, ended_s=until_s, survivors=values_in(kept)
+                )
             )
             self.applications = Applications(
                 context=context,
                 clients=self.clients[0],
-                members=tuple(self.members),
+                members=self._entry_points(self.members),
                 access=access,
                 seed=self.seed,
                 new_machine=self.new_machine,
@@ -237,18 +277,23 @@ class World:
     async def start_processes(self, lite_checks: LiteChecks) -> None:
         self.start_namesrv()
         self.nursery.start_soon(self._keep_name_server_running)
-        for member in self.members.values():
+        for member in filter(None, (*self.members.values(), self.second_group)):
             self.start(member)
+        if Feature.INITIAL_GAP in self.mix:
+            await self._leave_gaps()
+        if self.balancers:
+            await self.balancers[0].wait_for_follower()
+        names = self._entry_points(self.names)
         for clients in self.clients:
             await self.nursery.start(clients.run)
         if Workload.SEQUENCES in self.mix:
             rng = random_source(self.seed, "sequences")
-            self.nursery.start_soon(SequenceClients(self.clients, self.names, rng, lite_checks).run)
+            self.nursery.start_soon(SequenceClients(self.clients, names, rng, lite_checks).run)
         for clients, ordered in zip(
             self.clients, (False, True) if Workload.ATTEMPTS in self.mix else (), strict=False
         ):
             rng = random_source(self.seed, f"pops {ordered}")
-            self.pop_clients.append(PopClient(clients, self.names, rng, ordered, self.fail))
+            self.pop_clients.append(PopClient(clients, names, rng, ordered, self.fail))
             self.nursery.start_soon(self.pop_clients[-1].run)
         if Workload.ATTEMPTS in self.mix:
             self.lease_clients = LeaseClients(
@@ -260,7 +305,7 @@ class World:
             self.nursery.start_soon(self.lease_clients.run)
         if Workload.VERDICTS in self.mix:
             rng = random_source(self.seed, "transactions")
-            self.transaction_client = TransactionClient(self.clients[0], self.names, rng)
+            self.transaction_client = TransactionClient(self.clients[0], names, rng)
             self.nursery.start_soon(self.transaction_client.run)
         if self.archive is not None:
             self.nursery.start_soon(self.archive.clients.run)
@@ -270,6 +315,13 @@ class World:
         self.nursery.start_soon(self.operator.run)
         if self.standbys:
             self.nursery.start_soon(self.site_operator.run)
+
+    async def _leave_gaps(self) -> None:
+        self.first_offset = await leave_gap(self.leader)
+        if (member := self.second_group) is not None:
+            await leave_gap(lambda: member if member.leads else None)
+        if self.archive is not None:
+            self.archive.clients.history.first_offset = self.first_offset
 
     def heal(self) -> None:
         """Repair all faults except damaged disks and the permanent ones."""
@@ -288,7 +340,7 @@ class World:
 
     def close(self) -> None:
         """Kill all processes."""
-        for member in (*self.members.values(), *self.copies):
+        for member in filter(None, (*self.members.values(), self.second_group, *self.copies)):
             if member.process is not None:
                 member.process.die()
         if self.namesrv_machine.process is not None:
@@ -387,11 +439,14 @@ class World:
         return newest_leader(self.members)
 
     def _is_subscribed(self, group: str, topic: str) -> bool:
-        if (leader := self.leader()) is None or leader.broker is None:
-            return False
-        state = leader.broker.context.state
-        is_bound = state.groups.options(group).lite_parent == topic
-        return is_bound or group in state.subscribed_groups(topic)
+        def knows(leader: Member | None) -> bool:
+            if leader is None or leader.broker is None:
+                return False
+            state = leader.broker.context.state
+            is_bound = state.groups.options(group).lite_parent == topic
+            return is_bound or group in state.subscribed_groups(topic)
+
+        return knows(self.leader()) and (self.second_group is None or knows(self.second_group))
 
     def _on_broker_created(self, member: Member) -> None:
         broker = member.broker

@@ -19,6 +19,7 @@ from chaos.checkers.delivery_events import Action, Decided
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
 from chaos.sim.nodes.applications.model import PREFIX, QUEUES_MAX, RULES, SECRET, USER, Group, Topic
 from chaos.sim.nodes.clients import Clients, wait_for_level
+from chaos.sim.nodes.members import SECOND_GROUP_MEMBER
 from chaos.sim.nodes.mix import Feature
 from dledger_py.admin.access import as_acls, entries_for
 from dledger_py.admin.groups import END_OF_QUEUE_MS
@@ -58,8 +59,8 @@ class Administrator:
     is_healed: bool = False
     """Once this is set, only retention rules and queue counts continue to change."""
     _lock: trio.Lock = field(factory=trio.Lock)
-    _member: str | None = None
-    """The member that receives the requests until one fails."""
+    _chosen: dict[tuple[str, ...], str] = field(factory=dict)
+    """The member of each broker group that receives the requests until one fails."""
     _discards: int = 0
     _unknown_outcomes: int = 0
     _doubtful: list[Decided] = field(factory=list)
@@ -106,7 +107,8 @@ class Administrator:
             await self._define_all()
 
     async def _define_all(self) -> None:
-        await self.clients.keep_trying(partial(wait_for_level, HIGHEST), self.members, self.random)
+        for members in self._broker_groups():
+            await self.clients.keep_trying(partial(wait_for_level, HIGHEST), members, self.random)
         if Feature.ACCESS_CONTROL in self.context.mix:
             account = encode_body(UserInfo(password=SECRET, user_status="enable"))
             await self._request(CreateUser(username=USER), account, may_refuse=True)
@@ -124,7 +126,7 @@ class Administrator:
     async def _define_topic(self, topic: Topic) -> None:
         while True:
             async with self._deciding(Action.KEEP if topic.is_kept else Action.LIMIT, topic.name):
-                if await self._request(topic.definition(), may_refuse=True) is not None:
+                if await self._request(topic.definition(), may_refuse=True):
                     return
             # A producer has created the topic with attributes that cannot be changed.
             async with self._deciding(Action.DELETE_TOPIC, topic.name, extra_s=ROUTE_DELAY_S):
@@ -165,9 +167,9 @@ class Administrator:
         await self._request(evolve(quota, messages_per_second=rate), may_refuse=True)
 
     async def _note_throttling(self) -> None:
-        if self._quotas and (body := await self._request(GetQuotas())):
-            quotas = decode_body(QuotaList, body).quotas
-            if any(quota.throttled_requests for quota in quotas):
+        for members in self._broker_groups() if self._quotas else ():
+            body = await self._request_from(members, GetQuotas(), b"", may_refuse=False)
+            if body and any(q.throttled_requests for q in decode_body(QuotaList, body).quotas):
                 self.context.exercised.add(Feature.QUOTAS)
 
     async def _suspend_user(self) -> None:
@@ -203,7 +205,7 @@ class Administrator:
             is_force=True,
         )
         async with self._deciding(Action.RESET_OFFSETS, group.name):
-            if await self._request(reset, may_refuse=True) is not None:
+            if await self._request(reset, may_refuse=True):
                 self.context.exercised.add(Feature.RESETS)
 
     # ---- requests
@@ -223,19 +225,33 @@ class Administrator:
 
     async def _request(
         self, request: Request[Any], body: bytes = b"", *, may_refuse: bool = False
+    ) -> bool:
+        """Send a request to every broker group, and return whether none has refused it."""
+        responses = [
+            await self._request_from(members, request, body, may_refuse=may_refuse)
+            for members in self._broker_groups()
+        ]
+        return None not in responses
+
+    def _broker_groups(self) -> list[tuple[str, ...]]:
+        has_second = Feature.TWO_GROUPS in self.context.mix
+        return [self.members, (SECOND_GROUP_MEMBER,)] if has_second else [self.members]
+
+    async def _request_from(
+        self, members: tuple[str, ...], request: Request[Any], body: bytes, *, may_refuse: bool
     ) -> bytes | None:
         """Repeat a request until it succeeds, and return the response's body.
 
         If `may_refuse` is true, return None once the broker has refused it for good.
         """
         while True:
-            self._member = self._member or self.random.choice(self.members)
+            self._chosen[members] = self._chosen.get(members) or self.random.choice(members)
             try:
-                async with self.clients.dial(self._member) as connection:
+                async with self.clients.dial(self._chosen[members]) as connection:
                     reply = await connection.call(request, body)
             except ClientError as error:
                 self.context.event_log.add("adm", f"{request} failed: {error}")
-                self._member = None
+                del self._chosen[members]
                 is_unknown = not isinstance(error, Refused) or OUTCOME_UNKNOWN in str(error)
                 self._unknown_outcomes += is_unknown
                 is_final = isinstance(error, ResponseError) and error.code not in _TRANSIENT_CODES

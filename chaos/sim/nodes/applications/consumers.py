@@ -21,7 +21,7 @@ from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer
 from dledger_py.client.worker_consumer import open_worker_consumer
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, decode_handle
 from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
 
 INVISIBLE_S = 4.0
@@ -108,7 +108,8 @@ class GroupConsumer:
                         session.cancel()
                         return
                     await self._maybe_freeze(process)
-                    if self._handle(message.body, message.lite_topic or message.group):
+                    key = message.lite_topic or message.group
+                    if self._handle(message.body, key, message.queue.broker):
                         message.ack()
                     else:
                         message.nack(self._retry_after_s())
@@ -186,7 +187,8 @@ class GroupConsumer:
             self._subscribed()
             for message in messages:
                 properties = message.system_properties
-                if self._handle(message.body, properties.message_group):
+                broker = decode_handle(properties.receipt_handle).broker_name
+                if self._handle(message.body, properties.message_group, broker):
                     await proxy.acknowledge(group, properties.receipt_handle)
                     continue
                 await proxy.retry_after(group, properties.receipt_handle, self._retry_after_s())
@@ -206,7 +208,7 @@ class GroupConsumer:
             )
             self._began_s = None
 
-    def _handle(self, body: bytes, key: str | None) -> bool:
+    def _handle(self, body: bytes, key: str | None, broker: str) -> bool:
         """Record a delivery, and return whether the handler succeeds."""
         context, group, value = self.context, self.group, value_of(body)
         always_fails = bool(key) and key == self._failing_key
@@ -222,6 +224,7 @@ class GroupConsumer:
                 group=group.name,
                 topic=group.topic.name,
                 value=value,
+                broker=broker,
                 succeeded=not fails,
             )
         )

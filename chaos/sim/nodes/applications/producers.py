@@ -8,14 +8,22 @@ from random import Random
 from typing import Any
 
 import trio
-from attrs import define
+from attrs import define, field
 
 from chaos.checkers.delivery_events import Published
 from chaos.sim.nodes.applications.context import Context
 from chaos.sim.nodes.applications.model import FAILING_KEY, LITE_NAMES, Shape, Topic
 from chaos.sim.nodes.applications.proxy import Proxy
 from chaos.sim.nodes.mix import Feature
-from dledger_py.client import Client, ClientError, CommitUncertain, NoQueue, Outgoing, SendRefused
+from dledger_py.client import (
+    Client,
+    ClientError,
+    CommitUncertain,
+    NoQueue,
+    Outgoing,
+    Receipt,
+    SendRefused,
+)
 
 BODY_BYTES = (30, 30, 300, 3000)
 PENDING_S = (0.5, 9.0)
@@ -36,7 +44,11 @@ class _Send:
     key: str
     is_stored: bool | None = None
     is_repeated: bool = False
+    broker: str = ""
     queue_id: int | None = None
+
+    def acknowledge(self, receipt: Receipt) -> None:
+        self.is_stored, self.broker, self.queue_id = True, receipt.broker, receipt.queue_id
 
 
 @define(eq=False, kw_only=True)
@@ -50,6 +62,8 @@ class Producer:
     random: Random
     interval_s: float
     _count: int = 0
+    _brokers: set[str] = field(factory=set)
+    """The broker groups that have acknowledged a message."""
     _all_queues_at_s: float = 0.0
     """Until this time, a plain topic receives messages only in its first queue."""
 
@@ -93,7 +107,7 @@ class Producer:
                 **options,
                 **self._destination(send.key),
             )
-            send.is_stored, send.queue_id = True, receipt.queue_id
+            send.acknowledge(receipt)
 
     async def _send_batch(self) -> None:
         with self._sending(Feature.BATCHES, count=3) as send:
@@ -102,14 +116,14 @@ class Producer:
             receipts = await self.client.send_batch(
                 self.topic.name, batch, **self._destination(send.key)
             )
-            send.is_stored, send.queue_id = True, receipts[0].queue_id
+            send.acknowledge(receipts[0])
 
     async def _send_burst(self) -> None:
         with self._sending(None, count=BURST_SIZE) as send:
             send.key = self.random.choice(HOT_KEYS)
             bodies = [f"{value}." for value in send.values]
             receipts = await self.client.send_batch(self.topic.name, bodies, group=send.key)
-            send.is_stored, send.queue_id = True, receipts[0].queue_id
+            send.acknowledge(receipts[0])
 
     async def _transact(self) -> None:
         with self._sending(Feature.TRANSACTIONS) as send:
@@ -150,6 +164,9 @@ class Producer:
             send.is_repeated = True
         except ClientError as error:
             self.context.event_log.add("app", f"{values[0]} may have been stored: {error}")
+        self._brokers |= {send.broker} - {""}
+        if len(self._brokers) > 1:
+            self.context.exercised.add(Feature.TWO_GROUPS)
         is_pending = kind in (Feature.DELAYS, Feature.TRANSACTIONS)
         for value in values:
             self.context.record(
@@ -157,6 +174,7 @@ class Producer:
                     topic=topic.name,
                     value=value,
                     key=send.key,
+                    broker=send.broker,
                     queue_id=send.queue_id,
                     began_s=began_s,
                     ended_s=trio.current_time(),
