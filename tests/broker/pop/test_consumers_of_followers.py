@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 import pytest
 
 from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
-from dledger_py.remoting.wire import properties as props
 from tests.broker.clients.consumer_requests import BEAT
 from tests.broker.pop.pop_requests import LONG_MS, popped, populate
 from tests.broker.running_brokers import brokers, dial
@@ -37,14 +36,13 @@ def lease_on(member):
     return checkpoint
 
 
-async def test_the_delivery_to_a_consumer_that_dies_is_not_an_attempt(group):
-    follower, other = await group.wait_followers()
+async def test_the_delivery_to_a_consumer_that_dies_is_marked_as_interrupted(group):
+    leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as consumer:
-        assert [b"0"] == (await popped(consumer, invisible_time=1_000)).bodies
-    async with consumer_on(other) as consumer:
-        (record,) = (await popped(consumer, poll_time=15_000)).records
+        await popped(consumer, invisible_time=LONG_MS)
+        assert 0 == lease_on(leader).deaths
 
-    assert (0, "1") == (record.reconsume_times, record.property(props.CONSUMER_DEATHS))
+    assert await group.wait_until(lambda: lease_on(leader).deaths)
 
 
 async def test_the_messages_of_a_consumer_that_leaves_are_available_immediately(group):
@@ -60,23 +58,27 @@ async def test_the_messages_of_a_consumer_that_leaves_are_available_immediately(
 async def test_a_worker_keeps_its_lease_while_it_is_silent_and_its_polls_are_heard(group):
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as worker:
-        got = await popped(worker, invisible_time=2_000, hold_time=LONG_MS)
-        await group.wait_until(lambda: lease_on(leader).until_ms > got.reply.pop_time + 2_000)
+        got = await popped(worker, invisible_time=4_000, hold_time=LONG_MS)
+        await group.wait_until(lambda: lease_on(leader).until_ms > got.reply.pop_time + 4_000)
         (owned_pops,) = leader.broker.pop_owners._owned_pops.values()
         held_until_ms = owned_pops.held_until_ms
         await group.wait_all_applied()
-        await popped(worker, invisible_time=2_000, hold_time=LONG_MS, poll_time=1)
+        await popped(worker, invisible_time=4_000, hold_time=LONG_MS, poll_time=1)
 
         assert await group.wait_until(lambda: owned_pops.held_until_ms > held_until_ms)
 
 
-async def test_the_consumers_of_a_follower_that_sends_them_away_have_not_died(group):
+@pytest.mark.parametrize("stops", [False, True], ids=["sends them away", "stops"])
+async def test_a_follower_that_closes_its_connections_reports_no_deaths(group, stops):
     leader, (follower, _other) = await group.wait_leader(), await group.wait_followers()
     async with consumer_on(follower) as consumer:
         await popped(consumer, invisible_time=LONG_MS)
         assert leader.broker.pop_owners.all_keys()
-        follower.broker.context.server.closes_after_responses = True
-        follower.broker.context.server.close_idle()
+        if stops:
+            await group.stop(follower.node)
+        else:
+            follower.broker.context.server.closes_after_responses = True
+            follower.broker.context.server.close_idle()
         await group.wait_until(lambda: not leader.broker.pop_owners.all_keys())
     async with dial(leader) as client:
         await populate(client, 1)  # Any entry about the lease precedes this message.
