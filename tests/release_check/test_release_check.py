@@ -180,6 +180,7 @@ def test_the_parts_cover_every_check_in_the_makefile() -> None:
     targets = set(re.findall(r"^([a-z-]+):.*## ", makefile, re.MULTILINE))
     checks = {target for target in targets if target.startswith(("test-", "interop"))}
     checks -= {"interop-grpc"}  # It is a selection of the scenarios of `interop`.
+    checks -= {"test-slow"}  # `test-all` runs both tiers.
     checks |= {"sim", "chaos", "monitoring", "sanitize", "fuzz", "docs"}
     commands = [command for part in PARTS for command in part.targets]
 
