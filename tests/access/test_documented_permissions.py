@@ -200,6 +200,7 @@ def test_every_task_is_in_its_table():
     assert all(len(TASKS[page]) == len(rows_of(page)) for page in TASKS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("page", "start", "task"),
     [
@@ -286,6 +287,7 @@ async def test_a_deletion_that_is_partly_denied_reports_what_remains(admin, monk
     assert "was deleted, but its route remains" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_lite", [False, True])
 async def test_the_console_reports_a_denial_that_prevents_a_resend(admin, monkeypatch, is_lite):
     scene = await new_scene(admin, is_lite=is_lite)

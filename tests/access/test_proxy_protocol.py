@@ -56,6 +56,7 @@ async def add_shop(site):
     await site.add_user("shop", f"Allow Pub Topic:orders {sources}")
 
 
+@pytest.mark.slow
 async def test_leader_and_follower_use_the_real_client_address(tmp_path, monkeypatch):
     async with open_site(tmp_path, 3, secured=True, proxy_protocol_from=TRUSTED) as site:
         await add_shop(site)

@@ -167,6 +167,7 @@ async def test_a_silent_server_is_reported(generator: Path, load: str, dialect: 
     assert "no response" in error or "no progress for 0.3 s" in error
 
 
+@pytest.mark.slow
 async def test_sends_are_signed(generator: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This covers every length within a SHA-1 block.
 
@@ -295,6 +296,7 @@ async def test_sigterm_stops_the_generator(generator: Path) -> None:
 # These tests are last, because the shared cluster runs until the end of the module.
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_sent_messages_are_stored_and_drained(
     generator: Path, shared_cluster: LocalCluster
@@ -318,6 +320,7 @@ async def test_sent_messages_are_stored_and_drained(
     assert 0 < sent["p50_ms"] <= sent["p99_ms"] <= sent["p999_ms"] <= sent["max_ms"]
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_batches_and_topics_are_counted_by_message(
     generator: Path, shared_cluster: LocalCluster

@@ -93,6 +93,7 @@ def test_the_setup_phase_of_a_load_is_excluded() -> None:
     assert 0.0 == measure.start_sample(samples, seconds=100).at_s
 
 
+@pytest.mark.slow
 def test_a_sample_covers_each_process_and_the_machine() -> None:
     before = measure.sample_usage([])
     with burnt(1) as (pid, used_s):

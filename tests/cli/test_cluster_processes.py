@@ -154,6 +154,7 @@ def test_a_foreground_cluster_shuts_down_cleanly(tmp_path: Path, number: signal.
     assert not any("Traceback" in text for text in exits)
 
 
+@pytest.mark.slow
 def test_a_port_in_use_is_explained(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]

@@ -24,6 +24,7 @@ def run_import(rocketmq, dledger, monkeypatch, tmp_path):
     return run
 
 
+@pytest.mark.slow
 def test_old_and_new_values_are_shown_and_other_settings_are_kept(run_import, dledger):
     topics = {"Invoices": {"readQueueNums": 2, "attributes": {"reserve.time": -1}}, "TBW102": {}}
     groups = {"billing": {"consumeEnable": False}}
@@ -61,6 +62,7 @@ def test_a_dry_run_shows_the_settings_of_new_topics_and_groups(run_import):
     ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
 
 
+@pytest.mark.slow
 def test_import_and_export_print_json(run_import, dledger, tmp_path):
     topics = {"Invoices": {"perm": 4}, "Refunds": {}, "TBW102": {}}
 

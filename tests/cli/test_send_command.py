@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 from dledger_py.cli.exits import INTERRUPTED
 from dledger_py.cli.main import cli
 
@@ -20,6 +22,7 @@ trio.run(main)
 """
 
 
+@pytest.mark.slow
 def test_the_command_can_exit_without_waiting_for_the_next_input_line() -> None:
     with subprocess.Popen(
         [sys.executable, "-c", ENDS_WHILE_IT_WAITS],

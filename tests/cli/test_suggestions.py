@@ -15,6 +15,7 @@ from tests.docs.pages import read
 COMMANDS = dict(suggestions._walk(cli))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "typed, first",
     [

@@ -58,6 +58,7 @@ mq.send("t", b"parent again")
 """
 
 
+@pytest.mark.slow
 def test_a_forked_child_reconnects_and_both_processes_exit_cleanly(servers: Servers) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", FORKS, servers.address],

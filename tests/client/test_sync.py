@@ -251,6 +251,7 @@ if child == 0:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="there is no fork")
 def test_a_forked_child_gets_client_forked_and_does_not_affect_its_parent(servers: Servers) -> None:
     done = subprocess.run(
@@ -283,6 +284,7 @@ with connect(sys.argv[1]) as mq:
 """
 
 
+@pytest.mark.slow
 def test_ctrl_c_interrupts_the_wait_and_commits(servers: Servers) -> None:
     servers.fill(1)
     done = subprocess.run(

@@ -106,6 +106,7 @@ CALLS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("text", CALLS)
 async def test_an_invalid_argument_is_named(rocketmq, text) -> None:
     await rocketmq.create_topic("T")

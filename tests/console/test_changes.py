@@ -30,6 +30,7 @@ def log(request):
     return request.getfixturevalue("changes")
 
 
+@pytest.mark.slow
 async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
     async with open_orders() as (visitor, admin):
         (address,) = await admin.masters(None, None)
@@ -111,6 +112,7 @@ async def test_group_settings_are_shown_and_changed_but_not_by_a_read_only_conso
         assert [] == log
 
 
+@pytest.mark.slow
 async def test_dead_letters_show_their_reasons_and_resends_from_any_tool():
     async with (
         open_orders() as (visitor, admin),

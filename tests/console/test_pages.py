@@ -109,6 +109,7 @@ async def test_foreign_hosts_and_cross_site_forms_are_rejected(changes):
         assert [] == changes
 
 
+@pytest.mark.slow
 async def test_each_user_can_view_and_change_only_what_its_policies_allow(
     tmp_path, monkeypatch, changes
 ):

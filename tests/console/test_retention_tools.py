@@ -118,6 +118,7 @@ async def test_export_and_import_carry_rules_and_quotas():
         assert [None, 10 << 20] == [quota.bytes_per_second for quota in quotas]
 
 
+@pytest.mark.slow
 async def test_the_console_previews_rules_and_edits_quotas():
     async with open_history() as (visitor, admin):
         path = "/topic/settings"

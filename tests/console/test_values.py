@@ -19,6 +19,7 @@ pytestmark = pytest.mark.usefixtures("patient_console")
 MESSAGES, BYTES = "quota.messages.per.second", "quota.bytes.per.second"
 
 
+@pytest.mark.slow
 async def test_typed_values_are_shown_as_they_were_understood():
     async with open_orders() as (visitor, admin):
         path = "/topic/settings"

@@ -53,6 +53,7 @@ async def open_work_queues():
         yield visitor, admin
 
 
+@pytest.mark.slow
 async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
     async with open_work_queues() as (visitor, admin):
         for path, text in (

@@ -10,6 +10,7 @@ from dledger_py.testing import AsyncRocketMQ
 DEADLINE_S = 30
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
 async def test_a_resent_dead_letter_is_delivered(rocketmq: AsyncRocketMQ, kind, ordered) -> None:

@@ -122,12 +122,14 @@ def test_rpc_returns_results_while_pool_processes_are_replaced(app):
     assert list(range(1, 21)) == [result.get(WAIT_S) for result in results]
 
 
+@pytest.mark.slow
 def test_a_result_can_be_polled_and_a_task_can_send_another(app):
     result = app.send_task("forward", (1, 2))
     block_until(result.ready)
     assert "SUCCESS" == result.state
 
 
+@pytest.mark.slow
 def test_a_countdown_waits_in_the_broker_and_retries_work(app):
     app.control.revoke(app.send_task("now", countdown=3600).id)
     sent_at = time.time()
@@ -273,6 +275,7 @@ def test_a_broadcast_needs_no_listener(address):
         assert "now" in mq.pull("silent%everyone-exchange", 0, 0).messages[0].body.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queue", "key"), [("feeds", "feed.import"), ("images", "image.compress")])
 def test_a_task_that_was_routed_through_an_exchange_is_retried(app, queue, key):
     exchange = app.amqp.queues[queue].exchange.name
@@ -366,6 +369,7 @@ def test_a_worker_receives_only_what_it_can_start_and_its_pool_can_grow(url, tmp
         block_until(lambda: 6 == len(lines(runs)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["订" * 13, "q" * 127, "q" * 300], ids=len)
 def test_a_queue_may_have_a_long_name(url, name):
     with Connection(url) as connection, connection.SimpleQueue(name) as queue:
@@ -386,6 +390,7 @@ def test_a_broadcast_queue_with_priorities_has_no_topic(url, address):
     assert [] == [name for name in anyio.run(Admin(address).topic_list) if "bcast" in name]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("highest", [3, 9])
 def test_a_maximum_priority_takes_effect_on_an_existing_queue(url, highest):
     name, priorities = f"existing{highest}", [highest, highest - 1, highest - 2]

@@ -90,6 +90,7 @@ async def check_can_lead(group, name, count=COUNT):
     assert commands(count + 1) == group.members[name].machine.commands
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", DAMAGES)
 async def test_a_snapshot_is_fetched_from_a_peer_without_copying_the_log(trimmed_group, how):
     async with trimmed_group() as (group, directory):
@@ -172,6 +173,7 @@ async def test_a_group_of_one_keeps_its_files_and_says_what_to_do(trimmed_group,
     assert "restore a backup (dledger log restore)" in message
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "damage",
     [
@@ -219,6 +221,7 @@ async def test_a_log_whose_end_is_lost_is_replaced_only_in_a_later_term(trimmed_
         await check_can_lead(group, directory.name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "how"), [("hard-state", "truncated"), ("hard-state", "removed"), ("birth", "emptied")]
 )

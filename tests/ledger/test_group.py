@@ -299,6 +299,7 @@ async def test_lagging_follower_is_served_from_disk(open_group):
         assert payloads == group.members[name].machine.commands
 
 
+@pytest.mark.slow
 async def test_entries_evicted_from_the_tail_before_the_core_trims_are_read_immediately(open_group):
     async with open_group(3) as group:
         await group.start()
@@ -661,6 +662,7 @@ async def open_stream(group, name):
     return await trio.open_tcp_stream(host, int(port))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "garbage",
     [

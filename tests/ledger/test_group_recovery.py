@@ -114,6 +114,7 @@ def test_a_rescue_keeps_the_log_and_makes_its_member_the_only_one():
     )
 
 
+@pytest.mark.slow
 def test_interrupted_rescue_can_be_repeated():
     """After a power failure at any point, the member is unchanged, unable to vote, or rescued."""
     whole, directory_id = disk_with_a_log()

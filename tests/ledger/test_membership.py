@@ -300,6 +300,7 @@ async def test_member_with_a_wiped_directory_is_rejected_and_rejoins_as_a_new_me
         assert commands(10) == group.members[wiped].machine.commands
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("restarted", [True, False], ids=["restarted", "connected"])
 async def test_member_that_was_down_while_the_leader_was_replaced_follows_the_new_leader(
     open_group, tmp_path, restarted

@@ -37,6 +37,7 @@ def short_retry_delays(monkeypatch):
     monkeypatch.setattr(log_repairer, "RETRY_DELAY_S", 0.01)
 
 
+@pytest.mark.slow
 async def test_flipped_bit_in_any_field_of_a_middle_entry_is_repaired(open_group, tmp_path):
     disks = Disks()
     async with open_group(3, files=disks, segment_size_bytes=SEGMENT_BYTES) as group:

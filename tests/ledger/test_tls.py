@@ -52,6 +52,7 @@ def credentials(name, settings):
 # ---- members with the same CA
 
 
+@pytest.mark.slow
 async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certified):
     async with open_group(3, own_settings=certified) as group:
         await group.start()
@@ -72,6 +73,7 @@ async def test_a_group_over_tls_elects_commits_and_fails_over(open_group, certif
             assert [*commands(20), *large, *commands(5, first=20)] == member.machine.commands
 
 
+@pytest.mark.slow
 async def test_a_member_repairs_itself_over_tls(open_group, certified, tmp_path, monkeypatch):
     monkeypatch.setattr(log_repairer, "RETRY_DELAY_S", 0.01)
     disks = Disks()

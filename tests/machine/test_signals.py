@@ -33,6 +33,7 @@ sys.exit(process.run(main))
 """
 
 
+@pytest.mark.slow
 def test_a_server_survives_other_signals_and_the_exit_of_its_log_reader():
     server, _ = start()
     with server:

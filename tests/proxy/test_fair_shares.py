@@ -34,6 +34,7 @@ async def owners_at(site, limit):
     return set((await site.broker()).limits.counts.get(limit, ()))
 
 
+@pytest.mark.slow
 async def test_a_user_who_leaks_connections_does_not_lock_out_other_users_or_servers(tmp_path):
     async with open_site(tmp_path, secured=True) as site, AsyncExitStack() as stack:
         await site.create_topic()

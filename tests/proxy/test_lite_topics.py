@@ -268,6 +268,7 @@ async def test_a_subscription_covers_every_broker_group(site):
         assert {"broker-a", "broker-b"} == {handles(batch)[0].split()[5] for batch in batches}
 
 
+@pytest.mark.slow
 async def test_consumption_continues_on_another_proxy_and_another_leader(tmp_path):
     async with open_site(tmp_path, size=3) as site, trio.open_nursery() as nursery:
         await create_parent(site)

@@ -241,6 +241,7 @@ async def test_termination_ends_only_that_clients_long_polls(site, client):
         await send(client, b"a")
 
 
+@pytest.mark.slow
 async def test_long_poll_and_receipt_handle_survive_a_leader_change(tmp_path):
     async with open_site(tmp_path, size=3) as site, trio.open_nursery() as nursery:
         await site.create_topic()

@@ -142,6 +142,7 @@ async def test_waiting_receives_share_one_notification_in_each_group(site, other
     assert 5 == await in_flight(other)
 
 
+@pytest.mark.slow
 async def test_backlogs_are_served_evenly_with_one_pop_per_receive(site, other, network, patient):
     await store(site, *[b"a"] * 30)
     await store(other, *[b"b"] * 30)

@@ -322,6 +322,7 @@ def encrypted(folder):
     return written
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "complaint"),
     [

@@ -136,6 +136,7 @@ async def test_a_chunk_that_no_member_has_does_not_stop_the_log_and_is_reported(
         await wait_missing_chunks(sites, "n1", 1)
 
 
+@pytest.mark.slow
 async def test_a_new_chunk_waits_for_a_standby_which_then_supplies_its_site(tmp_path):
     async with two_sites(tmp_path, 1, 2) as sites:
         await sites.stop("n2")
@@ -146,6 +147,7 @@ async def test_a_new_chunk_waits_for_a_standby_which_then_supplies_its_site(tmp_
         assert copying.sources(sites.context("n2"))[0] == "n1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["time", "growth of the log"])
 async def test_the_wait_for_a_slow_standby_is_limited(tmp_path, monkeypatch, link, limit):
     monkeypatch.setattr(copying, "STANDBY_WAIT_S", 0.1 if limit == "time" else 3600)
@@ -158,6 +160,7 @@ async def test_the_wait_for_a_slow_standby_is_limited(tmp_path, monkeypatch, lin
         await wait_until(lambda: sites.context("n0").state.archive.chunks)
 
 
+@pytest.mark.slow
 async def test_files_are_listed_in_pages_and_streamed_after_one_request(tmp_path, monkeypatch):
     monkeypatch.setattr(peer_server, "NAMES_MAX", 2)
     monkeypatch.setattr(peer_server, "RESPONSE_BYTES", 1000)

@@ -249,6 +249,7 @@ async def test_trimmed_entries_are_reported_as_missing(tmp_path, run, file, monk
         assert exported(file)[-1].body == b"last"
 
 
+@pytest.mark.slow
 async def test_a_failed_export_leaves_no_file(tmp_path, run, file, monkeypatch):
     def fail(*arguments):
         raise OSError("bad sector")

@@ -34,6 +34,7 @@ async def lose_main(sites, *, running=()):
     await sites.wait_state("standby", *stopped)
 
 
+@pytest.mark.slow
 async def test_a_consumer_that_has_read_lost_messages_skips_no_new_one(tmp_path):
     async with two_sites(tmp_path) as sites:
         await lose_main(sites)
@@ -44,6 +45,7 @@ async def test_a_consumer_that_has_read_lost_messages_skips_no_new_one(tmp_path)
         assert await sites.read("n1") == [b"shared", *new]
 
 
+@pytest.mark.slow
 async def test_a_dry_run_changes_nothing_and_a_repetition_does_nothing(tmp_path):
     async with two_sites(tmp_path) as sites:
         await lose_main(sites)

@@ -23,6 +23,7 @@ async def test_a_standby_member_is_in_no_route_and_cannot_be_made_the_leader(tmp
             await sites.admin.transfer_leader("n1")
 
 
+@pytest.mark.slow
 async def test_a_replaced_standby_member_stays_at_its_site(tmp_path):
     async with two_sites(tmp_path, ledger={"election_timeout_ms": 2000}) as sites:
         await sites.stop("n1")
@@ -100,6 +101,7 @@ async def outrun_the_standby(sites, monkeypatch):
     await sites.send(b"last")
 
 
+@pytest.mark.slow
 async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path, monkeypatch):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
         await outrun_the_standby(sites, monkeypatch)
@@ -109,6 +111,7 @@ async def test_a_standby_catches_up_by_itself_after_the_log_was_trimmed(tmp_path
         assert (await sites.read("n1"))[-1] == b"last"
 
 
+@pytest.mark.slow
 async def test_a_standby_can_be_promoted_with_its_old_log_during_a_copy(tmp_path, monkeypatch):
     async with two_sites(tmp_path, **SMALL_LOG) as sites:
         await outrun_the_standby(sites, monkeypatch)

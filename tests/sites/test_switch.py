@@ -41,6 +41,7 @@ async def test_a_switch_and_the_way_back_fail_no_send_and_need_no_copy(tmp_path)
         assert sites.nodes == nodes
 
 
+@pytest.mark.slow
 async def test_a_switch_that_cannot_work_is_refused_with_the_reason(tmp_path):
     async with two_sites(tmp_path, 1, 3) as sites:
         with pytest.raises(UnknownName, match=r"no site 'east' \(the sites are main, west\)"):
@@ -54,6 +55,7 @@ async def test_a_switch_that_cannot_work_is_refused_with_the_reason(tmp_path):
             await sites.admin.switch_site(await sites.status(), "west")
 
 
+@pytest.mark.slow
 async def test_an_offset_message_id_from_the_other_site_finds_its_message(tmp_path):
     async with two_sites(tmp_path) as sites:
         async with sites.dial("n0") as connection:

@@ -99,6 +99,7 @@ def test_a_power_cut_anywhere_loses_nothing_that_was_synced(
         model.reopen()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("killed", [False, True])
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_power_cut_during_recovery_changes_nothing(

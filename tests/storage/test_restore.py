@@ -118,6 +118,7 @@ def test_restore_into_a_directory_in_use_is_rejected() -> None:
     assert before == {name: files.content(f"{FOLDER}/{name}") for name in files.list(FOLDER)}
 
 
+@pytest.mark.slow
 def test_an_interrupted_restore_is_never_opened() -> None:
     """Whenever the power fails, the directory is either rejected, still empty, or complete."""
     whole, _manifest, entries = backed_up(snapshot=8)

@@ -113,6 +113,7 @@ async def dead_letter_of_b(cluster):
     return letter
 
 
+@pytest.mark.slow
 async def test_the_default_consumer_group_is_protected_and_not_needed(cluster):
     """gRPC has no call that changes a consumer group."""
     disabled = {"consume_enable": False}
@@ -188,6 +189,7 @@ async def test_the_offsets_of_another_team_cannot_be_cloned(cluster):
     await check_b_works(cluster)
 
 
+@pytest.mark.slow
 async def test_a_team_can_delete_only_its_own_topic(cluster):
     """gRPC has no call that deletes a topic."""
     a = cluster.admin_of("a")

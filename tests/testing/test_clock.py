@@ -45,6 +45,7 @@ async def test_one_advance_takes_a_worker_through_all_retries(rocketmq, monkeypa
             messages.stop()
 
 
+@pytest.mark.slow
 async def test_advance_waits_for_a_retry_that_becomes_due_between_two_steps(rocketmq, monkeypatch):
     step = Clock._step
 

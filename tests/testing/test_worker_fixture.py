@@ -35,6 +35,7 @@ def test_one_advance_runs_every_retry(rocketmq, rocketmq_worker, backend, option
         ]
 
 
+@pytest.mark.slow
 async def test_idleness_includes_messages_that_handlers_send(rocketmq_cluster, rocketmq_worker):
     app, batches = Worker(), []
 

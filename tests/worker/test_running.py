@@ -59,6 +59,7 @@ async def reasons(rocketmq, *bodies):
     return [letter.dead_letter_reason for letter in letters]
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_earlier_messages_are_decoded_and_acknowledged(rocketmq):
     app, seen = Worker(), []
@@ -109,6 +110,7 @@ async def test_failures_follow_the_backoff_and_leave_the_last_error(rocketmq, ca
     ]
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_unusual_exceptions_fail_only_their_message(rocketmq):
     app = Worker()
@@ -125,6 +127,7 @@ async def test_unusual_exceptions_fail_only_their_message(rocketmq):
         )
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_plain_handlers_exceed_the_default_thread_limit_and_can_send(rocketmq):
     app, barrier = Worker(), threading.Barrier(45)
@@ -198,6 +201,7 @@ async def test_a_failing_message_delays_only_its_own_key(rocketmq):
     assert ["retried by the handler"] == await reasons(rocketmq, b"a1")
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_batches_are_full_omit_invalid_bodies_and_are_flushed_by_a_stop(rocketmq):
     app, batches = Worker(), []
@@ -314,6 +318,7 @@ async def test_a_stop_finishes_the_handlers_between_the_hooks(rocketmq):
     await rocketmq.assert_delivered("Orders", to="billing")
 
 
+@pytest.mark.slow
 @on_both_loops
 async def test_an_interrupted_handler_does_not_use_an_attempt(rocketmq):
     app, attempts, hooks = Worker(drain_timeout_s=0.01), [], []

@@ -162,6 +162,7 @@ async def test_a_store_needs_a_majority_and_a_failed_one_leaves_no_files(tmp_pat
         await group.wait_until(lambda: files(group, second.node) == [chunk_name(chunks[0].id)])
 
 
+@pytest.mark.slow
 async def test_missing_and_damaged_chunks_are_fetched_from_a_member_with_an_intact_copy(tmp_path):
     async with running(tmp_path, 3) as (group, leader):
         first, second = await group.wait_followers()

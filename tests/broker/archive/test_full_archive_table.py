@@ -144,6 +144,7 @@ def test_two_chunks_are_merged_once_half_of_the_table_is_in_use(monkeypatch):
     assert 2 == len(choose_merge(table, "t", choose_policy(table, 0)))
 
 
+@pytest.mark.slow
 async def test_only_the_topic_that_fills_the_table_is_refused(broker, monkeypatch):
     monkeypatch.setattr(archive, "ROWS_MAX", 40)
     for topic in ("Wide", "Narrow"):

@@ -150,6 +150,7 @@ def ranges(loss):
     return [(lost.first_offset, lost.last_offset, lost.messages) for lost in loss.lost]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("new_store", [None, MemoryStore], ids=["local", "bucket"])
 async def test_giving_up_a_chunk_loses_only_its_damaged_messages(tmp_path, new_store):
     store = new_store and new_store()
@@ -186,6 +187,7 @@ async def test_giving_up_a_chunk_loses_only_its_damaged_messages(tmp_path, new_s
                 await session.client.call(GiveUpChunk(chunk=name, lost_messages_max=9))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["index page", "trailer", "empty", "missing"])
 async def test_a_chunk_without_an_index_is_described_by_the_replicated_state(tmp_path, fault):
     async with running(tmp_path) as session:
@@ -226,6 +228,7 @@ async def test_no_message_is_lost_if_only_the_index_is_damaged(tmp_path):
         assert ([*range(MESSAGES)], []) == (await session.read(), session.losses())
 
 
+@pytest.mark.slow
 async def test_a_chunk_is_lost_only_where_the_copies_of_all_members_are_damaged(tmp_path):
     async with running(tmp_path, 3) as session:
         chunk = await session.archive_orders()
@@ -390,6 +393,7 @@ async def test_a_file_that_is_restored_is_used_without_a_restart(tmp_path, monke
         assert [*range(MESSAGES)] == await session.read()
 
 
+@pytest.mark.slow
 async def test_unnoticed_damage_neither_blocks_a_promotion_nor_is_copied_forever(
     tmp_path, monkeypatch
 ):

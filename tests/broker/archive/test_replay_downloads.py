@@ -148,6 +148,7 @@ async def test_a_replay_downloads_the_data_about_once(queues, requests_max, orde
     assert history.requests <= requests_max
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queues", "batch"), [(4, 32), (256, 12)])
 async def test_groups_at_different_places_do_not_evict_each_other_s_blocks(queues, batch):
     history = History(queues, chunks=4, chunk_bytes=16 * MIB)
@@ -157,6 +158,7 @@ async def test_groups_at_different_places_do_not_evict_each_other_s_blocks(queue
     assert history.ratio <= 1.35
 
 
+@pytest.mark.slow
 async def test_groups_at_the_same_place_share_their_downloads():
     history = History(64)
     await history.replay([history.consumer(n // 3) for n in range(3 * 64)])
@@ -172,6 +174,7 @@ async def test_a_fast_group_does_not_make_a_slow_one_waste_downloads():
     assert history.ratio <= 1.3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("queues", "requests_max"), [(1, 50), (16, 200)])
 async def test_a_filter_that_skips_messages_is_read_ahead_too(queues, requests_max):
     history = History(queues)
@@ -180,6 +183,7 @@ async def test_a_filter_that_skips_messages_is_read_ahead_too(queues, requests_m
     assert history.requests <= requests_max
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queues", "chunk_bytes", "chunks"), [(16, MIB // 4, 64), (256, 4 * MIB, 8)]
 )

@@ -43,6 +43,7 @@ async def test_an_unused_object_is_deleted_after_seven_days_despite_a_restart(wo
         assert (set(), 1) == (world.chunks(), len(world.claims()))
 
 
+@pytest.mark.slow
 async def test_a_new_leader_deletes_the_objects_and_claims_of_a_lost_one(world, tmp_path):
     async with world.running(tmp_path, 3) as group:
         chunk, old_claims = await group.archive(b"old"), world.claims()

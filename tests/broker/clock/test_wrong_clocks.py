@@ -54,6 +54,7 @@ def error_s(member):
     return abs(member.broker.context.now_ms() / 1000 - time.time())
 
 
+@pytest.mark.slow
 async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_path):
     async with brokers(tmp_path, 3) as group:
         hosts = give_hosts(group)
@@ -75,6 +76,7 @@ async def test_a_leader_whose_clock_jumps_deletes_nothing_and_hands_over(tmp_pat
         await group.wait_until(lambda: events_of(leader, "clock.recovered"))
 
 
+@pytest.mark.slow
 async def test_messages_expire_according_to_a_majority_of_the_clocks(tmp_path):
     async with brokers(tmp_path, 3) as group:
         hosts = give_hosts(group)

@@ -78,6 +78,7 @@ async def test_a_queue_lock_survives_leader_changes_until_it_is_released(tmp_pat
     assert 1 == len(states)
 
 
+@pytest.mark.slow
 async def test_an_ordered_pop_can_be_retried_on_the_next_leader(tmp_path) -> None:
     async with brokers(tmp_path, 3) as group:
         await group.start()

@@ -239,6 +239,7 @@ class Member:
             await supervisor.serve()
 
 
+@pytest.mark.slow
 async def test_leadership_is_handed_over_only_once(autojump_clock) -> None:
     member = Member([None])
     start_s = trio.current_time()
@@ -256,6 +257,7 @@ async def test_a_member_with_a_wrong_clock_is_not_given_leadership(autojump_cloc
     assert [] == member.transfers
 
 
+@pytest.mark.slow
 async def test_handovers_to_a_member_that_does_not_take_over_back_off(
     autojump_clock,
 ) -> None:

@@ -104,6 +104,7 @@ def test_the_fast_path_handles_common_messages(pair, changed) -> None:
     assert 1 == pair.taken
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", SPECIAL.values(), ids=SPECIAL)
 def test_the_fast_path_leaves_special_messages_to_the_handler(pair, changed) -> None:
     pair.send(common_send() | changed)

@@ -97,6 +97,7 @@ def test_a_flood_to_a_retry_topic_is_stored_at_the_quota(broker, how):
     assert any(is_throttled(answer.code, answer.remark) for answer in shop.answers)
 
 
+@pytest.mark.slow
 @returns
 @pytest.mark.parametrize("read", [pull(), pop()], ids=["pull", "pop"])
 @pytest.mark.parametrize("body", [b"x", BODY], ids=["small", "large"])

@@ -101,6 +101,7 @@ async def test_the_quota_of_a_user_survives_a_leader_change(tmp_path):
         assert ("shop", 1, True) == (status.name, status.bytes_per_second, status.is_throttled)
 
 
+@pytest.mark.slow
 async def test_an_import_restores_the_quotas_of_users_and_needs_the_permission(tmp_path):
     ClusterKeys.create(key_file := tmp_path / "key")
     settings = {"access.mode": "enforcing", "access.key_file": str(key_file)}

@@ -269,6 +269,7 @@ async def test_a_preview_matches_what_the_change_deletes(seed):
             assert site.reported() - reported == unread
 
 
+@pytest.mark.slow
 async def test_an_export_restores_every_rule_in_an_empty_cluster():
     rules = {"Orders": "until consumed, 14d", "%DLQ%billing": "30d", "%DLQ%gone": "forever"}
     async with open_site() as site:

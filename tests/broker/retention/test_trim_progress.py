@@ -171,6 +171,7 @@ async def test_one_failed_upload_is_repeated_without_the_others(broker):
     assert [1] * 8 + [2] == sorted(broker.bucket.uploads.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("failing", ["A", "Z"])
 async def test_the_other_chunks_are_kept_while_one_upload_always_fails(broker, failing):
     for topic in "ABCDEFGZ":

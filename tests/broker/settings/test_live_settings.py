@@ -109,6 +109,7 @@ async def test_allowing_automatic_topics_creates_the_template_topic(tmp_path: Pa
         assert 2 == topics.get("orders").read_queues == topics.get("TBW102").read_queues
 
 
+@pytest.mark.slow
 async def test_a_changed_setting_reaches_every_member_and_survives_a_restart(
     tmp_path: Path,
 ) -> None:

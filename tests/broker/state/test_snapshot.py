@@ -224,6 +224,7 @@ def test_a_restored_state_behaves_like_the_original(
     assert original.state_digest() == restored.state_digest()
 
 
+@pytest.mark.slow
 @given(logs, logs, logs)
 def test_adopting_a_restored_state_keeps_the_same_table_objects(
     overgrown: list[bytes], before: list[bytes], after: list[bytes]

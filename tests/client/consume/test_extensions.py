@@ -135,6 +135,7 @@ async def test_acks_work_after_the_response_to_an_extension_is_lost(
             await assert_acknowledged_without_a_retry(rocketmq, message.body)
 
 
+@pytest.mark.slow
 async def test_an_extension_survives_a_change_of_leader(rocketmq_cluster):
     async with popping(rocketmq_cluster) as messages:
         message = await anext(messages)
