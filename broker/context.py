@@ -137,15 +137,7 @@ class BrokerContext:
                 on_loaded=on_deduplication_loaded,
             )
 
-        # Reading messages.
-        self.log_reader = LogReader(ledger, state.log_losses)  # For positions from clients.
-        self.indexed_reader = IndexedReader(self.log_reader)  # For positions from our own index.
-        self.reader = MessageReader(self.indexed_reader)
-        self.stored_times = StoredTimes(queues, self.reader, environment.host)
-        self.cold_reads = cold_reads or ColdReads(
-            self.flush, environment.host, self.limits, "disk_reads"
-        )
-
+        self._make_readers(cold_reads)
         self._make_client_tables()
 
         # Access control, quotas and TLS.
@@ -180,6 +172,15 @@ class BrokerContext:
         self.disk = DiskMonitor(settings, environment.files, ledger)
 
         self._make_batches()
+
+    def _make_readers(self, cold_reads: ColdReads | None) -> None:
+        """Create the objects that read messages from the log."""
+        host = self.environment.host
+        self.log_reader = LogReader(self.ledger, self.state.log_losses)  # For clients' positions.
+        self.indexed_reader = IndexedReader(self.log_reader)  # For positions from our own index.
+        self.reader = MessageReader(self.indexed_reader)
+        self.stored_times = StoredTimes(self.queues, self.reader, host)
+        self.cold_reads = cold_reads or ColdReads(self.flush, host, self.limits, "disk_reads")
 
     def _make_client_tables(self) -> None:
         """Create the tables of the clients and their long polls."""
