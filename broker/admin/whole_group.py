@@ -23,9 +23,12 @@ from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.pop import PollingInfoReply
 from dledger_py.remoting.commands.statistics import ConsumeStats, StatisticReply, Sum
 from dledger_py.remoting.router import Refused, RequestContext, Response, Route, Routes, refusal
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+from dledger_py.remoting.wire.frame import Frame
+from dledger_py.remoting.wire.schema import decode
 
 MEMBER_TIMEOUT_S: Final = 0.5
 """The timeout for another member's response.
@@ -83,6 +86,7 @@ def with_group_wide_routes(broker: BrokerContext, routes: Routes) -> Routes:
         RequestCode.VIEW_MESSAGE_BY_ID: _read_locally_or_at_leader,
         RequestCode.GET_CONSUME_STATS: partial(combine_responses, _combine_progress),
         RequestCode.VIEW_BROKER_STATS_DATA: partial(combine_responses, _combine_counts),
+        RequestCode.POLLING_INFO: _count_all_waiting_pops,
     }
     adapted_routes = {
         code: _with_strategy(broker, routes.by_code[code], strategy)
@@ -148,16 +152,8 @@ async def combine_responses(
     """
     own_response = await local_response()
     responses = {broker.config.node: own_response}
-
-    async def query_member(member: str) -> None:
-        if (
-            frame := await broker.leadership.relay_to_member(member, context, MEMBER_TIMEOUT_S)
-        ) is not None:
-            responses[member] = relayed_response(frame)
-
-    async with trio.open_nursery() as nursery:
-        for member in broker.other_members():
-            nursery.start_soon(query_member, member)
+    for member, frame in (await _query_other_members(broker, context)).items():
+        responses[member] = relayed_response(frame)
     leader = broker.view().leader
     bodies = [
         responses[member].body
@@ -165,6 +161,35 @@ async def combine_responses(
         if responses[member].code == ResponseCode.SUCCESS
     ]
     return Response(body=combine(bodies)) if bodies else own_response
+
+
+async def _count_all_waiting_pops(
+    broker: BrokerContext, context: RequestContext, local_response: LocalResponse
+) -> Response[Any]:
+    """Add up the members' counts, because a pop waits on the member that its consumer reached."""
+    own_response = await local_response()
+    if not isinstance(own_response.header, PollingInfoReply):
+        return own_response
+    count = own_response.header.polling_num
+    for frame in (await _query_other_members(broker, context)).values():
+        if frame.code == ResponseCode.SUCCESS:
+            count += decode(PollingInfoReply, frame.fields).polling_num
+    return Response(PollingInfoReply(polling_num=count))
+
+
+async def _query_other_members(broker: BrokerContext, context: RequestContext) -> dict[str, Frame]:
+    """Relay a request to all other members, and return the responses that arrive in time."""
+    frames = {}
+
+    async def query(member: str) -> None:
+        frame = await broker.leadership.relay_to_member(member, context, MEMBER_TIMEOUT_S)
+        if frame is not None:
+            frames[member] = frame
+
+    async with trio.open_nursery() as nursery:
+        for member in broker.other_members():
+            nursery.start_soon(query, member)
+    return frames
 
 
 def _combine_progress(bodies: Sequence[bytes]) -> bytes:

@@ -87,7 +87,7 @@ class PeekHandler:
 
     @handles(PollingInfo)
     def polling(self, request: PollingInfo, context: RequestContext) -> Response[PollingInfoReply]:
-        """Return the number of suspended pops. Pops on other members are not counted."""
+        """Return the number of pops that wait on this member. `whole_group` adds the others."""
         polls = self.broker.held_pops.polls
         count = polls.count(request.consumer_group, request.topic, request.queue_id)
         return Response(PollingInfoReply(polling_num=count))

@@ -1,10 +1,13 @@
 """A follower reports its consumers' deaths, departures and silences, on real brokers."""
 
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
+import trio
 
 from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
+from dledger_py.remoting.commands.pop import ANY_QUEUE, PollingInfo
 from tests.broker.clients.consumer_requests import BEAT
 from tests.broker.pop.pop_requests import LONG_MS, popped, populate
 from tests.broker.running_brokers import brokers, dial
@@ -96,3 +99,24 @@ async def test_a_pop_on_a_follower_stops_waiting_when_an_ordered_lease_expires(g
             pass
 
     assert got.reply.pop_time < started_ms + 15_000
+
+
+async def test_a_busy_worker_learns_of_an_idle_one_on_another_member(tmp_path, reserved_port):
+    async with (
+        brokers(tmp_path, 3, drain_ms=0, stable_address=f"127.0.0.1:{reserved_port}") as group,
+        trio.open_nursery() as nursery,
+    ):
+        await group.start()
+        async with dial(await group.wait_leader()) as client:
+            await populate(client, 0)
+            await client.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
+        first, second = await group.wait_followers()
+        async with consumer_on(first) as idle, consumer_on(second) as busy:
+            nursery.start_soon(partial(popped, idle, poll_time=15_000))
+            request = PollingInfo(consumer_group="shop", topic="orders", queue_id=ANY_QUEUE)
+
+            async def count():
+                return (await busy.call(request, timeout_s=PATIENCE_S)).header.polling_num
+
+            assert 1 == await group.wait_until(count)
+            nursery.cancel_scope.cancel()
