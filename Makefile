@@ -21,7 +21,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
 .PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby
-.PHONY: test-slow release-check freeze base-image test-quotas test-django test-celery
+.PHONY: test-slow test-awkward release-check freeze base-image test-quotas test-django test-celery
 
 help:            ## List the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
@@ -85,6 +85,10 @@ test-slow:       ## Run the second tier of tests, which `make test` leaves out
 test-all:        ## Run the checks and both tiers of tests at full size, with every crash point and simulation seed
 	@$(MAKE) --no-print-directory test PYTEST_OPTIONS=--exhaustive
 
+SITUATIONS ?= follower,gap
+test-awkward: $(READY)  ## Run a sample of the tests of clients and tools on an awkward cluster. Options: SITUATIONS=follower,groups,gap,slow-link; PYTEST_OPTIONS=--exhaustive
+	@$(MAKE) --no-print-directory pytest PYTEST_OPTIONS="--awkward $(SITUATIONS) $(PYTEST_OPTIONS)"
+
 release-check: $(READY)  ## Run every long check on this commit, or resume, and print the results. Options: PARTS, INSTALL_ONLY=1
 	@$(BIN)/python -m release $(if $(INSTALL_ONLY),--install-only) $(PARTS)
 
@@ -93,7 +97,7 @@ freeze: $(READY)  ## Record the interface and a data set of a release in tests/r
 
 test-console: $(READY)  ## Test the console in Chromium and save screenshots in build/console (needs chromium, chromedriver)
 	$(INSTALL) '.[browser]' --quiet
-	$(BIN)/python -m pytest tests/console/browser/check_*.py
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/console/browser/check_*.py
 
 test-integrations: $(READY)  ## Test the examples with the released frameworks, and the worker on imitations of Windows and macOS
 	$(INSTALL) '.[integrations]' --quiet
@@ -155,7 +159,7 @@ SANITIZED  := build/sanitized
 SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all
 sanitize: $(READY)  ## Test the C extension with AddressSanitizer and UndefinedBehaviorSanitizer (needs gcc)
 	rm -rf $(SANITIZED) && mkdir -p $(SANITIZED) && cp -rL dledger_py pyproject.toml $(SANITIZED)
-	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles bench/*.py | tar -xC $(SANITIZED)
+	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py | tar -xC $(SANITIZED)
 	gcc $(SANITIZERS) -O1 -g -Wall -Wextra -Werror -shared -fPIC dledger_py/native/*.c \
 		-I$$($(BIN)/python -c "import sysconfig; print(sysconfig.get_path('include'))") \
 		-o $(SANITIZED)/dledger_py/native/_hot_path.abi3.so
@@ -183,7 +187,7 @@ test-wheel: $(READY)  ## Build the wheel with one Python version and test it wit
 	$(NEWEST_PYTHON) -m venv $(WHEEL)/newest && $(OLDEST_PYTHON) -m venv $(WHEEL)/oldest
 	$(WHEEL)/newest/bin/python -m pip wheel --quiet --no-deps --no-cache-dir --wheel-dir $(WHEEL) $(WHEEL)/*.tar.gz
 	$(WHEEL)/oldest/bin/python -m pip install --quiet "$$(echo $(WHEEL)/*.whl)[test]" hypothesis trustme
-	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles bench/*.py pyproject.toml | tar -xC $(WHEEL)
+	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py pyproject.toml | tar -xC $(WHEEL)
 	cd $(WHEEL) && oldest/bin/python -m pytest -m 'not e2e' tests/native
 
 SEED ?= 1

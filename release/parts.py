@@ -32,7 +32,7 @@ class Part:
     """The arguments of each `make` command, as shell words."""
     needs: tuple[Need, ...] = ()
     inapplicable: tuple[str, ...] = ()
-    """The reasons for skipping a test that no installation could remove."""
+    """The beginnings of the reasons for skipping a test that no installation could remove."""
 
     @property
     def limit_s(self) -> float:
@@ -82,8 +82,22 @@ def _interop(name: str, minutes: float, *runs: str) -> Part:
     return Part(f"interop-{name}", minutes, SHARED, targets, _CLIENTS)
 
 
+def _awkward(situation: str, minutes: float) -> Part:
+    """Return a part that runs all the tests of clients and tools in one awkward situation."""
+    targets = (
+        f"test-awkward SITUATIONS={situation} PYTEST_OPTIONS=--exhaustive",
+        f"test-django PYTEST_OPTIONS='--awkward {situation}'",
+    )
+    marked = ("not on an awkward cluster",)
+    return Part(f"awkward-{situation}", minutes, ALONE, targets, (needs.DJANGO,), marked)
+
+
 PARTS: Final = (
     Part("tests", 10, ALONE, "test-all", (needs.GCC, needs.HISTORY, needs.ROOT)),
+    _awkward("follower", 7),
+    _awkward("groups", 7),
+    _awkward("gap", 5),
+    _awkward("slow-link", 9),
     Part("simulators", 40, BACKGROUND, "sim WHOLE_RUNS=120 ALL_PAIRS=1 MUTANTS=1"),
     _chaos("leader-kills", 0.7, "TIMES=3", "TIMES=2 ALL=1"),
     _chaos("cut-off", 0.7, "TIMES=2", "TIMES=2 ONE_WAY=1"),

@@ -43,10 +43,11 @@ def judge(part: Part, status: int, output: str, duration_s: float) -> Result:
     skips = [(int(count), reason.strip()) for count, reason in _PYTEST_SKIP.findall(output)]
     # The totals also count the skips whose reasons pytest did not print.
     total = max(sum(map(int, _PYTEST_SUMMARY.findall(output))), sum(count for count, _ in skips))
-    skipped = total - sum(count for count, reason in skips if reason in part.inapplicable)
+    expected = [(count, reason) for count, reason in skips if reason.startswith(part.inapplicable)]
+    skipped = total - sum(count for count, _ in expected)
     if skipped == 0:
         return Result(outcome=Outcome.PASSED, duration_s=duration_s)
-    reasons = dict.fromkeys(reason for _, reason in skips if reason not in part.inapplicable)
+    reasons = dict.fromkeys(reason for count, reason in skips if (count, reason) not in expected)
     remark = "; ".join([f"{skipped} skipped", *reasons])
     return Result(outcome=Outcome.INCOMPLETE, duration_s=duration_s, remark=remark)
 

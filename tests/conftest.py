@@ -32,11 +32,16 @@ from dledger_py.runtime.process import freeze_heap
 from dledger_py.storage.files import RealFile, RealFiles
 from tests.forked_servers import ForkServer
 
+pytest_plugins = ["tests.awkward.plugin"]
+
 CLUSTER_SETTINGS = {"transaction_timeout_ms": "500"}
 """The check-back for an unfinished transaction comes soon."""
 
 SLOW_DIRECTORIES = ("tests/e2e/", "tests/integrations/", "tests/released/", "tests/sim/")
 """Their files run first, so that no worker starts a long file when the others are about to end."""
+
+AWKWARD_SAMPLE_DIVISOR = 3
+"""An awkward run uses a third of its files, unless it is exhaustive or names some."""
 
 PLAIN_LOG_LINES = (
     structlog.processors.add_log_level,
@@ -139,6 +144,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         kept += some(config, name, cases, *marker.args) if marker else cases
     # Sampling comes first, so that the tiers divide the same sample between them.
     kept = [item for item in kept if _is_in_tier(item, _tier_of(config))]
+    if config.option.awkward and not config.option.file_or_dir:
+        files = sorted({item.path for item in kept})
+        sampled_files = some(config, "awkward", files, len(files) // AWKWARD_SAMPLE_DIVISOR)
+        kept = [item for item in kept if item.path in sampled_files]
     if len(kept) < len(items):
         chosen = set(kept)
         config.hook.pytest_deselected(items=[item for item in items if item not in chosen])

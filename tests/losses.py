@@ -6,9 +6,8 @@ from dledger_py.ledger.machine import LOSS_COMMAND
 
 
 async def leave_gap(group):
-    """Report a loss to a group of one member, and return the offset at which queues continue."""
-    (member,) = group.members.values()
-    broker = member.broker.context
+    """Report a loss to a broker group, and return the offset at which queues continue."""
+    broker = (await group.wait_leader()).broker.context
     await broker.ledger.commit(LOSS_COMMAND)
     await broker.proposer.commit(RaiseFeatureLevel(stamped_ms=broker.now_ms(), level=GAPS))
     return broker.state.queues.lowest_new_offset

@@ -31,7 +31,7 @@ from tests.broker.running_brokers import brokers, send
 from tests.grpc.wire import HELLO, Running, request
 from tests.monitoring.scraping import exchange
 from tests.polling import PATIENCE_S
-from tests.proxy.harness import message, open_site, signed, wait_registered
+from tests.proxy.harness import message, open_site, signed
 from tests.remoting.proxy_headers import CLIENT, LOCAL, v1, v2
 
 TRUSTED = ("127.0.0.1",)
@@ -168,7 +168,7 @@ async def test_name_server_knows_the_address_that_the_client_connected_to(tmp_pa
     ((host, port),) = await nursery.start(NameServer(config).run)
     async with brokers(tmp_path, 1, namesrv=(f"{host}:{port}",)) as group:
         await group.start()
-        await wait_registered(group)
+        await group.wait_registered()
         async with through_balancer((host, port), v2(), None) as names:
             cluster = await names.call_frame(Frame(code=106), timeout_s=PATIENCE_S)
 

@@ -165,6 +165,17 @@ class BrokerGroup:
         await self.wait_until(lambda: context.state.feature_level.has(HIGHEST))
         await self.wait_until(lambda: all(map(context.ledger.members.directory_id_of, self.names)))
 
+    async def wait_registered(self) -> None:
+        """Wait until all members have enabled every feature, and the name servers know them."""
+        contexts = [member.broker.context for member in self.members.values()]
+        await self.wait_until(
+            lambda: all(
+                context.state.feature_level.has(HIGHEST)
+                and context.registrar.statistics().registered
+                for context in contexts
+            )
+        )
+
     async def wait_all_applied(self) -> None:
         """Wait until all running members have applied as many entries as the leader."""
         leader = await self.wait_leader()

@@ -14,6 +14,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 from attrs import fields
 
 from dledger_py.dev.arguments import Arguments
+from tests.awkward.situations import SWITCH
 from tests.polling import block_until
 
 WAIT_S = 120
@@ -57,7 +58,9 @@ def stop(process):
 @contextmanager
 def dev(*arguments, program=DLEDGER, **options):
     """Run `dledger dev`, yield its addresses, and check that it exits cleanly."""
-    with running(*program, "dev", "--json", *arguments, **options) as process:
+    if SWITCH.situations:
+        program = (sys.executable, "-m", "tests.awkward", ",".join(SWITCH.situations))
+    with running(*program, "dev", "--json", *arguments, **options) as process, SWITCH.counting():
         addresses = json.loads(wait_line(process))
         assert process.pid in lineage(addresses["pid"])
         try:

@@ -39,9 +39,8 @@ from dledger_py.remoting.commands.routing import GetSetting, PutSetting
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import TopicConfig
 from tests.access.acls import acl
-from tests.broker.running_brokers import brokers
+from tests.awkward.in_process import open_group
 from tests.losses import leave_gap
-from tests.proxy.harness import wait_registered
 
 
 @define
@@ -113,11 +112,9 @@ async def open_site(folder, names=("old", "new"), *, secured=False):
     async def run_group(name, task_status):
         settings = {"broker_name": name, "namesrv": (namesrv,), "access": access}
         (folder / name).mkdir()
-        async with brokers(folder / name, 1, **settings) as group:
-            await group.start()
-            await wait_registered(group)
-            groups[name] = group
-            task_status.started("{}:{}".format(*group.members["n0"].address))
+        async with open_group(folder / name, 1, **settings) as group:
+            groups[name], config = group, group.members["n0"].broker.context.config
+            task_status.started(config.stable_address or config.members["n0"])
             await trio.sleep_forever()
 
     async with trio.open_nursery() as nursery:

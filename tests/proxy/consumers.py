@@ -80,6 +80,10 @@ async def in_flight(site):
     return sum(state.in_flight for _key, state in (await site.broker()).state.pops.queues())
 
 
+def held_count(site):
+    """Return the number of pops and notifications that wait on any member."""
+    return sum(member.broker.context.held_pops.waiting for member in site.group.members.values())
+
+
 async def wait_held(site, count=1):
-    broker = await site.broker()
-    await site.group.wait_until(lambda: broker.held_pops.waiting >= count)
+    await site.group.wait_until(lambda: held_count(site) >= count)

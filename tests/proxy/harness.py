@@ -3,14 +3,13 @@
 import hmac
 import time
 import uuid
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from math import inf
 
 import trio
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
-from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.credentials import Credentials
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
@@ -24,8 +23,12 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.remoting.wire.message import decode_records
 from tests.access.acls import acl
-from tests.broker.running_brokers import brokers, dial, pull
+from tests.awkward.in_process import environment_for, open_group
+from tests.awkward.situations import SWITCH, Situation
+from tests.broker.running_brokers import dial, pull
 from tests.polling import PATIENCE_S
+
+DEFINITIONS = (CreateAcl, CreateGroup, CreateTopic, CreateUser)
 
 
 def message(topic="orders", body=b"x", properties=None, **system):
@@ -169,6 +172,8 @@ class Site:
         keys = access.read_keys()
         self.credentials = Credentials(SERVER_USER, keys.server_secrets[0]) if keys else None
         self.service = None
+        self.twin = None
+        """The second broker group of an awkward cluster, which gets the same definitions."""
 
     async def start_service(self, access=None, local_servers=None):
         """Start another proxy. By default, it reaches the brokers through sockets."""
@@ -179,6 +184,7 @@ class Site:
                 access=access or self.access,
                 tls=None,
                 local_servers=local_servers,
+                environment=environment_for(self.group),
             )
             async with opening as service:
                 task_status.started(service)
@@ -199,13 +205,17 @@ class Site:
 
     async def ask(self, request, body=b""):
         """Send an admin request to the leader and return the response."""
+        if self.twin is not None and isinstance(request, DEFINITIONS):
+            await self.twin.ask(request, body)
         async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
             body = body if isinstance(body, bytes) else encode_body(body)
             return await admin.call(request, body, timeout_s=PATIENCE_S)
 
     async def stored(self, topic="orders", queue_id=0, offset=0):
         async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
-            return decode_records((await pull(admin, topic, offset, queue_id=queue_id)).body)
+            reply = await pull(admin, topic, offset, queue_id=queue_id)
+        elsewhere = await self.twin.stored(topic, queue_id, offset) if self.twin else []
+        return [*decode_records(reply.body), *elsewhere]
 
     async def create_topic(self, name="orders", queues=1, message_type=None, **fields):
         fields = {"read_queue_nums": queues, "write_queue_nums": queues, "perm": 6} | fields
@@ -228,12 +238,16 @@ async def open_site(folder, size=1, *, secured=False, **settings):
         ClusterKeys.create(folder / "key")
         access = AccessSettings(mode="enforcing", key_file=str(folder / "key"))
     config = NamesrvConfig(listen="127.0.0.1:0", data_dir=folder, access=access)
-    async with trio.open_nursery() as nursery:
+    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
         ((host, port),) = await nursery.start(NameServer(config).run)
-        async with _open_group(nursery, folder, size, f"{host}:{port}", access, settings) as site:
-            contexts = [member.broker.context for member in site.group.members.values()]
-            site.service = await site.start_service(local_servers=LocalServers(contexts))
-            yield site
+        site = await stack.enter_async_context(
+            _open_group(nursery, folder, size, f"{host}:{port}", access, settings)
+        )
+        if Situation.GROUPS in SWITCH:
+            site.twin = await stack.enter_async_context(open_other_group(site, "twin", **settings))
+        contexts = [member.broker.context for member in site.group.members.values()]
+        site.service = await site.start_service(local_servers=LocalServers(contexts))
+        yield site
         nursery.cancel_scope.cancel()
 
 
@@ -252,17 +266,5 @@ async def open_other_group(site, name, **settings):
 
 @asynccontextmanager
 async def _open_group(nursery, folder, size, name_server, access, settings):
-    async with brokers(folder, size, access=access, namesrv=(name_server,), **settings) as group:
-        await group.start()
-        await wait_registered(group)
+    async with open_group(folder, size, access=access, namesrv=(name_server,), **settings) as group:
         yield Site(nursery, group, name_server, access)
-
-
-async def wait_registered(group):
-    contexts = [member.broker.context for member in group.members.values()]
-    await group.wait_until(
-        lambda: all(
-            context.state.feature_level.has(HIGHEST) and context.registrar.statistics().registered
-            for context in contexts
-        )
-    )

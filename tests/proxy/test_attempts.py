@@ -6,7 +6,7 @@ from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.client import connect
 from dledger_py.proxy.proto import service_pb2 as rpc
 from tests.proxy.consumers import GROUP, TOPIC, ack, change, forward, handles, receive, seen, send
-from tests.proxy.harness import subscribing, wait_registered
+from tests.proxy.harness import subscribing
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ async def test_resent_dead_letter_reaches_its_consumer_group(site, is_fifo, is_c
         await site.group.wait_until(lambda: broker.client_table.consumer_group("shop"))
     await send(client, b"a")
     await forward(client, *handles(await receive(client)))
-    await wait_registered(site.group)
+    await site.group.wait_registered()
     async with connect(site.name_server) as operator:
         async for letter in dead_letters(operator, "shop"):
             await resend_dead_letter(operator, letter, "shop", None)

@@ -23,7 +23,7 @@ from tests.proxy.consumers import (
     send,
     wait_held,
 )
-from tests.proxy.harness import message, open_other_group, open_site, subscribing, wait_registered
+from tests.proxy.harness import message, open_other_group, open_site, subscribing
 
 
 @pytest.fixture(autouse=True)
@@ -256,7 +256,7 @@ async def test_a_subscription_covers_every_broker_group(site):
     async with open_other_group(site, "broker-b") as other:
         for group in (site, other):
             await create_parent(group)
-            await wait_registered(group.group)
+            await group.group.wait_registered()
         names = [f"room-{number}" for number in range(8)]
         client = await subscriber(site, *names)
         for name in names * 2:

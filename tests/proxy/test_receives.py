@@ -15,6 +15,7 @@ from tests.proxy.consumers import (
     change,
     forward,
     handles,
+    held_count,
     in_flight,
     queue,
     receive,
@@ -196,7 +197,7 @@ async def test_waiting_receives_share_one_request_and_pop_nothing_once_cancelled
             nursery.start_soon(receive, site.client(str(n)), 20)
         await site.group.wait_until(lambda: broker.rates.pulls_missed.total >= 100)
         await wait_held(site)
-        assert broker.held_pops.waiting <= 1
+        assert held_count(site) <= 1
         nursery.cancel_scope.cancel()
 
     await send(client, b"a")
