@@ -32,7 +32,7 @@ from chaos.apache.report import Report
 from chaos.load import Say
 from chaos.machines import faults, guide, network
 from chaos.machines import scenario as machines
-from chaos.mixed import release, schedule
+from chaos.mixed import release, schedule, situations
 from chaos.mixed import scenario as mixed
 from chaos.sites import network as site_network
 from chaos.sites import scenario as sites
@@ -220,7 +220,9 @@ def _add_apache_client_scenarios(
         parents=[_common(9)],
         help="overlap faults and an upgrade under every kind of message (needs Java and SeaweedFS)",
     )
-    mixed_parser.add_argument("--seed", type=int, help="the seed of the faults (default: random)")
+    mixed_parser.add_argument(
+        "--seed", type=int, help="the seed of the situations and the faults (default: random)"
+    )
     mixed_parser.add_argument(
         "--no-build", action="store_true", help="do not rebuild the client programs"
     )
@@ -378,14 +380,16 @@ def _mixed(options: argparse.Namespace) -> tuple[str, Run]:
     seed = random.randrange(1_000_000) if options.seed is None else options.seed
     try:
         rounds = schedule.draw(seed, options.times, node_names(options.nodes))
+        drawn = situations.draw(seed)
+        plan = mixed.Plan(seed=seed, nodes=options.nodes, situations=drawn, rounds=rounds)
         seaweed.find_program()
-        release.install()
+        release.install(plan.first_release)
     except (ValueError, FileNotFoundError, programs.BuildFailed) as error:
         sys.exit(f"chaos: {error}")
     _build(() if options.no_build else tuple(programs.DRIVERS))
     seaweed.isolate(os.environ)
-    plan = mixed.Plan(seed=seed, nodes=options.nodes, rounds=rounds)
     title = f"{plan.nodes} nodes, {len(rounds)} rounds of overlapping faults, seed {seed}"
+    title += f", situations: {', '.join(drawn) or 'none'}"
     _print_progress(title)
     return title, lambda directory, say: mixed.run(directory, plan, say=say)
 

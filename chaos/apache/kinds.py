@@ -28,7 +28,9 @@ from chaos.workloads.topic_reader import read_to_end
 from dledger_py.admin import groups, retention
 from dledger_py.client import Client, ClientError
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE, ORDER_SCOPE
+from dledger_py.remoting.commands.json_bodies import encode_body
 
 CONSUMER_KINDS: Final[Mapping[str, Mapping[str, str]]] = {
     "remoting": {
@@ -91,12 +93,15 @@ class KindWorkload:
         """The name of the topic, the consumer group and the consumer."""
         return self.stream.name
 
-    async def create(self) -> None:
+    async def create(self, keyed_at: str) -> None:
+        """Create the topic and the group. An ordered kind exists only at the address `keyed_at`."""
         admin, name = self.cluster.admin(), self.name
+        address = keyed_at if self.kind in ORDERED_KINDS else None
         topic_type = TOPIC_TYPES.get(self.kind) if self.protocol == "grpc" else None
         topic_type = "PRIORITY" if self.kind == "priority" else topic_type
         await admin.update_topic(
             name,
+            broker_address=address,
             read_queues=QUEUES,
             write_queues=QUEUES,
             attributes=f"+{MESSAGE_TYPE}={topic_type}" if topic_type else "",
@@ -107,7 +112,13 @@ class KindWorkload:
             "retry_max_times": RETRIES_MAX.get(self.kind, DEFAULT_RETRIES_MAX),
             "group_retry_policy": {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [1000]}},
         }
-        await groups.update(admin, name, changes, attributes=attributes.get(self.kind, ""))
+        await groups.update(
+            admin, name, changes, attributes=attributes.get(self.kind, ""), broker_address=address
+        )
+        if CONSUMER_KINDS[self.protocol][self.kind] == "pop":  # The driver tells only one group.
+            mode = encode_body(RequestMode(topic=name, consumer_group=name, mode="POP"))
+            for master in await admin.masters(None, None):
+                await admin.ask(master, SetRequestMode(), mode)
         if self.kind != "lite":  # A lite topic cannot have a rule.
             await retention.set_rule(admin, name, RULE)
         if self.kind == "retried":
@@ -265,8 +276,7 @@ class KindWorkload:
 
     async def collect_dead_and_expired(self, client: Client) -> None:
         """Count a dead letter as delivered, and stop expecting a half message that has expired."""
-        if self.kind == "retried":
-            broker = self.cluster.broker_name
+        for broker in self.cluster.layout.broker_names if self.kind == "retried" else ():
             with suppress(ClientError):  # The caller repeats this until nothing is missing.
                 async for message in read_to_end(client, f"%DLQ%{self.name}", broker, 0):
                     if message.body.decode() not in self.stream.delivered:
@@ -288,7 +298,7 @@ def _decision(number: int) -> str:
 
 @asynccontextmanager
 async def open_java_clients(
-    cluster: LocalCluster, recorder: Recorder, folder: Path
+    cluster: LocalCluster, recorder: Recorder, folder: Path, keyed_at: str
 ) -> AsyncIterator[list[KindWorkload]]:
     """Start both programs, and open their clients. The programs must already be built."""
     async with AsyncExitStack() as stack:
@@ -311,7 +321,7 @@ async def open_java_clients(
                 for kind in kinds
             ]
         for workload in workloads:
-            await workload.create()
+            await workload.create(keyed_at)
         async with trio.open_nursery() as nursery:
             for workload in workloads:
                 if workload.kind == "transactional":

@@ -14,19 +14,22 @@ NO_LIMIT: Final = Limit(send_s=float("inf"), consumer_s=float("inf"))
 
 
 def batches_torn(history: History) -> tuple[str, ...]:
-    """Check that each batch is stored at consecutive offsets of one queue, or not at all."""
+    """Check that each batch is stored at consecutive offsets of one queue, or not at all.
+
+    If the client repeats a batch in another broker group, each group's copy must be whole.
+    """
     values = [sent.value for sent in history.of(Sent) if sent.producer == BATCH_PRODUCER]
     batch_of = {value: index // BATCH_SIZE for index, value in enumerate(values)}
-    batches: dict[int, list[Stored]] = defaultdict(list)
+    batches: dict[tuple[int, str], list[Stored]] = defaultdict(list)
     for stored in history.of(Stored):
         if stored.value in batch_of:
-            batches[batch_of[stored.value]].append(stored)
+            batches[batch_of[stored.value], stored.broker].append(stored)
     if not batches:
         return ("no batch was stored",)
     return tuple(
         f"the batch that starts with {values[number * BATCH_SIZE]} is stored as "
         + ", ".join(f"{part.value} at {part.queue_id}/{part.offset}" for part in parts)
-        for number, parts in batches.items()
+        for (number, _broker), parts in batches.items()
         if [(part.value, part.queue_id, part.offset) for part in parts]
         != [
             (values[number * BATCH_SIZE + index], parts[0].queue_id, parts[0].offset + index)

@@ -102,7 +102,8 @@ class Backlog:
     async def _wait_archived(self, topic: str) -> None:
         while topic not in self.archived:
             with suppress(ClientError):
-                (status,) = await retention.status(self.admin, topic)
-                if status.storage is not None and status.storage.archive_messages:
-                    self.archived[topic] = status.storage.archive_messages
+                statuses = await retention.status(self.admin, topic)
+                counts = [s.storage.archive_messages if s.storage else 0 for s in statuses]
+                if all(counts):
+                    self.archived[topic] = sum(counts)
             await trio.sleep(POLL_INTERVAL_S)

@@ -5,8 +5,8 @@ from collections.abc import Collection, Mapping, Sequence
 from attrs import evolve, frozen
 
 from chaos.checkers.history import Found, History
-from chaos.mixed import release
 from chaos.mixed.schedule import PAIRS, Span, overlaps, pair_name
+from chaos.mixed.situations import Situation
 from chaos.server_logs import Entry
 from dledger_py import __version__
 from dledger_py.broker.state.feature_level import HIGHEST
@@ -16,6 +16,11 @@ from dledger_py.broker.state.feature_level import HIGHEST
 class Coverage:
     """What the servers, the bucket's proxy and the nemesis observed."""
 
+    first_version: str
+    """The release on which the cluster started."""
+    situations: Collection[Situation]
+    evidence: Mapping[Situation, str]
+    """What shows that a situation has occurred."""
     log: Sequence[tuple[str, Entry]]
     """The entries of the servers' logs, with the name of each server."""
     levels: Mapping[str, int]
@@ -42,9 +47,11 @@ class Coverage:
             requirements[f"the stopped consumers of {topic} had no archived messages"] = messages
         for server, versions in self._versions().items():
             text = f"{server} ran {', then '.join(versions)} instead of being upgraded"
-            requirements[text] = versions == [release.VERSION, __version__]
+            requirements[text] = versions == [self.first_version, __version__]
         for node, level in self.levels.items():
             requirements[f"{node} ended at feature level {level}, not {HIGHEST}"] = level == HIGHEST
+        for situation in self.situations:
+            requirements[f"the situation {situation} did not occur"] = situation in self.evidence
         for pair in PAIRS:
             requirements[f"the faults {pair_name(pair)} never overlapped"] = counts[pair]
         return [f"idle: {text}" for text, is_met in requirements.items() if not is_met]
@@ -60,6 +67,7 @@ class Coverage:
             f"bucket: {self.uploads} uploads, {self.downloads} reads during the faults, "
             f"{self.failed_requests} requests met a fault",
             f"archived when the stopped groups continued: {archived}",
+            *(f"{situation}: {evidence}" for situation, evidence in self.evidence.items()),
         ]
 
     def _count(self, event: str) -> int:

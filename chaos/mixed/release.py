@@ -1,48 +1,62 @@
-"""The release from which the scenario upgrades: its installation, and its known faults."""
+"""The releases from which the scenario upgrades: their installation, and their known faults."""
 
 import sys
 import tempfile
 from pathlib import Path
 from typing import Final
 
-from attrs import evolve
+from attrs import evolve, frozen
 
 from chaos.apache.programs import BuildFailed, call
 from chaos.checkers.history import Fault, History, OffsetRead, Timed
 
-COMMIT: Final = "9504b47f"
-VERSION: Final = "0.8.0"
 ROOT: Final = Path(__file__).resolve().parents[2]
-FOLDER: Final = ROOT / "build" / "releases" / COMMIT
-"""This folder contains the release's `dledger_py`, which uses this environment's dependencies."""
 
 
-def install() -> None:
+@frozen(kw_only=True)
+class Release:
+    """A release in the repository's history."""
+
+    version: str
+    commit: str
+
+    @property
+    def folder(self) -> Path:
+        """The folder with the release's `dledger_py`, which uses this environment's packages."""
+        return ROOT / "build" / "releases" / self.commit
+
+
+OLDEST: Final = Release(version="0.8.0", commit="9504b47f")
+FIRST_WITH_GAPS: Final = Release(version="0.9.0", commit="e632c2ab")
+
+
+def install(release: Release) -> None:
     """Build the release from the repository's history, unless it is already installed.
 
     **Raises** BuildFailed if a tool is missing, or if the history does not contain the release.
     """
-    if FOLDER.exists():
+    folder, version, commit = release.folder, release.version, release.commit
+    if folder.exists():
         return
-    FOLDER.parent.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=FOLDER.parent) as name:
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder.parent) as name:
         scratch = Path(name)
         try:
-            call(["git", "archive", f"--output={scratch}/sources.tar", COMMIT], ROOT)
+            call(["git", "archive", f"--output={scratch}/sources.tar", commit], ROOT)
         except (BuildFailed, FileNotFoundError) as error:
             raise BuildFailed(
-                f"cannot get release {VERSION}, which needs git and a clone with the commit"
-                f" {COMMIT} (in a shallow clone, run git fetch --unshallow): {error}"
+                f"cannot get release {version}, which needs git and a clone with the commit"
+                f" {commit} (in a shallow clone, run git fetch --unshallow): {error}"
             ) from error
         pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-index"]
         call([*pip, "--no-build-isolation", "--target=installed", "./sources.tar"], scratch)
         if not list(scratch.glob("installed/dledger_py/native/*.so")):
-            raise BuildFailed(f"cannot build the C extension of release {VERSION}; install cc")
-        (scratch / "installed").rename(FOLDER)  # An interrupted build leaves nothing behind.
+            raise BuildFailed(f"cannot build the C extension of release {version}; install cc")
+        (scratch / "installed").rename(folder)  # An interrupted build leaves nothing behind.
 
 
 def excuse_known_faults(history: History, *, until_ms: int) -> History:
-    """Do not check the order of delivery times, or offset queries, while the release was running.
+    """Do not check the order of delivery times, or offset queries, while `OLDEST` was running.
 
     A recall can make that release deliver a message after one that was due later. After a freeze,
     it can forward an offset commit that later commits have replaced.

@@ -22,13 +22,14 @@ from chaos.checkers import order, pops, retries, sequences, timers, transactions
 from chaos.checkers.history import History
 from chaos.checkers.kinds import KindStream, batches_torn, kind_findings
 from chaos.load import QUEUES, TOPIC, Say, under_load
-from chaos.mixed import release, schedule
+from chaos.mixed import release, schedule, situations
 from chaos.mixed.backlog import Backlog
 from chaos.mixed.coverage import Coverage, with_trimmed_reads_as_final
 from chaos.mixed.faults import Nemesis
+from chaos.mixed.situations import Situation
 from chaos.nemesis.bucket import BucketProxy, open_bucket_proxy
 from chaos.nemesis.network import Network, open_network
-from chaos.nemesis.server import MODULES, set_release
+from chaos.nemesis.server import MODULES, connect_clients_to_followers, set_release
 from chaos.recorder import Recorder
 from chaos.server_logs import entries, unexpected_errors
 from chaos.verdict import Verdict
@@ -36,7 +37,6 @@ from dledger_py.admin import Admin, retention
 from dledger_py.client import Client, ClientError, connect
 from dledger_py.cluster.layout import NAMESRV, node_names
 from dledger_py.cluster.local import LocalCluster
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 from toolchain.seaweed import open_seaweed
 
 FILLER_TOPIC: Final = "ChaosFiller"
@@ -46,8 +46,10 @@ LITE_LAG_MAX_S: Final = 10.0
 SEND_PAUSE_S: Final = 0.04
 """The plain producers are slower than usual, so that the filler determines how the log grows."""
 
+LOG_BYTES: Final = 10 * 1024 * 1024
+"""The broker groups share this size limit, as they share the traffic."""
+
 SETTINGS: Final = semantics.SETTINGS | {
-    "retention_bytes": str(10 * 1024 * 1024),
     "ledger.segment_size_bytes": str(1024 * 1024),
     "ledger.snapshot_every_bytes": str(1024 * 1024),
     "archive.timeout_s": "2",
@@ -74,11 +76,21 @@ TOPICS_WITHOUT_RULE: Final = (transactions.EXPIRED_TOPIC, retries.RETRY_TOPIC, p
 
 @frozen(kw_only=True)
 class Plan:
-    """The faults of each round, and the seed that they were drawn from."""
+    """The situations and the faults of each round, and the seed that they were drawn from."""
 
     seed: int
     nodes: int
+    situations: Sequence[Situation]
     rounds: Sequence[Sequence[schedule.Fault]]
+
+    @property
+    def groups(self) -> int:
+        return 2 if Situation.TWO_GROUPS in self.situations else 1
+
+    @property
+    def first_release(self) -> release.Release:
+        has_gap = Situation.INITIAL_GAP in self.situations
+        return release.FIRST_WITH_GAPS if has_gap else release.OLDEST
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
@@ -89,25 +101,35 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     recorder, exits = Recorder(), list[str]()
     _log_client_warnings(directory)
     for server in (NAMESRV, *node_names(plan.nodes)):
-        set_release(directory, server, release.FOLDER)
+        set_release(directory, server, plan.first_release.folder)
+    if Situation.FOLLOWERS in plan.situations:
+        connect_clients_to_followers(directory)
     async with (
         open_seaweed(directory / "seaweed") as seaweed,
         open_bucket_proxy(seaweed.ports["s3.port"]) as bucket,
         open_network() as network,
     ):
         archive = seaweed.settings | {"endpoint": bucket.endpoint}
+        settings = SETTINGS | {f"archive.{key}": value for key, value in archive.items()}
+        settings["retention_bytes"] = str(LOG_BYTES // plan.groups)
+        if plan.groups > 1:  # No producer may add a topic with keys to the second group.
+            settings["auto_create_topics"] = "false"
         cluster = LocalCluster(
             directory,
             nodes=plan.nodes,
+            groups=plan.groups,
             stable_address=True,
             modules=MODULES,
             dialled=network.dialled,
-            settings=SETTINGS | {f"archive.{key}": value for key, value in archive.items()},
+            settings=settings,
             on_exit=lambda name, code: exits.append(f"crashed: {name} exited with code {code}"),
         )
         try:
+            if Situation.INITIAL_GAP in plan.situations:
+                await situations.leave_gaps(cluster, recorder)
             async with cluster.running():
                 await cluster.wait_leaders()
+                await cluster.wait_preferred()
                 result = await _run_workloads(cluster, network, bucket, recorder, plan, say)
         except Exception:
             for finding in (*exits, *unexpected_errors(directory)):
@@ -115,7 +137,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
             raise
         finally:
             semantics.write_history(directory, recorder.history())
-    return _check(recorder.history(), result, [*exits, *unexpected_errors(directory)])
+    return _check(recorder.history(), plan, result, [*exits, *unexpected_errors(directory)])
 
 
 @frozen(kw_only=True)
@@ -137,10 +159,14 @@ async def _run_workloads(
     say: Say,
 ) -> _Result:
     duration_s = len(plan.rounds) * schedule.ROUND_S
+    # Topics with keys stay in one broker group, because keys move while a group is down.
+    keyed_at = cluster.layout.stable_addresses[cluster.broker_name]
     async with (
         connect(cluster.namesrv_address) as client,
-        open_java_clients(cluster, recorder, cluster.directory / "clients") as java,
-        semantics.feature_workloads(cluster, recorder, say, far=True) as features_stopped,
+        open_java_clients(cluster, recorder, cluster.directory / "clients", keyed_at) as java,
+        semantics.feature_workloads(
+            cluster, recorder, say, far=True, keyed_at=keyed_at
+        ) as features_stopped,
         java_load(java, client, duration_s=duration_s) as java_stopped,
         trio.open_nursery() as background,
     ):
@@ -152,7 +178,8 @@ async def _run_workloads(
                 cluster=cluster, network=network, bucket=bucket, load=load, random=Random(plan.seed)
             )
             await backlog.start_and_stop()
-            say(f"all clients are running on release {release.VERSION}")
+            say(f"all clients are running on release {plan.first_release.version}")
+            sends, forwarded = len(recorder.acknowledged), await situations.count_forwarded(cluster)
             async with _filling(client, java):
                 await _run_rounds(plan, nemesis, backlog, background)
             features_stopped.set()
@@ -163,7 +190,10 @@ async def _run_workloads(
         background.cancel_scope.cancel()
     topics = (TOPIC, *(workload.name for workload in stopping))
     coverage = Coverage(
-        levels=await _feature_levels(cluster),
+        first_version=plan.first_release.version,
+        situations=plan.situations,
+        evidence=situations.observe(recorder.history(), sends=sends, forwarded=forwarded),
+        levels=await situations.feature_levels(cluster),
         log=list(entries(cluster.directory)),
         spans=nemesis.spans,
         uploads=bucket.served["PUT"],
@@ -179,10 +209,12 @@ async def _run_workloads(
     )
 
 
-def _check(history: History, result: _Result, errors: Sequence[str]) -> Verdict:
+def _check(history: History, plan: Plan, result: _Result, errors: Sequence[str]) -> Verdict:
     history = with_trimmed_reads_as_final(history, TOPICS_WITHOUT_RULE)
+    if plan.first_release == release.OLDEST:
+        history = release.excuse_known_faults(history, until_ms=result.upgraded_ms)
     return semantics.check(
-        release.excuse_known_faults(history, until_ms=result.upgraded_ms),
+        history,
         findings=[
             *errors,
             *result.coverage.findings(),
@@ -244,14 +276,6 @@ async def _filling(client: Client, java: Sequence[KindWorkload]) -> AsyncIterato
         nursery.start_soon(fill)
         yield
         nursery.cancel_scope.cancel()
-
-
-async def _feature_levels(cluster: LocalCluster) -> dict[str, int]:
-    admin = cluster.admin()
-    return {
-        node: (await admin.ask(member.address, GetFeatureLevel())).header.level
-        for node, member in cluster.members.items()
-    }
 
 
 def _figures(stream: KindStream) -> str:

@@ -8,7 +8,7 @@ Both choices are files next to the server's configuration, so they survive a res
 affects `time.time` and `time.time_ns`, which is where a server reads the time. The timestamps in
 its log and the signatures of its S3 requests stay correct.
 
-This module imports nothing from `dledger_py`, because it decides where that package comes from.
+This module imports nothing from `dledger_py` until it has decided where that package comes from.
 """
 
 import mmap
@@ -16,11 +16,13 @@ import os
 import runpy
 import sys
 import time
+from importlib import import_module
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 MODULES: Final = {"namesrv": "chaos.nemesis.server", "broker": "chaos.nemesis.server"}
 OFFSET_BYTES: Final = 8  # The clock file holds one signed number of nanoseconds.
+FOLLOWERS_FILE: Final = "clients-connect-to-followers"
 
 
 def set_release(directory: Path, server: str, folder: Path | None) -> None:
@@ -38,6 +40,12 @@ def set_clock(directory: Path, server: str, *, ahead_s: float) -> None:
         memoryview(offset).cast("q")[0] = round(ahead_s * 1e9)
 
 
+def connect_clients_to_followers(directory: Path) -> None:
+    """Let the followers accept the connections at a stable address, from their next start on."""
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / FOLLOWERS_FILE).touch()
+
+
 def _map_clock(directory: Path, server: str) -> mmap.mmap:
     descriptor = os.open(directory / f"{server}.clock", os.O_RDWR | os.O_CREAT, 0o644)
     try:
@@ -53,6 +61,19 @@ def _replace_clock(directory: Path, server: str) -> None:
     time.time = lambda: time.time_ns() / 1e9
 
 
+def _accept_as_follower() -> None:
+    listeners = import_module("dledger_py.broker.shared_listeners").SharedListeners
+    accept = listeners._accept
+
+    # Any: the classes of the chosen release.
+    async def accept_unless_leading(self: Any, listener: Any, accept_at: float) -> None:
+        leader = self.broker.view().leader
+        if leader != self.broker.config.node:
+            await accept(self, listener, accept_at if leader is None else 0.0)
+
+    listeners._accept = accept_unless_leading
+
+
 def main() -> None:
     config = Path(sys.argv[sys.argv.index("--config") + 1])
     _replace_clock(config.parent, config.stem)
@@ -61,6 +82,8 @@ def main() -> None:
         for name in [name for name in sys.modules if name.partition(".")[0] == "dledger_py"]:
             del sys.modules[name]  # The process was started through this checkout's package.
     role = "namesrv" if config.stem == "namesrv" else "broker"
+    if role == "broker" and (config.parent / FOLLOWERS_FILE).exists():
+        _accept_as_follower()
     runpy.run_module(f"dledger_py.{role}", run_name="__main__", alter_sys=True)
 
 

@@ -18,9 +18,10 @@ from chaos.checkers.history import (
 )
 from chaos.checkers.kinds import BATCH_PRODUCER, KindStream, batches_torn, kind_findings
 from chaos.checkers.messages import rewound
-from chaos.mixed import release, schedule
+from chaos.mixed import release, schedule, situations
 from chaos.mixed.coverage import Coverage, with_trimmed_reads_as_final
 from chaos.mixed.schedule import KINDS, PAIRS, Span
+from chaos.mixed.situations import Situation
 from dledger_py import __version__
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.cluster.layout import node_names
@@ -43,6 +44,28 @@ def planned_spans(rounds) -> list[Span]:
 
 def test_a_seed_determines_the_faults() -> None:
     assert schedule.draw(7, 9, NODES) == schedule.draw(7, 9, NODES) != schedule.draw(8, 9, NODES)
+
+
+def test_the_seeds_draw_every_combination_of_situations() -> None:
+    drawn = [situations.draw(seed) for seed in range(100)]
+
+    assert 2 ** len(Situation) == len(set(drawn))
+    assert drawn == [situations.draw(seed) for seed in range(100)]
+
+
+@pytest.mark.parametrize(
+    ("broker", "offset", "forwarded", "observed"),
+    [
+        ("a", 0, 9, []),
+        ("a", 0, 10, [Situation.FOLLOWERS]),
+        ("b", 0, 0, [Situation.TWO_GROUPS]),
+        ("a", 10**15, 0, [Situation.INITIAL_GAP]),
+    ],
+)
+def test_a_situation_counts_only_if_it_has_left_traces(broker, offset, forwarded, observed) -> None:
+    stored = [Stored(value="m", broker=name, queue_id=0, offset=offset) for name in ("a", broker)]
+
+    assert observed == list(situations.observe(History(stored), sends=10, forwarded=forwarded))
 
 
 @pytest.mark.parametrize("members", [3, 5])
@@ -81,8 +104,11 @@ def started(version: str):
 
 TRIMMED = ("n0", {"event": "retention.trimmed"})
 WRONG_CLOCK = ("n0", {"event": "clock.went_wrong"})
-OLD, NEW = started(release.VERSION), started(__version__)
+OLD, NEW = started(release.OLDEST.version), started(__version__)
 COMPLETE = Coverage(
+    first_version=release.OLDEST.version,
+    situations=[Situation.FOLLOWERS],
+    evidence={Situation.FOLLOWERS: "1 request forwarded"},
     log=[OLD, OLD, TRIMMED, NEW, WRONG_CLOCK, NEW],
     levels={"n0": HIGHEST},
     spans=[Span(kind=kind, start_s=0, end_s=1) for kind in KINDS],
@@ -105,6 +131,7 @@ def test_a_run_that_did_everything_is_not_idle() -> None:
         ({"log": [OLD, TRIMMED, WRONG_CLOCK]}, "instead of being upgraded"),
         ({"log": [NEW, TRIMMED, WRONG_CLOCK]}, "instead of being upgraded"),
         ({"levels": {"n0": HIGHEST - 1}}, "n0 ended at feature level"),
+        ({"evidence": {}}, "the situation followers did not occur"),
         ({"uploads": 0}, "nothing was written to the bucket"),
         ({"downloads": 0}, "nothing was read from the bucket"),
         ({"failed_requests": 0}, "no request met a fault"),
@@ -183,6 +210,18 @@ def test_a_batch_is_stored_whole_or_not_at_all(values, offsets, count) -> None:
     stored = [
         Stored(value=value, queue_id=0, offset=offset)
         for value, offset in zip(values, offsets, strict=True)
+    ]
+
+    assert count == len(batches_torn(History([*sent, *stored])))
+
+
+@pytest.mark.parametrize(("second_copy", "count"), [("abcd", 0), ("ab", 1)])
+def test_each_broker_group_stores_a_repeated_batch_whole(second_copy, count) -> None:
+    sent = [Sent(at_ns=0, producer=BATCH_PRODUCER, value=value) for value in "abcd"]
+    stored = [
+        Stored(value=value, broker=broker, queue_id=0, offset=offset)
+        for broker, values in (("a", "abcd"), ("b", second_copy))
+        for offset, value in enumerate(values)
     ]
 
     assert count == len(batches_torn(History([*sent, *stored])))
