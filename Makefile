@@ -57,10 +57,12 @@ GROUPS ?= 1
 cluster: $(DLEDGER)  ## Run three brokers and a name server on this machine until Ctrl-C. Options: GROUPS
 	@$(DLEDGER) cluster up --data data/cluster$(if $(filter-out 1,$(GROUPS)),-$(GROUPS)) --groups $(GROUPS)
 
+# Parallel type checking uses a quarter more CPU time, so `make test`, which keeps the cores busy, turns it off.
+MYPY_OPTIONS := --num-workers auto
 check: $(READY)  ## Check formatting, lint rules, types and import contracts
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
-	$(BIN)/mypy --num-workers auto
+	$(BIN)/mypy $(MYPY_OPTIONS)
 	$(BIN)/lint-imports
 
 # Use more workers than cores, because tests spend part of their time waiting, especially those of the second tier.
@@ -76,7 +78,7 @@ pytest-pure: $(READY)
 		tests/broker/consume/test_pull_handler.py tests/ledger/test_peer_frames.py
 
 test: $(READY)   ## Run the checks and the first tier of tests, with a sample of the crash points and simulation seeds
-	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure \
+	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure MYPY_OPTIONS= \
 		TIER=$(if $(filter --exhaustive,$(PYTEST_OPTIONS)),all,first)
 
 test-slow:       ## Run the second tier of tests, which `make test` leaves out
