@@ -19,13 +19,14 @@ def test_dead_letters_are_listed_and_resent(rocketmq, dledger):
             queue.receive(30).reject()
             rocketmq.assert_dead_letter("returns", body)
         listed = json.loads(dledger("admin", "deadLetters", "--json", *group).out)
-        output = dledger("admin", "resendDeadLetters", *group, "-o", "1").out
+        offset = mq.min_offset("%DLQ%returns", 0) + 1
+        output = dledger("admin", "resendDeadLetters", *group, "-o", str(offset)).out
         again = queue.receive(30)
 
     assert [("Returns", body.decode(), 1) for body in bodies] == [
         (letter["topic"], letter["body"], letter["reconsumeTimes"]) for letter in listed
     ]
-    assert "1 sent to %RETRY%returns as " in output
+    assert f"offset {offset} sent to %RETRY%returns as " in output
     assert (b"order 1", "Returns", 0) == (again.body, again.topic, again.reconsume_times)
     assert ("paid", ("o-1",)) == (again.tag, again.keys)
     assert bodies == [letter.body for letter in rocketmq.dead_letters("returns")]

@@ -83,8 +83,7 @@ def test_a_topic_with_only_delayed_messages_does_not_look_empty(run, client):
 @pytest.mark.slow
 def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run, cluster, client):
     run("admin updateTopic -t Jobs -r 1 -w 1")
-    for _ in range(10):
-        client.send("Jobs", b"x")
+    offsets = [client.send("Jobs", b"x").queue_offset for _ in range(10)]
     with client.pop_consumer("jobs", "Jobs", from_="first") as consumer:
         next(consumer).nack(retry_after=3600)
         for _ in range(9):
@@ -92,7 +91,7 @@ def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run
     reset = "admin resetOffsetByTime -g jobs -t Jobs --dry-run"
 
     assert "repeated: 9, skipped: 0" in run(f"{reset} -s 0").err
-    assert "repeated: 6, skipped: 1" in run(f"{reset} -q 0 -o 4").err
+    assert "repeated: 6, skipped: 1" in run(f"{reset} -q 0 -o {offsets[4]}").err
     assert "repeated: 0, skipped: 1" in run(f"{reset} -s -1").err
 
     cluster.clock.advance(HOUR)

@@ -5,6 +5,7 @@ import time
 
 import pytest
 
+from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
 
 
@@ -85,29 +86,33 @@ def check_previews(run, cases):
 
 
 @pytest.mark.slow
-def test_a_dry_run_predicts_a_reset_and_changes_nothing(run):
+def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster):
     run("admin updateTopic -t Bills -r 1 -w 1")
     for group in ("billing", "audit"):
         run(f"admin updateSubGroup -g {group}")
     for body in "abc":
         run(f"send Bills {body}")
+    with connect(cluster.address) as client:
+        first = client.min_offset("Bills", 0)
+    second, end = first + 1, first + 3
     reset, in_an_hour_s = "resetOffsetByTime -g billing -t Bills", int(time.time()) + 3600
     in_two_days = time.strftime("%Y%m%d", time.localtime(time.time() + 2 * 86_400))
 
     check_previews(
         run,
         [
-            ("skipAccumulatedMessage -g billing -t Bills", (0, 3, 0, 3)),
-            (f"{reset} -s 0", (3, 0, 3, 0)),
-            (f"{reset} -s {in_an_hour_s}", (0, 3, 0, 3)),
-            (f"{reset} -q 0 -o 1", (3, 1, 2, 0)),
+            ("skipAccumulatedMessage -g billing -t Bills", (first, end, 0, 3)),
+            (f"{reset} -s 0", (end, first, 3, 0)),
+            (f"{reset} -s {in_an_hour_s}", (first, end, 0, 3)),
+            (f"{reset} -q 0 -o {second}", (end, second, 2, 0)),
         ],
     )
 
-    assert [(0, 1, 0, 1)] == moves(run, "cloneGroupOffset -s billing -d audit -t Bills")
-    assert [(0, 3, 0, 3)] == moves(run, "skipAccumulatedMessage -g audit -t Bills")
+    assert [(first, second, 0, 1)] == moves(run, "cloneGroupOffset -s billing -d audit -t Bills")
+    assert [(first, end, 0, 3)] == moves(run, "skipAccumulatedMessage -g audit -t Bills")
     assert "to 2026-12-27 " in run(f"admin {reset} -s 2026-12-27T12:00:00Z").err
-    assert "expected 0 to 4" in run(f"admin {reset} -q 0 -o 9 --dry-run", code=1).err
+    refusal = run(f"admin {reset} -q 0 -o {first + 9} --dry-run", code=1).err
+    assert f"expected {first} to {end + 1}" in refusal
     assert "no queue 7" in run(f"admin {reset} -q 7 -s 0 --dry-run", code=1).err
     assert "[]" == run(f"admin printMsg -t Bills -b {in_two_days} --json").out.strip()
     assert "" == run(f"consume Bills --from {in_an_hour_s} --stored").out

@@ -19,6 +19,7 @@ from tests.console.scenes import (
     signed_in,
 )
 from tests.console.visitor import Visitor, change, confirm, open_console, preview
+from tests.losses import first_offset
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -133,22 +134,25 @@ async def test_dead_letters_show_their_reasons_and_resends_from_any_tool():
         assert "2 messages" in found
         assert "Orders order-0" in found
 
-        hint = await visitor.get(f"/group/resend?{LETTERS}&shown=0")
+        first = await first_offset(admin, "%DLQ%billing")
+        hint = await visitor.get(f"/group/resend?{LETTERS}&shown={first}")
         assert "Select the dead letters" in (await visitor.get(hint.headers["Location"])).text
-        await visitor.submit(f"/group/resend?{LETTERS}&offset=0")
+        await visitor.submit(f"/group/resend?{LETTERS}&offset={first}")
         for _ in range(2):
-            await run(admin, "resendDeadLetters -g billing --offset 2 --to Orders")
+            await run(admin, f"resendDeadLetters -g billing --offset {first + 2} --to Orders")
 
         async with open_console(admin.name_servers[0]) as port:
             text = (await Visitor(port).get(f"/topic/queue?{LETTERS}")).text
-        marks = re.findall(r"(Resent(?: 2 times)?)? broker-a / 0 (\d)", text)
-        assert [("Resent", "0"), ("", "1"), ("Resent 2 times", "2")] == marks
-        page = await visitor.get(f"/message?{LETTERS}&offset=0")
+        marks = re.findall(r"(Resent(?: 2 times)?)? broker-a / 0 ([\d,]+)", text)
+        offsets = [f"{first + number:,}" for number in range(3)]
+        assert list(zip(("Resent", "", "Resent 2 times"), offsets, strict=True)) == marks
+        page = await visitor.get(f"/message?{LETTERS}&offset={first}")
         assert f"Reason {MARKUP} second line Resent once" in page.text
         assert b"<i>" not in page.body
-        page = await visitor.get(f"/group/resend?{LETTERS}&first=0&count=3")
+        page = await visitor.get(f"/group/resend?{LETTERS}&first={first}&count=3")
         assert "2 dead letters have been resent before" in page.text
-        assert ("k",) == (await client.pull("Orders", 0, 3)).messages[0].keys
+        resent = await client.pull("Orders", 0, receipts[-1].queue_offset + 1)
+        assert ("k",) == resent.messages[0].keys
 
 
 def test_the_key_index_includes_the_keys_of_a_resent_copy():

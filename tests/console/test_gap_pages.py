@@ -8,7 +8,7 @@ from dledger_py.embedded import Options, open_cluster
 from dledger_py.ledger.machine import LOSS_COMMAND
 from tests.console.scenes import run
 from tests.console.visitor import Visitor, open_console
-from tests.losses import leave_gap
+from tests.losses import first_offset, leave_gap
 
 LETTERS = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
 
@@ -51,12 +51,13 @@ async def open_orders(*runs, queues=1):
 
 
 async def test_a_queue_that_ends_with_a_gap_has_no_newer_page():
-    async with open_orders(2) as (cluster, _, _), open_console(cluster.address) as port:
+    async with open_orders(2) as (cluster, _, admin), open_console(cluster.address) as port:
+        first = await first_offset(admin)
         page = await Visitor(port).wait_for(
             "/topic/queue?topic=Orders&broker=broker-a&queue=0", "2 messages"
         )
 
-    assert "2 messages, at offsets 0 to 1 " in page.text
+    assert f"2 messages, at offsets {first:,} to {first + 1:,} " in page.text
     assert "Fewer" not in page.text
     assert "Newer" not in page.text
 
@@ -73,8 +74,9 @@ async def test_the_newest_messages_are_found_with_one_request_across_gaps(monkey
         queues = await admin.topic_status("Orders")
         newest = await queue_browser.newest(admin, "Orders", queues, 3)
 
-    assert [queues[0].gaps[0][1], 2, 1] == [entry.offset for entry in newest]
-    assert [1] == starts
+    first, last = queues[0].min_offset, queues[0].gaps[-2][1]
+    assert [last, first + 2, first + 1] == [entry.offset for entry in newest]
+    assert [first + 1] == starts
 
 
 async def test_the_offsets_of_a_group_that_has_consumed_nothing_are_not_cloned():

@@ -10,6 +10,7 @@ from dledger_py.console import app, page_request
 from dledger_py.console.formats import link
 from tests.console.scenes import MARKUP, open_orders, signed_in
 from tests.console.visitor import Visitor, open_console
+from tests.losses import first_offset
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -17,7 +18,7 @@ QUEUE = "topic=Orders&broker=broker-a&queue=0"
 
 
 async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
-    async with open_orders() as (visitor, _):
+    async with open_orders() as (visitor, admin):
         fields = {"body": MARKUP, "tag": MARKUP, "keys": "o-1", "properties": f"{MARKUP}={MARKUP}"}
         address = (await visitor.submit("/topic/send", topic="Orders", **fields)).headers[
             "Location"
@@ -31,7 +32,7 @@ async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
             assert b"<i>" not in page.body
         offset_id = page.text.partition("Offset message id")[2].split()[0]
         assert address == (await visitor.get(f"/messages?q={offset_id}")).headers["Location"]
-        download = await visitor.get(f"/message/body?{QUEUE}&offset=0")
+        download = await visitor.get(f"/message/body?{QUEUE}&offset={await first_offset(admin)}")
         assert MARKUP.encode() == download.body
         assert "application/octet-stream" == download.headers["Content-Type"]
 
@@ -41,16 +42,16 @@ async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
         open_orders() as (visitor, admin),
         connect(admin.name_servers, timeout_s=30) as client,
     ):
-        await client.send("Orders", b"unpaid")
+        first = (await client.send("Orders", b"unpaid")).queue_offset
         async with client.consumer("billing", "Orders", from_="first") as consumer:
             (await anext(aiter(consumer))).reject()
-            await visitor.wait_for(f"/message?{QUEUE}&offset=0", "Dead letter · billing")
+            await visitor.wait_for(f"/message?{QUEUE}&offset={first}", "Dead letter · billing")
         letters = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
         await visitor.wait_for(f"/topic/queue?{letters}", "Resend all")
 
-        page = await visitor.submit(f"/group/resend?{letters}&first=0&count=2")
+        page = await visitor.submit(f"/group/resend?{letters}&first={first}&count=2")
 
-        assert "Stopped at offset 1, after resending 1 dead letter" in page.text
+        assert f"Stopped at offset {first + 1}, after resending 1 dead letter" in page.text
         await visitor.wait_for("/topic?name=%25RETRY%25billing", "unpaid")
 
 
@@ -133,7 +134,7 @@ async def test_each_user_can_view_and_change_only_what_its_policies_allow(
             assert private in (await root.get(path)).text
             assert private not in (await ada.get(path, **{"X-Refresh": "1"})).text
             assert (await visitor.get(path)).headers["Location"].startswith("/sign-in")
-        await ada.wait_for(f"/message?{QUEUE}&offset=0", "for ada")
+        await ada.wait_for(f"/message?{QUEUE}&offset={await first_offset(admin)}", "for ada")
         assert 403 == (await ada.submit("/topic/send", topic="Orders", body="x")).status
         assert ("console.change_refused", "ada") == (changes[-1]["event"], changes[-1]["user"])
         assert 403 == (await visitor.submit("/sign-in", user="root", secret="a typo")).status

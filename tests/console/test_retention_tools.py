@@ -25,6 +25,7 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.progress import QueueEntries, QueueEntry
 from tests.console.scenes import open_orders, run
 from tests.console.visitor import Visitor, change, confirm, open_console, preview
+from tests.losses import first_offset
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -158,8 +159,9 @@ async def test_a_compacted_topic_is_browsed_and_printed_across_its_gaps(monkeypa
         await run(admin, "updateTopic -t State -r 1 -w 1 -a +cleanup.policy=COMPACTION")
         for offset, key in enumerate("abbbbcdddeee"):
             await client.send("State", f"{key}{offset}", keys=key)
+        first = await first_offset(admin, "State")
         with trio.fail_after(60):
-            while len(await queue_browser.without_gaps(admin, queue, range(12))) > 5:
+            while len(await queue_browser.without_gaps(admin, queue, range(first, first + 12))) > 5:
                 await client.send("Filler", bytes(1 << 15), compression=None)
 
         async def walk(path, label):
@@ -173,11 +175,11 @@ async def test_a_compacted_topic_is_browsed_and_printed_across_its_gaps(monkeypa
 
         path = "/topic/queue?topic=State&broker=broker-a&queue=0"
         assert [["d8", "e11"], ["b4", "c5"], ["a0"]] == await walk(path, "Older")
-        assert [["b4", "c5"], ["d8", "e11"]] == await walk(f"{path}&offset=1", "Newer")
+        assert [["b4", "c5"], ["d8", "e11"]] == await walk(f"{path}&offset={first + 1}", "Newer")
         assert [["e11", "d8", "c5", "b4", "a0"]] == await walk("/topic?name=State", "Older")
         printed = await invoke(admin, consume, "State", "--stored")
         assert ["a0", "b4", "c5", "d8", "e11"] == printed.output.split()
-        await run(admin, "queryMsgByOffset -t State -i 0 -o 2", 1)
+        await run(admin, f"queryMsgByOffset -t State -i 0 -o {first + 2}", 1)
 
 
 @pytest.mark.parametrize(

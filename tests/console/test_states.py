@@ -10,6 +10,7 @@ from dledger_py.admin import groups, message_states
 from dledger_py.client import connect
 from dledger_py.console import states
 from tests.console.scenes import MARKUP, open_orders, signed_in
+from tests.losses import first_offset
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -53,12 +54,13 @@ async def test_every_page_shows_the_states_that_the_brokers_report(monkeypatch):
             assert re.search(r"\d 3 0 1 0 1 1 \d+ second", (await visitor.get(path)).text)
         text = (await visitor.get("/topic/delete?name=Orders")).text
         assert "and 4 messages that it has not consumed. 1 scheduled message will" in text
+        first = receipts[0].queue_offset
         dead = f"billing Dead 1 failed attempt Last error: {MARKUP}"
         for path, pattern in [
             ("/messages?q=later&topic=Orders", "billing Scheduled Next delivery: .*, in .* min"),
             ("/messages?q=retry", "billing Retrying 1 failed attempt Next delivery: .*, in .* min"),
             (f"/messages?q={receipts[0].message_id}", dead),
-            ("/message?topic=Orders&broker=broker-a&queue=0&offset=0", dead),
+            (f"/message?topic=Orders&broker=broker-a&queue=0&offset={first}", dead),
         ]:
             page = await visitor.get(path)
             assert re.search(pattern, page.text), page.text
@@ -73,16 +75,17 @@ async def test_pages_show_offsets_if_the_brokers_cannot_count_states(monkeypatch
     for request in (message_states.GetMessageCounts, message_states.GetRecordStates):
         unknown = type(request.__name__, (request,), {"code": 59_999, "__slots__": ()})
         monkeypatch.setattr(message_states, request.__name__, unknown)
-    async with open_orders() as (visitor, _):
+    async with open_orders() as (visitor, admin):
         assert "may be scheduled" in (await visitor.get("/topic?name=Orders")).text
         await visitor.submit("/topic/send", topic="Orders", body="one", keys="k")
         await visitor.submit("/group/reset?group=billing&topic=Orders&to=oldest")
+        first = await first_offset(admin)
         for path, text in [
-            ("/", "is healthy"),
+            ("/", "with 1 warning acknowledged writes may have been" if first else "is healthy"),
             ("/groups", "Offset lag Dead letters billing Orders Offline 0 1 0"),
             ("/group?name=billing", "Offset lag 1 In flight"),
             ("/messages?q=k", "billing Unknown"),
-            ("/message?topic=Orders&broker=broker-a&queue=0&offset=0", "billing Waiting"),
+            (f"/message?topic=Orders&broker=broker-a&queue=0&offset={first}", "billing Waiting"),
         ]:
             page = await visitor.get(path)
             assert (True, False) == (text in page.text, "Ready" in page.text), page.text

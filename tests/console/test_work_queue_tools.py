@@ -14,6 +14,7 @@ from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.send_back import SendBack
 from tests.broker.pop.pop_harness import pop
 from tests.console.scenes import MARKUP, open_orders, run
+from tests.losses import first_offset
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -56,8 +57,9 @@ async def open_work_queues():
 @pytest.mark.slow
 async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
     async with open_work_queues() as (visitor, admin):
+        first = await first_offset(admin)
         for path, text in (
-            ("/group?name=billing", f"{MARKUP} broker-a / 0 0 0 1"),
+            ("/group?name=billing", f"{MARKUP} broker-a / 0 {first:,} 0 1"),
             ("/group?name=billing", "Jobs 2 2 Jobs 1 0"),
             ("/group?name=agents", "all lite topics 2"),
             ("/topic?name=Sessions", "Lite topics 1 Subscriptions 1"),
@@ -70,7 +72,7 @@ async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
             assert text in page.text
             assert b"<i>" not in page.body
         for line, text in (
-            ("blockedMessageGroups -g billing -t Orders", f"{MARKUP} broker-a 0 0 0 1"),
+            ("blockedMessageGroups -g billing -t Orders", f"{MARKUP} broker-a 0 {first} 0 1"),
             ("consumerProgress -g billing", "#Priority #Diff Jobs 2 2"),
             ("consumerProgress -g agents", "Diff Total: 2"),
             ("getBrokerLiteInfo", "broker-a 1 2000000 1 1"),
@@ -105,7 +107,8 @@ async def test_attributes_are_edited_exported_and_imported_and_dead_letters_are_
             position = int(receipt.offset_message_id[-16:], 16)
             await admin.ask(address, SendBack(offset=position, group="agents", delay_level=-1))
             assert ["s2"] == [letter.lite_topic async for letter in dead_letters(client, "agents")]
-        await visitor.submit("/group/resend?topic=%25DLQ%25agents&broker=broker-a&queue=0&offset=0")
+        letter = f"broker=broker-a&queue=0&offset={await first_offset(admin, '%DLQ%agents')}"
+        await visitor.submit(f"/group/resend?topic=%25DLQ%25agents&{letter}")
         assert "broker-a 2 0 2" in await run(admin, "getLiteGroupInfo -g agents -l s2")
 
     async with open_orders() as (_, admin):

@@ -23,18 +23,18 @@ async def take(messages: Consumer, count: int) -> list[int]:
 async def test_consumers_follow_offset_resets_and_can_seek(rocketmq_cluster: AsyncRocketMQ) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq_cluster.address, timeout_s=30) as mq:
-            for number in range(4):
-                receipt = await mq.send(TOPIC, b"%d" % number, queue=0)
+            receipts = [await mq.send(TOPIC, b"%d" % number, queue=0) for number in range(4)]
+            offsets = [receipt.queue_offset for receipt in receipts]
             async with mq.consumer("movers", TOPIC, from_="first") as messages:
                 taken = [await take(messages, 4)]
                 moved = await mq.reset_offset("movers", TOPIC, "first")
                 taken.append(await take(messages, 4))
-                queue = Queue(TOPIC, receipt.broker, receipt.queue_id)
-                await messages.seek(queue, 2)
+                queue = Queue(TOPIC, receipts[0].broker, receipts[0].queue_id)
+                await messages.seek(queue, offsets[2])
                 taken.append(await take(messages, 2))
                 await mq.reset_offset("movers", TOPIC, datetime.now(UTC))
                 receipt = await mq.send(TOPIC, b"later", queue=0)
                 taken.append(await take(messages, 1))
 
-    assert 0 == moved[queue]
-    assert [[0, 1, 2, 3], [0, 1, 2, 3], [2, 3], [receipt.queue_offset]] == taken
+    assert offsets[0] == moved[queue]
+    assert [offsets, offsets, offsets[2:], [receipt.queue_offset]] == taken

@@ -309,7 +309,8 @@ def test_a_binding_is_stored_again_after_its_record_is_gone(address):
         owner = bindings.BindingTable(mq, "kept-bindings")
         owner.bind(binding)
         mq.send("kept-bindings", b"[not a binding", tag="bound", queue=0)
-        assert ([binding], 2) == (owner.current("work"), mq.max_offset("kept-bindings", 0))
+        end = mq.min_offset("kept-bindings", 0) + 2
+        assert ([binding], end) == (owner.current("work"), mq.max_offset("kept-bindings", 0))
         anyio.run(Admin(address).delete_topic, "kept-bindings")
         block_until(
             lambda: (
@@ -326,12 +327,13 @@ def test_a_binding_is_stored_again_only_when_its_record_is_trimmed(address, monk
             owner = bindings.BindingTable(mq, "trimmed-bindings")
             owner.bind(binding)
             block_until(lambda: "trimmed-bindings" in anyio.run(Admin(address).topic_list))
-        assert 1 == mq.max_offset("trimmed-bindings", 0)
+        end = mq.min_offset("trimmed-bindings", 0) + 1
+        assert end == mq.max_offset("trimmed-bindings", 0)
         pull = mq.pull
-        monkeypatch.setattr(mq, "pull", lambda *a, **k: evolve(pull(*a, **k), min_offset=1))
+        monkeypatch.setattr(mq, "pull", lambda *a, **k: evolve(pull(*a, **k), min_offset=end))
         for _ in range(2):
             owner.current("work")
-        assert 2 == mq.max_offset("trimmed-bindings", 0)
+        assert end + 1 == mq.max_offset("trimmed-bindings", 0)
 
 
 def test_an_eta_without_a_time_zone_is_in_utc():

@@ -76,11 +76,15 @@ class Site:
         )
         await self.admin.ask(self.addresses[name], request, b"x")
 
-    async def commit(self, name, offset):
+    async def commit(self, name, count):
+        """Commit the offset that follows the first `count` messages of T."""
+        broker = (await self.groups[name].wait_leader()).broker.context
+        offset = broker.queues.min_offset("T", 0) + count
         await self.ask(
             name,
             UpdateConsumerOffset(consumer_group="G", topic="T", queue_id=0, commit_offset=offset),
         )
+        return offset
 
     async def writers(self):
         route = await self.admin.topic_route("T")
@@ -164,10 +168,10 @@ async def test_prepare_copies_definitions_and_offsets_but_moves_no_writes(tmp_pa
 
         await site.run(steps.switch, is_paused=False)
         await site.send("new")
-        await site.commit("new", 1)
+        committed = await site.commit("new", 1)
         await site.run(steps.prepare)
         assert ["new"] == await site.writers()
-        assert 1 == (await target.reread()).offsets["T"]["G"][0]
+        assert committed == (await target.reread()).offsets["T"]["G"][0]
 
 
 @pytest.mark.slow

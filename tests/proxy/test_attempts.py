@@ -34,7 +34,7 @@ async def test_only_the_failing_message_becomes_a_dead_letter(site, queues, auto
 
     expected = [(b"bad", 1), (b"bad", 2), (b"bad", 3), *((body, 1) for body in bodies[1:])]
     assert expected == sorted(attempted)
-    assert 1 == (await site.broker()).queues.next_offset("%DLQ%shop", 0)
+    assert [b"bad"] == [record.body for record in await site.stored("%DLQ%shop")]
 
 
 @pytest.mark.parametrize("is_fifo", [False, True])

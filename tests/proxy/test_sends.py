@@ -39,7 +39,8 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
     )
     answer = await client.send(sent)
     its_id = sent.system_properties.message_id
-    entry = rpc.SendResultEntry(status=OK, message_id=its_id, transaction_id=its_id)
+    first = (await site.broker()).state.queues.lowest_new_offset
+    entry = rpc.SendResultEntry(status=OK, message_id=its_id, transaction_id=its_id, offset=first)
     assert rpc.SendMessageResponse(status=OK, entries=[entry]) == answer == await client.send(sent)
     assert route == await client.route()
 
@@ -162,7 +163,9 @@ async def test_routes_and_sends_follow_topic_settings(tmp_path):
         assert [pb.READ_WRITE, pb.READ_WRITE, pb.READ] == [queue.permission for queue in queues]
         assert endpoints == queues[2].broker.endpoints
         assert [pb.NORMAL] == queues[2].accept_message_types
-        assert [0, 0, 1] == [(await client.send(message())).entries[0].offset for _ in range(3)]
+        first = (await site.broker()).state.queues.lowest_new_offset
+        offsets = [(await client.send(message())).entries[0].offset for _ in range(3)]
+        assert [first, first, first + 1] == offsets
         huge = {"addresses": [{"host": "h" * 5000}]}
         assert pb.ILLEGAL_ACCESS_POINT == (await client.route(endpoints=huge)).status.code
 

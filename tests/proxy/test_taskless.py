@@ -41,11 +41,12 @@ async def intercept_sends(site, on_send):
 @pytest.mark.parametrize("is_local", [True, False])
 async def test_sends_and_acknowledgements_need_no_task(site, is_local):
     client = await warm_client(site, service=None if is_local else await site.start_service())
-    server = (await site.broker()).server
+    broker = await site.broker()
+    server, first = broker.server, broker.queues.min_offset("orders", 0)
 
     response = await client.send(message(message_id="ID"))
     assert client.last_call.serve is None
-    assert (pb.OK, "ID", 1) == (
+    assert (pb.OK, "ID", first + 1) == (
         response.status.code,
         response.entries[0].message_id,
         response.entries[0].offset,

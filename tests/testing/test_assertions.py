@@ -29,12 +29,13 @@ def test_a_failure_shows_the_history_of_the_message(rocketmq, mq):
         messages.receive(30).nack()
         rocketmq.clock.advance(minutes=1)
         text = failure(rocketmq.assert_delivered, "Orders", key="o-1", to="billing")
+    first = mq.min_offset("Orders", 0)
     steps = [re.sub(r"\+\S+", "TIME", line.split("  ")[2]) for line in text.splitlines()[2:-1]]
     assert [
         "delayed, scheduled for TIME in Orders",
-        "in Orders, queue 0, offset 0; failed in billing",
+        f"in Orders, queue 0, offset {first}; failed in billing",
         "retry 1 scheduled for TIME in %RETRY%billing",
-        "in %RETRY%billing, queue 0, offset 0; not acknowledged by billing",
+        f"in %RETRY%billing, queue 0, offset {first}; not acknowledged by billing",
     ] == steps
 
 

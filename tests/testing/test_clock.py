@@ -157,10 +157,10 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
 async def test_retention_deletes_only_old_messages(rocketmq_cluster):
     async with client(rocketmq_cluster) as mq:
         for body in (b"old", b"new"):
-            await mq.send("Orders", body, queue=0)
+            receipt = await mq.send("Orders", body, queue=0)
             await rocketmq_cluster.clock.advance(hours=2)
             await rocketmq_cluster.restart(await rocketmq_cluster.wait_leader())
-        assert 1 == await mq.min_offset("Orders", 0)
+        assert receipt.queue_offset == await mq.min_offset("Orders", 0)
     assert [b"new"] == [message.body for message in await rocketmq_cluster.messages("Orders")]
 
 

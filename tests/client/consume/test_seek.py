@@ -136,14 +136,14 @@ async def test_an_unknown_group_cannot_be_reset() -> None:
 async def test_a_reset_through_the_consumers_moves_running_and_stopped_ones(rocketmq) -> None:
     with anyio.fail_after(30):
         async with connect(rocketmq.address) as mq:
-            await mq.send("Orders", b"x")
+            first = (await mq.send("Orders", b"x")).queue_offset
             async with mq.consumer("billing", "Orders", from_="first") as messages:
                 (await anext(messages)).ack()
                 await mq.reset_offset("billing", "Orders", "first")
                 message = await anext(messages)
                 message.ack()
             queue_id = message.queue.queue_id
-            assert await mq.committed_offset("billing", "Orders", queue_id) == 1
+            assert await mq.committed_offset("billing", "Orders", queue_id) == first + 1
 
             await mq.reset_offset("billing", "Orders", "first")
-            assert await mq.committed_offset("billing", "Orders", queue_id) == 0
+            assert await mq.committed_offset("billing", "Orders", queue_id) == first
