@@ -359,6 +359,7 @@ async def test_the_newest_messages_of_a_topic_omit_a_queue_without_an_index(tmp_
                 min_offset=0,
                 max_offset=end,
                 last_update_ms=0,
+                gaps=(),
             )
             for number, end in enumerate((MESSAGES, 1))
         ]
