@@ -197,6 +197,7 @@ async def test_status_lists_everything_that_would_be_lost(tmp_path, monkeypatch)
         assert ["delayed messages (1)", "half messages (1)", "timers (1)"] == await site.left()
 
 
+@pytest.mark.slow
 async def test_status_does_not_count_the_gap_after_a_loss(tmp_path, monkeypatch):
     async with open_site(tmp_path) as site:
         await site.run(steps.switch, is_paused=False)

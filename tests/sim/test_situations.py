@@ -19,6 +19,7 @@ def test_the_seeds_draw_every_combination_of_situations() -> None:
     assert set(product((False, True), repeat=len(SITUATIONS))) == drawn
 
 
+@pytest.mark.slow
 def test_applications_skip_nothing_in_all_situations_together() -> None:
     kill = Fault(at_s=6, kind="kill", target=LEADER, other="n0", for_s=1.0)
 
@@ -37,6 +38,7 @@ async def leave_no_gap(_leader_of) -> int:
     return 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("situation", "patch"),
     [
