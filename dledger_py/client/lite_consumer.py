@@ -148,7 +148,8 @@ class LiteConsumer(PopConsumer):
         super()._accept(subscription, wanted_messages)
 
     def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
-        return lite_refusal(self.group, subscription.topic, error)
+        refusal = lite_refusal(self.group, subscription.topic, error)
+        return refusal or super()._fatal_error(subscription, error)
 
 
 @asynccontextmanager

@@ -50,11 +50,9 @@ from dledger_py.client.consume.pop_routes import PopRoutes
 from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
 from dledger_py.client.errors import (
-    AUTH_ERRORS,
     ClientClosed,
     ClientError,
     ConsumerFailed,
-    consumer_not_admitted,
 )
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
@@ -478,11 +476,8 @@ class PopConsumer:
                 failures = 0
             except ClientClosed:
                 return
-            except AUTH_ERRORS as error:
-                self._abort(consumer_not_admitted(self.group, error))
-                return
             except ClientError as error:
-                if (failure := fatal_pop_error(subscription, error)) is not None:
+                if (failure := self._fatal_error(subscription, error)) is not None:
                     self._abort(failure)
                     return
                 failures += 1
@@ -495,6 +490,10 @@ class PopConsumer:
                     error,
                 )
                 await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
+
+    def _fatal_error(self, subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
+        """Return the consumer's failure if repeating the pop cannot help."""
+        return fatal_pop_error(self.group, subscription, error)
 
     def _pop_size(self, queue: Queue) -> int:
         """Return how many messages to request in the next pop, or 0 if none should start yet."""

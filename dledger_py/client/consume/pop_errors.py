@@ -1,19 +1,25 @@
 """Decides which errors of a pop end its consumer."""
 
 from dledger_py.client.errors import (
+    AUTH_ERRORS,
     ClientError,
     ConsumerFailed,
     ResponseError,
+    consumer_not_admitted,
     subscription_refused,
 )
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.remoting.wire.codes import ResponseCode
 
 
-def fatal_pop_error(subscription: Subscription, error: ClientError) -> ConsumerFailed | None:
+def fatal_pop_error(
+    group: str, subscription: Subscription, error: ClientError
+) -> ConsumerFailed | None:
     """Return the consumer's failure if repeating the pop cannot help."""
     if isinstance(error, ConsumerFailed):
         return error
+    if isinstance(error, AUTH_ERRORS):
+        return consumer_not_admitted(group, error)
     code = error.code if isinstance(error, ResponseError) else None
     if isinstance(error, ResponseError) and code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
         return subscription_refused(subscription.expression, error)

@@ -156,6 +156,16 @@ async def test_mistakes_raise_errors_that_say_what_to_do(rocketmq):
             await messages.subscribe("a")
 
 
+async def test_a_running_consumer_fails_when_its_group_is_bound_to_another_topic(rocketmq):
+    await rocketmq.create_topic("other", type="LITE")
+    async with client(rocketmq) as mq, mq.lite_consumer("g", "t", "a") as messages:
+        await rocketmq.create_group("g", lite_parent="other")
+        await mq.send("t", b"a", lite_topic="a")  # This ends the waiting pop.
+
+        with pytest.raises(ConsumerFailed, match="cannot consume the lite topics of 't'"):
+            await take(messages, 2)
+
+
 def test_a_synchronous_consumer_continues_after_a_leader_change(rocketmq_cluster):
     rocketmq_cluster.create_topic("t", type="LITE")
     rocketmq_cluster.create_group("g", lite_parent="t")
