@@ -48,7 +48,7 @@ def commands_for_missing_groups(
         [
             name
             for name in dict.fromkeys(group_names)
-            if not _exists(broker, name) and exists_or_can_be_created(broker, name)
+            if not group_exists(broker, name) and exists_or_can_be_created(broker, name)
         ],
     )
 
@@ -72,7 +72,8 @@ def exists_or_can_be_created(broker: BrokerContext, name: str) -> bool:
     )
 
 
-def _exists(broker: BrokerContext, name: str) -> bool:
+def group_exists(broker: BrokerContext, name: str) -> bool:
+    """Check whether a consumer group and its retry topic exist."""
     state = broker.state
     return name in state.groups and names.retry_topic_name(name) in state.topics
 

@@ -13,6 +13,7 @@ See also: `shared_table` decides between conflicting reports, `remote_connection
 other members' clients, and docs/decisions/stable-address.md explains the design.
 """
 
+from collections.abc import Callable, Sequence
 from functools import cache
 from itertools import islice
 from typing import Final
@@ -25,7 +26,7 @@ from attrs import define, evolve, field
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
-from dledger_py.broker.clients.group_creation import ensure_groups
+from dledger_py.broker.clients.group_creation import ensure_groups, group_exists
 from dledger_py.broker.clients.notifications import notify_consumers
 from dledger_py.broker.clients.remote_connections import MemberLink, RemoteConnection
 from dledger_py.broker.clients.shared_table import (
@@ -36,9 +37,15 @@ from dledger_py.broker.clients.shared_table import (
 )
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ClientUnknown, InvalidParameter
+from dledger_py.broker.state.positions import needs_subscription
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.ledger.config import split_address
-from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, ProducerData
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    HeartbeatData,
+    MessageModel,
+    ProducerData,
+)
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.commands.shared_clients import (
     CallSharedClient,
@@ -60,9 +67,7 @@ LONG_POLL_WAIT_S: Final = 1.0  # How long a poll waits for a change.
 POLL_TIMEOUT_S: Final = 2.5  # A member that takes longer is considered unreachable.
 POLL_PAUSE_S: Final = 0.01  # The pause between polls, so that one response covers many heartbeats.
 RECONNECT_DELAY_S: Final = 0.2
-# The pause after a rejected poll. A member rejects polls if it is starting, stopping or running an
-# earlier release.
-REFUSED_PAUSE_S: Final = 1.0
+LEADER_WAIT_S: Final = 1.0  # See `when_recorded`. Clients wait at least 2 s for a response.
 CHECK_INTERVAL_S: Final = 1.0  # How often to check for new members and expired entries.
 PULLED_INTERVAL_S: Final = 0.9  # About once per long poll, even if the clients change often.
 SCANNED_QUEUES_MAX: Final = 10_000
@@ -99,7 +104,8 @@ class ClientSharing(SupervisedTask):
     _local_connections: dict[str, _LocalConnection] = field(factory=dict, init=False)
     _remote_connections: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
-    _running: bool = field(default=False, init=False)
+    _nursery: trio.Nursery | None = field(default=None, init=False)
+    """Set while this task is running."""
     _run_id: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:
@@ -123,6 +129,24 @@ class ClientSharing(SupervisedTask):
                 client, ClientIdentity(client.client_id, producer.group_name, False, user), None
             )
         self._wake_polls()
+
+    def when_recorded(self, consumers: Sequence[ConsumerData], respond: Callable[[], None]) -> None:
+        """Call `respond` once the leader has created these consumers' groups and subscriptions.
+
+        A consumer that started earlier could skip the first messages that are sent to it, and its
+        first commits and retries would be rejected. The wait ends after `LEADER_WAIT_S`.
+        """
+
+        async def wait() -> None:
+            with trio.move_on_after(LEADER_WAIT_S):
+                while not _is_recorded(self.broker, consumers):
+                    await reactor.sleep(POLL_PAUSE_S)
+            respond()
+
+        if self._nursery is None or _is_recorded(self.broker, consumers):
+            respond()
+        else:
+            self._nursery.start_soon(wait)
 
     def unregistered(self, connection: Connection, identity: ClientIdentity) -> None:
         """Notify the other members that a client has left a group.
@@ -185,10 +209,10 @@ class ClientSharing(SupervisedTask):
         During shutdown, a member stops reporting changes. The other members therefore keep its
         clients when it closes their connections.
         """
-        if self._running and request.after >= self._table.position:
+        if self._nursery is not None and request.after >= self._table.position:
             with trio.move_on_after(LONG_POLL_WAIT_S):
                 await self._changed.wait()
-        if not self._running:
+        if self._nursery is None:
             raise Refused(
                 "cannot share clients: this member is not running, or stable_address is not set"
             )
@@ -245,9 +269,9 @@ class ClientSharing(SupervisedTask):
 
     async def work(self) -> None:
         polled_members: set[str] = set()
-        self._running = True
-        try:
-            async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
                 while True:
                     for member in self.broker.other_members():
                         if member not in polled_members:
@@ -255,9 +279,9 @@ class ClientSharing(SupervisedTask):
                             nursery.start_soon(self._poll_while_member, member, polled_members)
                     await reactor.sleep(CHECK_INTERVAL_S)
                     self._expire()
-        finally:
-            self._running = False
-            self._wake_polls()
+            finally:
+                self._nursery = None
+                self._wake_polls()
 
     def _expire(self) -> None:
         for entry in self._table.expire(self.broker.monotonic_ms()):
@@ -271,16 +295,13 @@ class ClientSharing(SupervisedTask):
     async def _poll_while_member(self, member: str, polled_members: set[str]) -> None:
         """Poll a member for as long as it belongs to the group."""
         while member in self.broker.other_members():
-            pause_s = RECONNECT_DELAY_S
             try:
                 await self._poll(member)
             except (ClientError, MalformedBody) as error:
                 log.debug("clients.not_shared", member=member, reason=str(error))
-                if isinstance(error, ResponseError):
-                    pause_s = REFUSED_PAUSE_S
             finally:
                 self._mark_unreachable(member)
-            await trio.sleep(pause_s)
+            await trio.sleep(RECONNECT_DELAY_S)
         polled_members.discard(member)
 
     async def _poll(self, member: str) -> None:
@@ -376,6 +397,18 @@ class ClientSharing(SupervisedTask):
         if connection is not None:
             connection.end()
             notify_consumers(self.broker, self.broker.client_table.connection_closed(connection))
+
+
+def _is_recorded(broker: BrokerContext, consumers: Sequence[ConsumerData]) -> bool:
+    return all(
+        group_exists(broker, consumer.group_name)
+        and not any(
+            needs_subscription(broker.state, consumer.group_name, subscription.topic)
+            for subscription in consumer.subscription_data_set
+            if consumer.message_model is MessageModel.CLUSTERING
+        )
+        for consumer in consumers
+    )
 
 
 def _heartbeat(shared_client: SharedClient) -> HeartbeatData:

@@ -11,7 +11,7 @@ Clients log this error and continue.
 Source: docs/development/protocol/consuming.md; ClientManageProcessor.java.
 """
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, Final
 
 import structlog
@@ -90,7 +90,7 @@ class HeartbeatHandler:
 
         The leader responds only after the consumer groups have been created and their retry topics
         have been registered with the name servers. This is because clients request routes for those
-        topics immediately.
+        topics immediately. Behind a stable address, a follower waits for the leader to do so.
 
         As in RocketMQ, a consumer group is ignored if its name is invalid or if it cannot be
         created automatically. The consumer then gets an error when it pulls. A consumer group that
@@ -153,30 +153,31 @@ class HeartbeatHandler:
             filter(None, map(_unsupported_reason, full_heartbeat.consumer_data_set)), None
         ):
             response.code, response.remark = ResponseCode.REQUEST_CODE_NOT_SUPPORTED, reason
-        create_commands = commands_for_missing_groups(
-            broker, (consumer.group_name for consumer in data.consumer_data_set)
-        )
-        if not create_commands and not (data.consumer_data_set and broker.leadership.leads):
+        is_new_to_leader = bool(changes.changed) and not is_proxied
+        if not data.consumer_data_set or not (broker.leadership.leads or is_new_to_leader):
             return response
-        groups = (
-            broker.client_table.consumer_group(item.group_name) for item in data.consumer_data_set
-        )
-        broker.new_subscriptions.add_connected(filter(None, groups))
         deferred = context.deferred()
+        if broker.leadership.leads:
+            self._record(data.consumer_data_set, lambda: deferred.respond(response))
+        else:
+            self.sharing.when_recorded(data.consumer_data_set, lambda: deferred.respond(response))
+        return deferred
+
+    def _record(self, consumers: Sequence[ConsumerData], respond: Callable[[], None]) -> None:
+        """Create the consumers' groups and subscriptions, and then call `respond`."""
+        broker, group_names = self.broker, [consumer.group_name for consumer in consumers]
+        create_commands = commands_for_missing_groups(broker, group_names)
+        groups = map(broker.client_table.consumer_group, group_names)
+        broker.new_subscriptions.add_connected(filter(None, groups))
         if not create_commands:  # Another consumer may have created the group a moment ago.
-            broker.registrar.when_registered(lambda: deferred.respond(response))
-            return deferred
+            broker.registrar.when_registered(respond)
+            return
         *earlier_commands, last_command = create_commands
         for command in earlier_commands:
             broker.proposer.propose(command)
         # Send the normal response even if a proposal failed. The client is already in the table,
         # and it will send more heartbeats.
-
-        def respond(_outcome: object) -> None:
-            deferred.respond(response)
-
-        broker.proposer.propose(last_command, respond, respond)
-        return deferred
+        broker.proposer.propose(last_command, lambda _reply: respond(), lambda _error: respond())
 
     @handles(UnregisterClient)
     def unregister(
