@@ -43,9 +43,15 @@ SEARCH_TIMEOUT_S: Final = 3.0
 Admin tools wait five seconds, so there is still time to search locally afterwards.
 """
 
-SEARCH_CODES: Final = (RequestCode.QUERY_MESSAGE, RequestCode.GET_MESSAGE_COUNTS)
+SEARCH_CODES: Final = (
+    RequestCode.QUERY_MESSAGE,
+    RequestCode.GET_MESSAGE_COUNTS,
+    RequestCode.GET_TOPIC_STORAGE,
+    RequestCode.GET_LITE_GROUP_INFO,
+)
 
 LEADER_READ_CODES: Final = (
+    *SEARCH_CODES,
     RequestCode.GET_TOPIC_CONFIG,
     RequestCode.GET_ALL_TOPIC_CONFIG,
     RequestCode.GET_TOPIC_STATS_INFO,
@@ -58,10 +64,8 @@ LEADER_READ_CODES: Final = (
     RequestCode.QUERY_TOPIC_CONSUME_BY_WHO,
     RequestCode.QUERY_CONSUME_TIME_SPAN,
     RequestCode.QUERY_CONSUME_QUEUE,
-    RequestCode.QUERY_MESSAGE,
     RequestCode.SEARCH_OFFSET_BY_TIMESTAMP,
     RequestCode.GET_BLOCKED_MESSAGE_GROUPS,
-    RequestCode.GET_MESSAGE_COUNTS,
     RequestCode.GET_RECORD_STATES,
     RequestCode.GET_BROKER_LITE_INFO,
     RequestCode.GET_PARENT_TOPIC_INFO,

@@ -23,6 +23,7 @@ Invariants:
   follower may be lagging, and its response would make consumers receive messages again. Similarly,
   the leader serves a pull while an offset reset is pending (see `state.resets`), because other
   members may not know that the reset has completed.
+- Behind a stable address, the leader serves some pulls at the end of a queue (see `queue_ends`).
 - The leader serves the pull with which a consumer group chooses how much of a queue's history it
   reads, and records that choice (see `state.positions`).
 - After a loss, the leader moves running consumers back to their group's offset (see `rewinds`).
@@ -41,6 +42,7 @@ from dledger_py.access.permissions import LOOK_UP, SUB
 from dledger_py.broker.clients.group_creation import ensure_group
 from dledger_py.broker.consume import rewinds
 from dledger_py.broker.consume.long_polls import HOLD_MS_MAX, HeldPull
+from dledger_py.broker.consume.queue_ends import needs_leader, waits_for_gap
 from dledger_py.broker.consume.registered_filters import registered_filter
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
@@ -147,7 +149,9 @@ class PullHandler:
         self, request: PullMessage, context: RequestContext
     ) -> Response[Any] | DeferredResponse[Any]:
         """Respond with messages from one queue, or suspend the request until a message arrives."""
-        broker = self.broker
+        broker, leads = self.broker, self.broker.leadership.leads
+        if not leads and needs_leader(broker, request, context):
+            return broker.leadership.relay(context, repeatable=True)
         if request.max_msg_nums > NON_PYTHON_MESSAGES_MAX and context.language != OUR_LANGUAGE:
             request.max_msg_nums = NON_PYTHON_MESSAGES_MAX
         if request.without_group:
@@ -159,10 +163,7 @@ class PullHandler:
             broker.filter_warnings.check(
                 request.consumer_group, request.topic, request.expression_type, request.subscription
             )
-        key, leads = (
-            (request.consumer_group, request.topic, request.queue_id),
-            broker.leadership.leads,
-        )
+        key = (request.consumer_group, request.topic, request.queue_id)
         if not leads and rewinds.must_forward_pull(broker, context, key):
             return broker.leadership.relay(context, repeatable=True)
         offset = request.queue_offset
@@ -492,23 +493,16 @@ class PullHandler:
 
     def _run_out_of_range(self, pull: _Pull, first: int, end: int) -> None:
         """Handle a pull whose offset is outside the range of stored messages."""
-        offset = pull.offset
+        offset, broker = pull.offset, self.broker
         if offset < first and self._has_missed_nothing(pull, first):
             self._run(evolve(pull, offset=first))
         elif offset < first:
             status = "OFFSET_TOO_SMALL" if end else "NO_MESSAGE_IN_QUEUE"
             self._respond_empty(pull, MOVED, status, first)
-        elif offset == end or self._waits_for_gap(offset) or not self.broker.leadership.leads:
+        elif offset == end or waits_for_gap(broker.state, offset) or not broker.leadership.leads:
             self._hold_or_respond_empty(pull)
         else:
-            self.broker.ledger.read_barrier_nowait(
-                lambda outcome: self._run_past_end(pull, outcome)
-            )
-
-    def _waits_for_gap(self, offset: int) -> bool:
-        """Check whether an offset past the end of a queue will be in a gap that follows a loss."""
-        state = self.broker.state
-        return state.log_losses.is_gap_due or offset <= state.queues.lowest_new_offset
+            broker.ledger.read_barrier_nowait(lambda outcome: self._run_past_end(pull, outcome))
 
     def _has_missed_nothing(self, pull: _Pull, first: int) -> bool:
         """Check whether only a gap or compacted messages lie between the offset and `first`.

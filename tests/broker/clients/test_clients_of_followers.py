@@ -3,10 +3,20 @@
 import pytest
 import trio
 
+from dledger_py.broker.clients import sharing
 from dledger_py.broker.produce import replies
 from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    HeartbeatData,
+    SubscriptionData,
+    encode_heartbeat,
+)
+from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.topic_storage import GetTopicStorage, TopicStorage
+from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.clients.consumer_requests import BEAT, REPLY
-from tests.broker.running_brokers import dial
+from tests.broker.running_brokers import bodies, dial, pull, send
 from tests.broker.settings.stable_groups import stable_group
 from tests.polling import PATIENCE_S
 
@@ -42,12 +52,52 @@ async def test_a_reply_reaches_a_requester_that_reconnects_after_it_was_sent(tmp
     assert [b"late"] == pushed
 
 
-async def test_a_consumer_group_is_created_when_only_a_follower_gets_its_heartbeat(tmp_path):
+async def test_a_follower_responds_to_a_heartbeat_once_the_group_has_subscribed(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(sharing, "LEADER_WAIT_S", PATIENCE_S)
+    data = ConsumerData(
+        group_name="shop", subscription_data_set=(SubscriptionData(topic="orders"),)
+    )
+    beat = encode_heartbeat(HeartbeatData(client_id="c1", consumer_data_set=(data,)))
+    async with stable_group(tmp_path) as group:
+        await group.wait_initialised()
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        async with dial(follower) as consumer:
+            await consumer.call(Heartbeat(), beat, timeout_s=PATIENCE_S)
+
+            state = leader.broker.context.state
+            assert "%RETRY%shop" in state.topics
+            assert ("shop", "orders") in state.subscribers.by_pair
+
+
+async def test_a_follower_responds_to_a_heartbeat_even_if_the_leader_does_nothing(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr(sharing, "LEADER_WAIT_S", 0.01)
+    monkeypatch.setattr(sharing, "_is_recorded", lambda _broker, _consumers: False)
     async with stable_group(tmp_path) as group:
         follower, _ = await group.wait_followers()
         async with dial(follower) as consumer:
-            await consumer.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
-            state = follower.broker.context.state
-            await group.wait_until(lambda: "%RETRY%shop" in state.topics)
+            assert 0 == (await consumer.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)).code
 
-            assert "shop" in state.groups
+
+async def test_pulls_and_previews_on_a_follower_include_the_newest_message(tmp_path):
+    async with stable_group(tmp_path) as group:
+        leader, (follower, _) = await group.wait_leader(), await group.wait_followers()
+        async with dial(leader) as producer, dial(follower) as reader:
+            await send(producer, "orders", b"newest")
+            assert [b"x", b"newest"] == bodies(await pull(reader, "orders"))
+
+            await send(producer, "orders")
+            reply = await reader.call(GetTopicStorage(topic="orders"), timeout_s=PATIENCE_S)
+            assert 3 == decode_body(TopicStorage, reply.body).log_messages
+
+
+async def test_a_consumer_past_the_end_of_a_queue_is_moved_back_on_a_follower(tmp_path):
+    async with stable_group(tmp_path) as group:
+        follower, _ = await group.wait_followers()
+        async with dial(follower) as consumer:
+            reply = await pull(consumer, "orders", 9, wait_ms=500)
+
+        assert (ResponseCode.PULL_OFFSET_MOVED, 1) == (reply.code, reply.header.next_begin_offset)

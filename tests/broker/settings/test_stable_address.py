@@ -6,6 +6,7 @@ from itertools import count
 
 import pytest
 import trio
+from attrs import evolve
 
 from dledger_py.broker import client_listener
 from dledger_py.broker.clients import sharing
@@ -476,6 +477,8 @@ async def test_the_leader_knows_what_a_follower_has_delivered(tmp_path, monkeypa
             await consumer.call(Heartbeat(), heartbeat_of("c1"))
             subscriber = follower.broker.context.client_table.consumer_group("shop")
             while not subscriber.pulled:  # The leader may serve a group's first pulls.
-                await consumer.call(PULL)
+                await consumer.call(
+                    evolve(PULL, sys_flag=PULL.sys_flag | MAY_SUSPEND, suspend_timeout_millis=1)
+                )
             leader.client_table.forget_pulled("shop", "orders")
             await group.wait_until(lambda: pull_offsets(leader, queue) == (0, 1))
