@@ -21,6 +21,7 @@ import anyio
 import trio
 
 from dledger_py.broker.app import Broker
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.client.telemetry.probes import Caller, Watch
 from dledger_py.embedded.errors import ClusterError
 from dledger_py.embedded.group import POLL_INTERVAL_S, TIMEOUT_S, Group
@@ -175,12 +176,9 @@ class Clock:
         self.watch.advanced_to_ms = context.now_ms()
         await self._expire_lite_topics(broker)
         ordered_queues = [key for key, queue in context.state.pops.queues() if queue.order.held]
-        for group, topic, queue_id in ordered_queues:
-            if lite_name := split_lite_queue_name(topic):
-                broker.lite_clients.add_candidate(*lite_name, group)
-            else:
-                context.held_pops.wake_unblocked(group, topic, queue_id)
-        broker.lite_clients.wake()
+        for member in self._group.members.values():
+            if member.is_serving:  # A pop also waits on a follower.
+                _wake_ordered_pops(member.broker, ordered_queues)
         return (await self._run_due()).context.ledger.applied_index > end.index or bool(
             ordered_queues
         )
@@ -264,6 +262,15 @@ def span_ms(span: object) -> int:
             "between 0 and 10 years"
         )
     return -(-span // MILLISECOND)
+
+
+def _wake_ordered_pops(broker: Broker, queues: list[GroupQueue]) -> None:
+    for group, topic, queue_id in queues:
+        if lite_name := split_lite_queue_name(topic):
+            broker.lite_clients.add_candidate(*lite_name, group)
+        else:
+            broker.context.held_pops.wake_unblocked(group, topic, queue_id)
+    broker.lite_clients.wake()
 
 
 def _finished_work(broker: Broker) -> int:
