@@ -5,10 +5,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from anyio.abc import ByteStream
+from attrs import evolve
 
-from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment, dial
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.member_choice import MemberChooser
+from dledger_py.client.transport.route_tables import BrokerGroup as RoutedGroup
+from dledger_py.proxy.service import MessagingService
 from tests.awkward.links import followers_among, open_links
 from tests.awkward.situations import SWITCH, Situation
 from tests.broker.running_brokers import BrokerGroup, brokers
@@ -33,14 +34,13 @@ async def open_group(folder: Path, size: int, **settings: Any) -> AsyncIterator[
             yield group
 
 
-def environment_for(group: BrokerGroup) -> ClientEnvironment:
-    """Return the network for a proxy, which ignores stable addresses and looks for the leader."""
+def adapt_proxy(service: MessagingService) -> None:
+    """Make a proxy prefer followers, as it does after a failure. It ignores stable addresses."""
+    if Situation.FOLLOWER in SWITCH:
+        service.proxy.brokers._members = _FollowerChooser()
 
-    async def dial_follower(host: str, port: int) -> ByteStream:
-        config = (await group.wait_leader()).broker.context.config
-        if (host, port) == parse_address(config.members[config.node]):
-            host, port = parse_address(config.stable_address)
-        return await dial(host, port)
 
-    is_awkward = Situation.FOLLOWER in SWITCH
-    return ClientEnvironment(dial=dial_follower) if is_awkward else DEFAULT_ENVIRONMENT
+class _FollowerChooser(MemberChooser):
+    def address(self, group: RoutedGroup) -> str:
+        followers = {number: at for number, at in group.members.items() if at != group.leader}
+        return super().address(evolve(group, members=followers or group.members))

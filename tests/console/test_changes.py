@@ -8,7 +8,7 @@ import pytest
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, PolicyEntry, User, groups
 from dledger_py.broker.store.key_ranges import hash_of, hashes_in
-from dledger_py.client import connect
+from dledger_py.client import AccessDenied, connect
 from dledger_py.console import app, settings
 from dledger_py.console.pages.settings_editor import field_for
 from dledger_py.remoting.wire import properties as props
@@ -20,6 +20,7 @@ from tests.console.scenes import (
 )
 from tests.console.visitor import Visitor, change, confirm, open_console, preview
 from tests.losses import first_offset
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -188,7 +189,7 @@ async def test_users_and_policies_are_managed_without_leaks_or_lockouts(tmp_path
         allowed = PolicyEntry(user="shop", resource="Topic:Orders", actions=("Get",))
         assert [allowed] == list(await admin.policies("shop"))
         shop = Admin(admin.name_servers, 30, access_key="shop", secret_key=secret)
-        assert await shop.topic_status("Orders")
+        await wait_until(lambda: shop.topic_status("Orders"), retry_on=AccessDenied)
 
         del log[:]
         own_entry = {"resource": "Cluster:DefaultCluster", "decision": "deny", "actions": "All"}

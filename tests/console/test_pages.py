@@ -93,6 +93,11 @@ async def test_invalid_form_fields_are_explained():
             assert b"<i>" not in page.body
         page = await visitor.submit("/topic/send", topic="no blanks", body="what was typed")
         assert (400, True) == (page.status, "what was typed" in page.text)
+
+
+@pytest.mark.not_awkward("follower", reason="it needs a broker group of one member")
+async def test_the_only_voter_cannot_be_removed():
+    async with open_orders() as (visitor, _):
         await visitor.wait_for("/consensus/remove?broker=broker-a&node=n0", "the only voter")
 
 

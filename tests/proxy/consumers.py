@@ -82,7 +82,7 @@ async def in_flight(site):
 
 def held_count(site):
     """Return the number of pops and notifications that wait on any member."""
-    return sum(member.broker.context.held_pops.waiting for member in site.group.members.values())
+    return sum(member.held_pops.waiting for member in site.members)
 
 
 async def wait_held(site, count=1):

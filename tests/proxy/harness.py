@@ -23,7 +23,7 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.remoting.wire.message import decode_records
 from tests.access.acls import acl
-from tests.awkward.in_process import environment_for, open_group
+from tests.awkward.in_process import adapt_proxy, open_group
 from tests.awkward.situations import SWITCH, Situation
 from tests.broker.running_brokers import dial, pull
 from tests.polling import PATIENCE_S
@@ -184,9 +184,9 @@ class Site:
                 access=access or self.access,
                 tls=None,
                 local_servers=local_servers,
-                environment=environment_for(self.group),
             )
             async with opening as service:
+                adapt_proxy(service)
                 task_status.started(service)
                 await trio.sleep_forever()
 
@@ -199,17 +199,24 @@ class Site:
         metadata |= signed(user, f"secret of {user}") if user else {}
         return Client(self.nursery, service or self.service, metadata, (host, 4711))
 
+    @property
+    def members(self):
+        """The broker contexts of all members."""
+        return [member.broker.context for member in self.group.members.values()]
+
     async def broker(self):
         """Return the leader's broker context."""
         return (await self.group.wait_leader()).broker.context
 
     async def ask(self, request, body=b""):
-        """Send an admin request to the leader and return the response."""
+        """Send an admin request to the leader, and return the response once it is applied."""
         if self.twin is not None and isinstance(request, DEFINITIONS):
             await self.twin.ask(request, body)
         async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
             body = body if isinstance(body, bytes) else encode_body(body)
-            return await admin.call(request, body, timeout_s=PATIENCE_S)
+            reply = await admin.call(request, body, timeout_s=PATIENCE_S)
+        await self.group.wait_all_applied()
+        return reply
 
     async def stored(self, topic="orders", queue_id=0, offset=0):
         async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
@@ -245,8 +252,7 @@ async def open_site(folder, size=1, *, secured=False, **settings):
         )
         if Situation.GROUPS in SWITCH:
             site.twin = await stack.enter_async_context(open_other_group(site, "twin", **settings))
-        contexts = [member.broker.context for member in site.group.members.values()]
-        site.service = await site.start_service(local_servers=LocalServers(contexts))
+        site.service = await site.start_service(local_servers=LocalServers(site.members))
         yield site
         nursery.cancel_scope.cancel()
 

@@ -137,4 +137,7 @@ async def test_a_broker_and_a_separate_proxy_store_messages(tmp_path, reserved_p
 
         assert 0 == proxy.exit_code
         assert (tmp_path / "n0" / app.SELF_SIGNED_FILE).exists()
-        assert f"127.0.0.1:{known_ports(tmp_path)['n0'].grpc_port}" == cluster.grpc_endpoints
+        assert (
+            f"127.0.0.1:{known_ports(tmp_path)['n0'].grpc_port}"
+            == cluster.grpc_endpoints.split(";")[0]
+        )

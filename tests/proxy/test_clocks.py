@@ -31,9 +31,8 @@ def signed_at(time_s):
 
 
 async def shift_broker_clock(site, monkeypatch, by_s):
-    broker = await site.broker()
-    real = broker.now_ms
-    monkeypatch.setattr(broker, "now_ms", lambda: real() + by_s * 1000)
+    for member in site.members:
+        monkeypatch.setattr(member, "now_ms", lambda real=member.now_ms: real() + by_s * 1000)
 
 
 async def test_signed_clients_are_served_if_the_proxy_or_broker_clock_is_correct(

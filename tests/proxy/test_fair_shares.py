@@ -30,11 +30,12 @@ GREEDY = "host 127.0.0.1"
 
 
 async def owners_at(site, limit):
-    """Return the owners that the broker reports for a limit."""
-    return set((await site.broker()).limits.counts.get(limit, ()))
+    """Return the owners that the members report for a limit."""
+    return {owner for member in site.members for owner in member.limits.counts.get(limit, ())}
 
 
 @pytest.mark.slow
+@pytest.mark.not_awkward("follower", reason="all members would share the process's descriptors")
 async def test_a_user_who_leaks_connections_does_not_lock_out_other_users_or_servers(tmp_path):
     async with open_site(tmp_path, secured=True) as site, AsyncExitStack() as stack:
         await site.create_topic()
@@ -141,6 +142,7 @@ async def test_relays_are_shared_between_topics_and_groups(site, monkeypatch):
     assert {"topic a"} == await owners_at(site, "proxy_relays")
 
 
+@pytest.mark.not_awkward("follower", "groups", reason="it lists the heartbeats to a single broker")
 async def test_owners_take_turns_to_register_with_a_broker(site, monkeypatch):
     monkeypatch.setattr(registrar, "TURN_REQUESTS_MAX", 2)
     registered, resume = [], trio.Event()
@@ -170,6 +172,7 @@ async def small_connections(site, monkeypatch):
     return server
 
 
+@pytest.mark.not_awkward("follower", reason="it shrinks the limits of a single broker")
 async def test_long_polls_do_not_fill_the_connection_of_other_owners(
     site, small_connections, monkeypatch
 ):

@@ -22,7 +22,7 @@ async def test_pull_waits_filters_and_returns_the_next_offset(site):
         return first.status.code, [response.message.body for response in found], last.next_offset
 
     async def send_when_held():
-        await site.group.wait_until(lambda: broker.long_polls.busy)
+        await site.group.wait_until(lambda: any(member.long_polls.busy for member in site.members))
         await send(client, b"a", tag="Aa")
 
     async with trio.open_nursery() as nursery:
