@@ -164,9 +164,9 @@ class PullHandler:
                 request.consumer_group, request.topic, request.expression_type, request.subscription
             )
         key = (request.consumer_group, request.topic, request.queue_id)
-        if not leads and rewinds.must_forward_pull(broker, context, key):
-            return broker.leadership.relay(context, repeatable=True)
         offset = request.queue_offset
+        if not leads and rewinds.must_forward_pull(broker, context, key, offset):
+            return broker.leadership.relay(context, repeatable=True)
         resume_offset = rewinds.rewind_offset(broker, context, key, offset) if leads else offset
         if broker.state.resets.count and self._pending_reset(request) is not None:
             return self._pull_after_reset(request, message_filter, context)

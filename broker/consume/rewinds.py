@@ -35,6 +35,7 @@ class _Reader:
     was_moved: bool = False
     has_resumed: bool = False
     forwarded_ms: int | None = None
+    forwarded_offset: int = 0
 
 
 @define(eq=False)
@@ -59,14 +60,21 @@ def rewind_offset(
     return position
 
 
-def must_forward_pull(broker: BrokerContext, context: RequestContext, key: GroupQueue) -> bool:
-    """Check whether a follower must let the leader see this pull."""
+def must_forward_pull(
+    broker: BrokerContext, context: RequestContext, key: GroupQueue, offset: int
+) -> bool:
+    """Check whether a follower must let the leader see this pull.
+
+    The leader must always see the pull of a consumer that has moved back, because it ignores the
+    consumer's commits until then.
+    """
     if position_before_gap(broker.state, *key) is None or not _sends_back(broker, key):
         return False
     reader, now_ms = _reader(broker, context, key), broker.monotonic_ms()
-    if reader.forwarded_ms is not None and now_ms < reader.forwarded_ms + FORWARDING_INTERVAL_MS:
+    is_due = reader.forwarded_ms is None or now_ms >= reader.forwarded_ms + FORWARDING_INTERVAL_MS
+    if not is_due and offset >= reader.forwarded_offset:
         return False
-    reader.forwarded_ms = now_ms
+    reader.forwarded_ms, reader.forwarded_offset = now_ms, offset
     return True
 
 

@@ -462,6 +462,19 @@ def test_a_follower_forwards_a_pull_per_second_while_messages_remain_before_a_ga
     assert 2 == len(scene.leadership.relayed)
 
 
+def test_a_follower_forwards_the_pull_with_which_a_consumer_resumes_before_a_gap(scene):
+    """The leader ignores the consumer's commits until it has seen that pull."""
+    scene.join()
+    lose_writes(scene)
+    scene.leadership.leads = False
+    forwarded = []
+    for offset in (5, 0, 0, 3):
+        scene.ask(pull(offset))
+        forwarded.append(len(scene.leadership.relayed))
+
+    assert [1, 2, 2, 2] == forwarded
+
+
 def test_a_copy_of_offsets_cancels_a_pending_reset(scene):
     for group in (GROUP, "source"):
         scene.join(group)
