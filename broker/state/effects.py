@@ -173,7 +173,7 @@ class DueTimeAdvanced:
 
 @frozen
 class QueueFreed:
-    """The in-flight messages of an ordered queue changed, so a waiting pop may now succeed."""
+    """A waiting pop may now succeed, because ordered leases changed or an offset was moved."""
 
     audience: ClassVar[Audience] = Audience.EVERYWHERE
     group: str

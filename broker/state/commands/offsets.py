@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
-from dledger_py.broker.state.effects import LimitReached, OffsetsReset
+from dledger_py.broker.state.effects import LimitReached, OffsetsReset, QueueFreed
 from dledger_py.broker.state.feature_level import LIFECYCLES
 from dledger_py.broker.state.positions import can_subscribe, undecided_history_end
 from dledger_py.broker.state.replies import Declined, Done, Reason
@@ -63,10 +63,15 @@ class CommitOffsets:
     commits: tuple[Commit, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        for commit in self.commits:
-            if _accepts_commit(tables, *commit):
-                tables.offsets.put(*commit)
-        return Applied(Done(changed=True))
+        effects = []
+        for group, topic, queue_id, offset in self.commits:
+            if _accepts_commit(tables, group, topic, queue_id, offset):
+                previous = tables.offsets.get(group, topic, queue_id) or 0
+                tables.offsets.put(group, topic, queue_id, offset)
+                # A pop that was sent after this commit may already wait on a lagging follower.
+                if not previous <= offset <= tables.queues.next_offset(topic, queue_id):
+                    effects.append(QueueFreed(group, topic, queue_id))
+        return Applied(Done(changed=True), effects)
 
 
 def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offset: int) -> bool:

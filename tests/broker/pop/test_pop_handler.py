@@ -9,7 +9,8 @@ from dledger_py.broker.pop import batch as pop_batch
 from dledger_py.broker.pop import operation, search
 from dledger_py.broker.pop import selection as pop_selection
 from dledger_py.broker.state import pops as table
-from dledger_py.broker.state.codec import decode_command
+from dledger_py.broker.state.codec import decode_command, encode_command
+from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.commands.pops import PopMessages
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
@@ -456,6 +457,25 @@ def test_a_follower_forwards_pops_with_messages_and_holds_the_others(harness) ->
     assert not harness.held_pops.polls.busy
     harness.put(pop(poll_time=15_000))
     assert 2 == len(harness.leadership.relayed)
+
+
+@pytest.mark.parametrize("offset", [0, 500], ids=["back", "past the end"])
+def test_a_follower_forwards_a_held_pop_when_it_applies_a_moved_offset(harness, offset) -> None:
+    """The follower lagged, so the consumer started before the commit was applied there."""
+
+    def apply_commit(offset: int) -> None:
+        command = CommitOffsets(stamped_ms=harness.now_ms, commits=((GROUP, "orders", 0, offset),))
+        harness.ledger.apply(encode_command(command))
+        harness.end_iteration()
+
+    harness.send(b"x")
+    apply_commit(1)
+    harness.leadership.leads = False
+    waiting(harness)
+    assert not harness.leadership.relayed
+    apply_commit(offset)
+
+    assert [200050] == [frame.code for frame in harness.leadership.relayed]
 
 
 def test_a_follower_forwards_pops_of_unknown_topics_and_groups(harness) -> None:
