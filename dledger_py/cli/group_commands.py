@@ -371,7 +371,7 @@ def _print_progress(progress: "GroupProgress", counts: "MessageCounts | None") -
     say(f"Consume Diff Total: {progress.lag}")
     say(f"Consume Inflight Total: {progress.inflight}")
     if counts is not None and counts.topics:
-        say("\nThe totals above are differences between offsets. The messages are in these states:")
+        say("\nThe totals above count from the committed offsets. The messages' states are:")
         print_table(
             columns("Topic", *STATE_COLUMNS),
             [(row.topic, *state_cells(row)) for row in counts.topics],
