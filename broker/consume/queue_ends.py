@@ -17,10 +17,8 @@ from dledger_py.remoting.router import RequestContext
 
 
 def needs_leader(broker: BrokerContext, request: PullMessage, context: RequestContext) -> bool:
-    """Check whether a follower must forward a pull. Without a leader, it serves what it has."""
-    if not broker.config.stable_address or FORWARDED_BY in context.frame.fields:
-        return False
-    if broker.view().leader in (None, broker.config.node):
+    """Check whether a follower must forward a pull."""
+    if not stands_in_for_leader(broker, context):
         return False
     queues, offset = broker.state.queues, request.queue_offset
     end = queues.next_offset(request.topic, request.queue_id)
@@ -28,6 +26,13 @@ def needs_leader(broker: BrokerContext, request: PullMessage, context: RequestCo
         return offset > end and not waits_for_gap(broker.state, offset)
     count = queues.gaps(request.topic, request.queue_id).count(offset, end)
     return count <= min(request.max_msg_nums, MESSAGES_MAX)
+
+
+def stands_in_for_leader(broker: BrokerContext, context: RequestContext) -> bool:
+    """Check whether a client may take this follower for the leader, and a leader is known."""
+    if not broker.config.stable_address or FORWARDED_BY in context.frame.fields:
+        return False
+    return broker.view().leader not in (None, broker.config.node)
 
 
 def waits_for_gap(state: Tables, offset: int) -> bool:

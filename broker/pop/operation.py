@@ -321,10 +321,16 @@ class PopOperation:
             self.until_ms = broker.monotonic_ms()
         if broker.monotonic_ms() >= self.until_ms:
             self.may_wait = False
-        if not broker.leadership.leads:
+        if broker.leadership.leads:
+            if self._revalidate():
+                self.search()
+        elif self.may_wait and not self._consumer_has_left() and self._seems_available():
+            self._forward()
+        else:
             self._respond_empty("no message was found")
-        elif self._revalidate():
-            self.search()
+
+    def _seems_available(self) -> bool:
+        return self.queues.knows(self.request) and self.queues.available(self.request)
 
     def _is_waiting(self) -> bool:
         return self.state is PopState.WAITING and not self.deferred.abandoned

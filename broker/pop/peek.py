@@ -15,6 +15,7 @@ from attrs import define
 
 from dledger_py.access.permissions import SUB
 from dledger_py.broker.consume.long_polls import HeldPull
+from dledger_py.broker.consume.queue_ends import stands_in_for_leader
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import MessageAccess
@@ -99,6 +100,8 @@ class PeekHandler:
         As in RocketMQ, retries carry the name of their retry topic, and the messages have no
         handles.
         """
+        if stands_in_for_leader(self.broker, context):  # This copy may lack the newest messages.
+            return self.broker.leadership.relay(context, repeatable=True)
         self.pop_queues.check(request, request.max_msg_nums)
         failures: list[ArchiveUnavailable] = []
         parts, remaining_count = self._select_next(request, failures)

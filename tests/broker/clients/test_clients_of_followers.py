@@ -13,10 +13,11 @@ from dledger_py.remoting.commands.heartbeats import (
     encode_heartbeat,
 )
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.pop import PeekMessage
 from dledger_py.remoting.commands.topic_storage import GetTopicStorage, TopicStorage
 from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.clients.consumer_requests import BEAT, REPLY
-from tests.broker.running_brokers import bodies, dial, pull, send
+from tests.broker.running_brokers import GROUP, bodies, dial, pull, send
 from tests.broker.settings.stable_groups import stable_group
 from tests.polling import PATIENCE_S
 
@@ -92,6 +93,10 @@ async def test_pulls_and_previews_on_a_follower_include_the_newest_message(tmp_p
             await send(producer, "orders")
             reply = await reader.call(GetTopicStorage(topic="orders"), timeout_s=PATIENCE_S)
             assert 3 == decode_body(TopicStorage, reply.body).log_messages
+
+            await send(producer, "orders")
+            peek = PeekMessage(consumer_group=GROUP, topic="orders", queue_id=0, max_msg_nums=9)
+            assert 4 == len(bodies(await reader.call(peek, timeout_s=PATIENCE_S)))
 
 
 async def test_a_consumer_past_the_end_of_a_queue_is_moved_back_on_a_follower(tmp_path):

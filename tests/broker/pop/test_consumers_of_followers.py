@@ -9,8 +9,8 @@ import trio
 from dledger_py.remoting.commands.clients import Heartbeat, UnregisterClient
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PollingInfo
 from tests.broker.clients.consumer_requests import BEAT
-from tests.broker.pop.pop_requests import LONG_MS, popped, populate
-from tests.broker.running_brokers import brokers, dial
+from tests.broker.pop.pop_requests import LONG_MS, acknowledge, popped, populate
+from tests.broker.running_brokers import brokers, dial, send
 from tests.polling import PATIENCE_S
 
 QUEUE = ("shop", "orders", 0)
@@ -101,15 +101,31 @@ async def test_a_pop_on_a_follower_stops_waiting_when_an_ordered_lease_expires(g
     assert got.reply.pop_time < started_ms + 15_000
 
 
+async def test_an_ordered_pop_on_a_follower_gets_the_message_that_an_acknowledgement_frees(group):
+    follower, _other = await group.wait_followers()
+    async with consumer_on(follower) as consumer, trio.open_nursery() as nursery:
+        first = await popped(consumer, order=True, invisible_time=LONG_MS)
+        await send(consumer, "orders", b"next")
+        await group.wait_all_applied()
+
+        async def acknowledge_later():
+            await group.wait_until(lambda: follower.broker.context.held_pops.waiting)
+            await acknowledge(consumer, *first.handles)
+
+        nursery.start_soon(acknowledge_later)
+        assert [b"next"] == (await popped(consumer, order=True, poll_time=15_000)).bodies
+
+
 async def test_a_busy_worker_learns_of_an_idle_one_on_another_member(tmp_path, reserved_port):
     async with (
         brokers(tmp_path, 3, drain_ms=0, stable_address=f"127.0.0.1:{reserved_port}") as group,
         trio.open_nursery() as nursery,
     ):
         await group.start()
-        async with dial(await group.wait_leader()) as client:
+        await group.wait_initialised()
+        async with consumer_on(await group.wait_leader()) as client:
             await populate(client, 0)
-            await client.call(Heartbeat(), BEAT, timeout_s=PATIENCE_S)
+            await popped(client)  # A follower forwards a group's first pop instead of holding it.
         first, second = await group.wait_followers()
         async with consumer_on(first) as idle, consumer_on(second) as busy:
             nursery.start_soon(partial(popped, idle, poll_time=15_000))
