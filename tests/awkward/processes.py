@@ -63,7 +63,7 @@ async def _find_members(cluster: LocalCluster, group: str) -> list[str]:
         if cluster.members[member.node].state == "running"
     ]
     wanted = [node for node in running if (node != leader) == (Situation.FOLLOWER in SWITCH)]
-    return [addresses[node] for node in wanted or running] if leader else []
+    return [addresses[node] for node in wanted or running]
 
 
 async def _kill_all_brokers(cluster: LocalCluster) -> None:

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from unittest.mock import patch
 
 import pytest
 from anyio.from_thread import start_blocking_portal
@@ -25,7 +26,7 @@ PAGES = {
     "queue": ("/topic/queue?topic=Orders&broker=broker-b&queue=1", "at offsets"),
     "messages": ("/messages?topic=Orders&q=order-7", '"order": 7'),
     "messages-blocked": ("/messages?q=account-1", "Next delivery"),
-    "message": ("/message?topic=Orders&broker=broker-a&queue=0&offset=0", "tea-250"),
+    "message": ("/message?topic=Orders&broker=broker-a&queue=0&offset={}", "tea-250"),
     "send": ("/topic/send?topic=Orders", "Body"),
     "reset": ("/group/reset?group=analytics&topic=Orders", "Continue from"),
     "add-member": ("/consensus/add?broker=broker-a", "Peer address"),
@@ -50,7 +51,11 @@ def driver():
 @pytest.fixture(scope="module")
 def cluster(portal, tmp_path_factory):
     with portal.wrap_async_context_manager(open_shop(tmp_path_factory.mktemp("shop"))) as cluster:
-        yield cluster
+        queues = portal.call(cluster.admin().topic_status, "Orders")
+        (first,) = [q.min_offset for q in queues if (q.broker_name, q.queue_id) == ("broker-a", 0)]
+        path, text = PAGES["message"]
+        with patch.dict(PAGES, message=(path.format(first), text)):
+            yield cluster
 
 
 @pytest.fixture(scope="module")
@@ -193,6 +198,7 @@ def test_members_are_changed_after_a_preview(tab, reserved_port):
     tab.inspect("transferred")
 
 
+@pytest.mark.not_awkward("follower", "gap", reason="it needs one member per site, and no warning")
 def test_a_standby_site_is_shown_before_during_and_after_a_disaster(driver, portal, tmp_path):
     local = LocalCluster(tmp_path, nodes=1, standby=1, stable_address=True)
     with portal.wrap_async_context_manager(local.running()), console_of(local) as (address, _):
