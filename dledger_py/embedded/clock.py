@@ -140,6 +140,9 @@ class Clock:
             while any(self._reactions(await self._leader()).pending_requests()):  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL_S)
         await trio.sleep(POLL_INTERVAL_S)  # Let the servers read their sockets.
+        with trio.move_on_after(CERTAIN_TIMEOUT_S):
+            while await self._is_forwarding():  # noqa: ASYNC110
+                await trio.sleep(POLL_INTERVAL_S)
         broker = await self._group.wait_applied()
         self.journal.catch_up(broker.context)
         return broker
@@ -237,6 +240,10 @@ class Clock:
         ) is not None:
             self._marks = {end: ms for end, ms in self._marks.items() if end.index > trimmed.index}
         await self._group.wait_applied()
+
+    async def _is_forwarding(self) -> bool:
+        members = self._group.reachable_from(await self._group.wait_leader())
+        return any(member.broker.context.leadership.is_relaying for member in members)
 
     async def _leader(self) -> Broker:
         return (await self._group.wait_leader()).broker
