@@ -126,10 +126,11 @@ class AwkwardClock(Clock):
                 yield other, leader.broker
 
     async def wait_arrived(self) -> Broker:
-        broker = await super().wait_arrived()
-        if self._links.is_delivering:
+        await super().wait_arrived()
+        for _hop in range(2):  # Data is briefly in a socket between the steps of a link.
+            await trio.sleep(POLL_INTERVAL_S)
             await wait_until(lambda: not self._links.is_delivering, interval_s=POLL_INTERVAL_S)
-            broker = await super().wait_arrived()
+        broker = await super().wait_arrived()
         for other in self.others:
             await other.wait_arrived()
         return broker

@@ -41,6 +41,7 @@ class Links(Network):
 
     _balancers: dict[str, FindMembers] = field(factory=dict)
     _turns: count = field(factory=count)
+    _connecting: set[trio.SocketStream] = field(factory=set)
 
     def __attrs_post_init__(self) -> None:
         limits = (ROUND_TRIP_S / 2, BYTES_PER_S) if Situation.SLOW_LINK in SWITCH else ()
@@ -67,15 +68,23 @@ class Links(Network):
     @property
     def is_delivering(self) -> bool:
         """Whether some data is on its way from a client to a server."""
-        return self._links[CLIENTS, SERVERS].in_transit > 0
+        return bool(self._connecting or self._links[CLIENTS, SERVERS].in_transit)
 
     async def _forward(
         self, client: trio.SocketStream, dialler: str, owner: str, address: str
     ) -> None:
-        if address in self._balancers:
-            members = await wait_until(self._balancers[address], "a member to balance to")
-            address = members[next(self._turns) % len(members)]
-        await super()._forward(client, dialler, owner, address)
+        self._connecting.add(client)
+        try:
+            if address in self._balancers:
+                members = await wait_until(self._balancers[address], "a member to balance to")
+                address = members[next(self._turns) % len(members)]
+            await super()._forward(client, dialler, owner, address)
+        finally:
+            self._connecting.discard(client)
+
+    async def _forward_both_directions(self, client: trio.SocketStream, *others: Any) -> None:
+        self._connecting.discard(client)
+        await super()._forward_both_directions(client, *others)
 
 
 def followers_among(members: Iterable[BrokerContext]) -> list[str]:
