@@ -43,6 +43,13 @@ from dledger_py.broker.state.commands.offsets import (
     StartQueue,
     Subscribe,
 )
+from dledger_py.broker.state.commands.peers import (
+    EndPlans,
+    PlaceTopic,
+    RecordPeerTopics,
+    RemovePeer,
+    SetClosed,
+)
 from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
     AcknowledgeMessages,
@@ -138,6 +145,11 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     51: RenewPops,
     52: InterruptPops,
     53: PopDeferringMessages,
+    54: RecordPeerTopics,
+    55: RemovePeer,
+    56: PlaceTopic,
+    57: EndPlans,
+    58: SetClosed,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -153,6 +153,15 @@ class UsersChanged:
 
 
 @frozen
+class PeerChanged:
+    """Another broker group was added or removed, or its part in these topics changed."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+    peer: str
+    topics: tuple[str, ...]
+
+
+@frozen
 class OffsetsReset:
     """A consumer group's offsets were reset. Wake the topic's long polls."""
 
@@ -205,6 +214,7 @@ Effect = (
     | TopicsChanged
     | GroupsChanged
     | UsersChanged
+    | PeerChanged
     | OffsetsReset
     | DueTimeAdvanced
     | QueueFreed

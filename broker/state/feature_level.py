@@ -14,6 +14,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 5 | 0.6.0 | many transaction verdicts in one entry |
 | 6 | 0.8.0 | retention rules and the archive; compaction; quotas |
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
+| 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -89,7 +90,13 @@ FAIR_SHARES: Final = 7
 SITES: Final = 7
 """Members can be at a standby site."""
 
-HIGHEST: Final = 7
+PEERS: Final = 8
+"""The group records the other broker groups' topics, and can be closed to producers."""
+
+CHANGE_TIMES: Final = 8
+"""The time of each change to a topic, consumer group or user is recorded (see `change_times`)."""
+
+HIGHEST: Final = 8
 """The highest level that this build supports."""
 
 

@@ -6,6 +6,7 @@
     FEATURE_LEVEL   [feature level, number of recalls at the last topic deletion]
     ARCHIVE         [highest chunk id, version of the retention rules]
     LOG_LOSSES      [whether a gap is due, lowest new offset, gaps in the positions]
+    CLOSURE         [whether the broker group is closed to producers]
     all others      the sorted rows of one table; a large table uses several sections
 
 Invariants: A section kind is never reused, and the format of its rows never changes. A new table
@@ -26,10 +27,12 @@ from dledger_py.access.users import User
 from dledger_py.broker.state import pop_rows, snapshot_rows
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.cbor import Primitives, converter, encode
+from dledger_py.broker.state.change_times import ChangeTimeRow
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.lite_subscriptions import SubscriptionRow, subscription_rows
 from dledger_py.broker.state.lite_topics import ParentRow
 from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
+from dledger_py.broker.state.peers import Peer, PeerTopicRow, Plan, peer_topic_rows
 from dledger_py.broker.state.quotas import UserQuotaRow
 from dledger_py.broker.state.recalls import split_into_sections
 from dledger_py.broker.state.subscribers import SubscriberRow
@@ -84,6 +87,11 @@ class SectionKind(IntEnum):
     GAPS = 34
     DEFERRED_KEYS = 35
     POP_MARKS = 36
+    CHANGE_TIMES = 37
+    PEERS = 38
+    PEER_TOPICS = 39
+    PLANS = 40
+    CLOSURE = 41
 
 
 @frozen(kw_only=True)
@@ -382,6 +390,36 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: pop_rows.marks(tables.pops),
         snapshot_rows.restore_mark,
         key=tuple,
+    ),
+    SectionKind.CHANGE_TIMES: _table_section(
+        ChangeTimeRow,
+        lambda tables: tuple(tables.change_times.rows()),
+        lambda tables, row: tables.change_times.put(row[0], *row[2:]),
+        key=itemgetter(0, 1),
+    ),
+    SectionKind.PEERS: _table_section(
+        Peer,
+        lambda tables: sorted(tables.peers.by_name.values()),
+        lambda tables, peer: tables.peers.by_name.update({peer.name: peer}),
+        key=attrgetter("name"),
+    ),
+    SectionKind.PEER_TOPICS: _table_section(
+        PeerTopicRow,
+        lambda tables: {peer: dict(topics) for peer, topics in tables.peers.topics.items()},
+        lambda tables, row: tables.peers.restore_topic(row),
+        key=itemgetter(0, 1),
+        bodies=lambda topics: _lazy_bodies(peer_topic_rows(topics), ROWS_MAX),
+    ),
+    SectionKind.PLANS: _table_section(
+        Plan,
+        lambda tables: sorted(tables.peers.plans.values()),
+        lambda tables, plan: tables.peers.plans.update({plan.topic: plan}),
+        key=attrgetter("topic"),
+    ),
+    SectionKind.CLOSURE: _single_value_section(
+        tuple[bool],
+        lambda tables: (tables.closure.is_closed,),
+        lambda tables, row: setattr(tables.closure, "is_closed", row[0]),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

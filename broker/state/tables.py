@@ -17,11 +17,13 @@ from dledger_py.broker.state import names, pop_rows
 from dledger_py.broker.state import topics as topic_settings
 from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.cbor import Primitives, converter, encode
+from dledger_py.broker.state.change_times import NAME_LENGTH_MAX, ChangeTimes
+from dledger_py.broker.state.closure import Closure
 from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.deletions import Deletions
 from dledger_py.broker.state.effects import IndexMessages, LimitReached
-from dledger_py.broker.state.feature_level import ARCHIVE, FAIR_SHARES, FeatureLevel
+from dledger_py.broker.state.feature_level import ARCHIVE, CHANGE_TIMES, FAIR_SHARES, FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import LiteTopics, lite_messages
@@ -29,6 +31,7 @@ from dledger_py.broker.state.locks import Locks
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
+from dledger_py.broker.state.peers import Peers
 from dledger_py.broker.state.pops import GroupQueue, Pops
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.queues import Queues
@@ -75,6 +78,9 @@ class Tables:
     subscribers: Subscribers = field(factory=Subscribers)
     log_losses: LogLosses = field(factory=LogLosses)
     writers: Writers = field(factory=Writers)
+    change_times: ChangeTimes = field(factory=ChangeTimes)
+    peers: Peers = field(factory=Peers)
+    closure: Closure = field(factory=Closure)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -109,6 +115,11 @@ class Tables:
             if team := teams.without_room(table, self.users, new_names, limit):
                 return LimitReached(name, team)
         return None
+
+    def record_change(self, kind: str, name: str, stamped_ms: int) -> None:
+        """Record that a definition was set or deleted, even if that changed nothing here."""
+        if self.feature_level.has(CHANGE_TIMES) and len(name) <= NAME_LENGTH_MAX:
+            self.change_times.put(kind, name, stamped_ms)
 
     def put_messages(self, command: PutMessages, position: int) -> Applied:
         """Store messages. `position` is the log position of the command's payload."""
@@ -214,6 +225,9 @@ class Tables:
             *map(list, self.subscribers.rows()),
             *self.log_losses.state(),
             *map(list, self.writers.rows()),
+            *map(list, self.change_times.rows()),
+            *self.peers.state(),
+            *(["closed"] if self.closure.is_closed else []),
         ]
 
     def state_digest(self) -> bytes:

@@ -10,6 +10,7 @@
     lite                subscribe to lite topics, and delete expired ones
     users               create, update and delete users and their policies
     quotas              change the quotas of users
+    peers               record the other broker groups, place topics, and close this group
     archive             record and drop chunks, and expire messages
     writers             record the numbers that name the group's objects in the bucket
     trims               archive and delete messages, after checking what is still needed

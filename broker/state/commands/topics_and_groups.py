@@ -13,6 +13,7 @@ from dledger_py.broker.state.attributes import (
     apply_changes,
     topic_attributes,
 )
+from dledger_py.broker.state.change_times import GROUP, TOPIC
 from dledger_py.broker.state.commands.lite import drop_lite_parent, end_subscriptions
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.effects import (
@@ -104,6 +105,7 @@ class PutTopic:
         declined = _check(tables, (config,), ())
         if declined is not None:
             return declined
+        tables.record_change(TOPIC, self.name, self.stamped_ms)
         previous_rule = tables.retention_rule(self.name)
         changed = tables.topics.put((config,), self.stamped_ms)
         if tables.retention_rule(self.name) != previous_rule:
@@ -127,6 +129,8 @@ class DeleteTopic:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         name = self.name
+        if not names.is_retry_topic(name):
+            tables.record_change(TOPIC, name, self.stamped_ms)
         if tables.feature_level.has(TOPIC_GUARDS) and tables.retention_rule(name) is not None:
             record_rule_change(tables, name)  # The rule must not apply to a re-created topic.
         if not tables.topics.drop(name, self.stamped_ms):
@@ -143,6 +147,7 @@ class DeleteTopic:
         tables.resets.drop_topic(name)
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)
+        tables.peers.plans.pop(name, None)
         effects = drop_lite_parent(tables, name)
         if chunk_ids := tables.archive.drop_topic(name):
             effects.append(ChunksChanged(dropped=chunk_ids))
@@ -180,6 +185,7 @@ class PutGroup:
         declined = _check(tables, (), (self.config,))
         if declined is not None:
             return declined
+        tables.record_change(GROUP, self.config.name, self.stamped_ms)
         existed = self.config.name in tables.groups
         changed = tables.groups.put((self.config,), self.stamped_ms)
         return Applied(
@@ -197,6 +203,7 @@ class DeleteGroup:
     clean_offsets: bool = False
 
     def apply(self, tables: Tables, position: int) -> Applied:
+        tables.record_change(GROUP, self.name, self.stamped_ms)
         dropped = tables.groups.drop(self.name, self.stamped_ms)
         tables.locks.drop_group(self.name)
         tables.resets.drop_group(self.name)
@@ -224,6 +231,10 @@ def _create(
         return declined
     created_topics = tables.topics.put(new_topics.values(), stamped_ms)
     created_groups = tables.groups.put(new_groups.values(), stamped_ms)
+    for kind, created_names in ((TOPIC, created_topics), (GROUP, created_groups)):
+        for name in created_names:
+            if tables.change_times.get(kind, name) is not None:  # It replaces a deleted one.
+                tables.record_change(kind, name, stamped_ms)
     effects: list[Effect] = _start_queues(tables, created_topics)
     if created_topics:
         effects.append(TopicsChanged(created_topics))

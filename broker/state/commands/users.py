@@ -13,6 +13,7 @@ from attrs import evolve, frozen
 
 from dledger_py.access.policies import PolicyRule
 from dledger_py.access.users import TABLE_BYTES_MAX, User
+from dledger_py.broker.state.change_times import USER
 from dledger_py.broker.state.effects import UsersChanged
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
@@ -29,7 +30,7 @@ class CreateUser:
     def apply(self, tables: Tables, position: int) -> Applied:
         existing = tables.users.get(self.user.name)
         if existing is None:
-            return _put(tables, self.user)
+            return _recorded(tables, self.user.name, self.stamped_ms, _put(tables, self.user))
         if evolve(existing, entries=()) == self.user:
             return Applied(Done(changed=False))
         return _declined(Reason.EXISTS, f"user {existing.name} already exists")
@@ -49,7 +50,7 @@ class UserChange(ABC):
             return _declined(Reason.UNKNOWN_USER, f"user {self.name} does not exist")
         if user.is_super and not self.by_super:
             return _declined(Reason.FORBIDDEN, "only a super user may change a super user")
-        return self._change(tables, user)
+        return _recorded(tables, self.name, self.stamped_ms, self._change(tables, user))
 
     @abstractmethod
     def _change(self, tables: Tables, user: User) -> Applied:
@@ -80,7 +81,7 @@ class DeleteUser(UserChange):
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if tables.users.get(self.name) is None:
-            return Applied(Done(changed=False))
+            return _recorded(tables, self.name, self.stamped_ms, Applied(Done(changed=False)))
         return super().apply(tables, position)
 
     def _change(self, tables: Tables, user: User) -> Applied:
@@ -120,6 +121,13 @@ def _put(tables: Tables, user: User) -> Applied:
         )
     tables.users.put(user)
     return Applied(Done(changed=True), [UsersChanged()])
+
+
+def _recorded(tables: Tables, name: str, stamped_ms: int, applied: Applied) -> Applied:
+    """Record the time of a command's change unless it was declined, and return its result."""
+    if not isinstance(applied.reply, Declined):
+        tables.record_change(USER, name, stamped_ms)
+    return applied
 
 
 def _declined(reason: Reason, detail: str) -> Applied:

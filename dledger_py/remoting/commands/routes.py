@@ -23,6 +23,8 @@ class BrokerData:
     """The addresses of the individual members, if `broker_addrs` contains only the group's stable
     address. This field is an extension to RocketMQ's protocol.
     """
+    closed: bool | None = None
+    """Whether an operator has closed the group to producers. This field is an extension, too."""
 
     @property
     def members(self) -> Mapping[int, str]:
@@ -53,6 +55,11 @@ class TopicRoute:
     queue_datas: tuple[QueueData, ...] = ()
     filter_server_table: Mapping[str, tuple[str, ...]] = Factory(dict)
     order_topic_conf: str | None = None
+    queue_list: str | None = None
+    """The queues over which keys are distributed, in the form of `order_topic_conf`, which Apache's
+    clients would also obey for messages without keys. This field is an extension to RocketMQ's
+    protocol. See `queue_lists`.
+    """
 
 
 @frozen(kw_only=True)

@@ -32,6 +32,14 @@ from dledger_py.broker.state.commands.offsets import (
     StartQueue,
     Subscribe,
 )
+from dledger_py.broker.state.commands.peers import (
+    EndPlans,
+    NameRange,
+    PlaceTopic,
+    RecordPeerTopics,
+    RemovePeer,
+    SetClosed,
+)
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
@@ -73,6 +81,7 @@ from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.ordered_pops import Refill
+from dledger_py.broker.state.peers import PeerTopic
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig
@@ -324,6 +333,26 @@ EXAMPLES: dict[str, Command] = {
         stamped_ms=1_700_000_000_000, rules_version=1, queues=(("bills", 0, 5),)
     ),
     "39-abandon-chunks": AbandonChunks(stamped_ms=1_700_000_000_000, up_to=ChunkId(7, 300)),
+    "54-record-peer-topics": RecordPeerTopics(
+        stamped_ms=1_700_000_010_000,
+        peer="broker-b",
+        cluster="DefaultCluster",
+        sequence=1,
+        version=1_700_000_009_990,
+        topics=(("bills", PeerTopic(4, has_sent_subscribers=True)),),
+        deleted=("drafts",),
+        complete=NameRange("a", "c"),
+    ),
+    "55-remove-peer": RemovePeer(stamped_ms=1_700_000_010_001, name="broker-c"),
+    "56-place-topic": PlaceTopic(
+        stamped_ms=1_700_000_010_002,
+        topic=TopicConfig(name="placed"),
+        since_ms=1_700_000_010_000,
+        is_automatic=True,
+        peers=("broker-b",),
+    ),
+    "57-end-plans": EndPlans(stamped_ms=1_700_000_010_003, peer="broker-b", topics=("placed",)),
+    "58-set-closed": SetClosed(stamped_ms=1_700_000_010_004, is_closed=True),
     "48-record-writers": RecordWriters(
         stamped_ms=1_700_000_000_000, added=((1 << 61, 7),), removed=(5,)
     ),
@@ -674,8 +703,37 @@ _archiving = st.one_of(
         queues=st.lists(st.tuples(_names, _queue_ids, _small), max_size=3).map(tuple),
     ),
 )
+_peers = st.sampled_from(["broker-b", "broker-c"])
+_name_lists = st.lists(_names, max_size=2).map(tuple)
+_peering = st.one_of(
+    st.builds(
+        RecordPeerTopics,
+        stamped_ms=_times,
+        peer=_peers,
+        cluster=st.just("c"),
+        sequence=st.integers(1, 2),
+        version=_small,
+        topics=st.lists(
+            st.tuples(_names, st.builds(PeerTopic, _small, st.booleans())), max_size=2
+        ).map(tuple),
+        deleted=_name_lists,
+        complete=st.none() | st.builds(NameRange, _names, _names),
+    ),
+    st.builds(RemovePeer, stamped_ms=_times, name=_peers),
+    st.builds(
+        PlaceTopic,
+        stamped_ms=_times,
+        topic=_topics,
+        since_ms=_times,
+        is_automatic=st.booleans(),
+        peers=st.lists(_peers, max_size=2).map(tuple),
+    ),
+    st.builds(EndPlans, stamped_ms=_times, peer=_peers, topics=_name_lists),
+    st.builds(SetClosed, stamped_ms=_times, is_closed=st.booleans()),
+)
 
 commands: st.SearchStrategy[Command] = st.one_of(
+    _peering,
     _archiving,
     _subscribing,
     st.builds(

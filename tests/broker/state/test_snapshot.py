@@ -166,6 +166,15 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_move(evolve(MOVE, first_offset=4, next_offset=5, recalls_seen=100), []),
         ]
         log += [LOSS_COMMAND, encode_put_messages(1_700_000_009_000, MESSAGES), LOSS_COMMAND]
+    if version >= 10:
+        log += [
+            encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=8)),
+            encode_command(DeleteTopic(stamped_ms=1_700_000_009_500, name="drafts")),
+            encode_command(EXAMPLES["54-record-peer-topics"]),
+            encode_command(EXAMPLES["55-remove-peer"]),
+            encode_command(EXAMPLES["56-place-topic"]),
+            encode_command(EXAMPLES["58-set-closed"]),
+        ]
     return machine_of(log)
 
 
@@ -270,7 +279,7 @@ def test_a_snapshot_matches_its_golden_bytes() -> None:
     assert golden == encode_snapshot(example(), AT)
 
 
-@pytest.mark.parametrize("version", [4, 5, 6, 7, 8])
+@pytest.mark.parametrize("version", [4, 5, 6, 7, 8, 9])
 def test_an_earlier_release_can_read_snapshots_of_its_feature_level(version: int) -> None:
     golden = bytes.fromhex((GOLDEN / f"version-{version}.hex").read_text())
 
@@ -338,6 +347,9 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "pops",
                 "request_modes",
                 "deletions",
+                "change_times",
+                "peers",
+                "closure",
                 "feature_level",
                 "users",
                 "lite_topics",
@@ -544,8 +556,8 @@ def pops(checkpoints: object = None, in_order: object = ()) -> list[object]:
         (b"x" + GOOD[1:], "not a snapshot: bad magic number"),
         (damaged(20), "corrupt snapshot header: CRC is"),
         (
-            with_header(10),
-            r"version 10 with flags 0 \(expected a version up to 9 with flags 0\)",
+            with_header(11),
+            r"version 11 with flags 0 \(expected a version up to 10 with flags 0\)",
         ),
         (with_header(0), "unsupported snapshot version 0 with flags 0"),
         (with_header(1, 1), "unsupported snapshot version 1 with flags 1"),

@@ -1,0 +1,65 @@
+"""A topic's *queue list*: the queues over which producers distribute keys, in their order.
+
+The list includes broker groups that are down or closed, so that no key moves while one is away. On
+the wire, it has the form of RocketMQ's `orderTopicConf`, such as `broker-a:4;broker-b:4`.
+
+Source: MQClientInstance.topicRouteData2TopicPublishInfo.
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from dledger_py.remoting.commands.attribute_names import CLEANUP_POLICY, MESSAGE_TYPE
+from dledger_py.remoting.commands.routes import TopicRoute
+from dledger_py.remoting.commands.topics import PERM_WRITE, TopicConfig
+
+QUEUES_MAX: Final = 65_536
+"""The brokers' limit on the queues of one topic."""
+
+
+def queue_counts(route: TopicRoute) -> dict[str, int]:
+    """Return the number of queues of each broker group in a route's queue list, in list order.
+
+    If the name server sent no valid list, it consists of the route's writable queues.
+    """
+    for text in filter(None, (route.order_topic_conf, route.queue_list)):
+        if counts := _parse(text):
+            return counts
+    return dict(
+        sorted(
+            (queues.broker_name, queues.write_queue_nums)
+            for queues in route.queue_datas
+            if queues.perm & PERM_WRITE and queues.write_queue_nums
+        )
+    )
+
+
+def format_queue_list(counts: Mapping[str, int]) -> str:
+    """Return the list for these queue counts, with the broker groups sorted by name."""
+    return ";".join(f"{name}:{count}" for name, count in sorted(counts.items()))
+
+
+def is_ordered(config: TopicConfig) -> bool:
+    """Check whether a topic's settings declare that each key must stay in one queue."""
+    return declares_order(config.order, config.attributes)
+
+
+def declares_order(order: bool, attributes: Mapping[str, str]) -> bool:
+    """Like `is_ordered`, but for a topic's order flag and attributes."""
+    return (
+        order
+        or attributes.get(MESSAGE_TYPE) in ("FIFO", "LITE")
+        or attributes.get(CLEANUP_POLICY) == "COMPACTION"
+    )
+
+
+def _parse(text: str) -> dict[str, int] | None:
+    """Parse a list, or return None if it is malformed. Operators can write one by hand."""
+    counts = {}
+    for part in filter(None, text.split(";")):
+        name, _, digits = part.partition(":")
+        if not (digits.isdecimal() and len(digits) < 10 and int(digits) <= QUEUES_MAX):
+            return None
+        if int(digits):
+            counts[name] = int(digits)
+    return counts
