@@ -21,7 +21,6 @@ from dledger_py.broker.errors import GroupNotFound, InvalidParameter, MessagesTr
 from dledger_py.broker.message_states.lite_progress import (
     LOOKUP_STEPS,
     count_in_flight,
-    lite_groups,
     offset_in,
     scan_lite_topics,
 )
@@ -29,6 +28,7 @@ from dledger_py.broker.produce.message_types import LITE, topic_type
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.readers import lite_groups
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.monitoring.samples import Pacer
 from dledger_py.remoting.commands import lite_admin as wire

@@ -11,9 +11,8 @@ from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import NotOnline
-from dledger_py.broker.message_states.lite_progress import lite_groups
-from dledger_py.broker.produce.message_types import LITE, topic_type
 from dledger_py.broker.state.positions import subscription_times
+from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.statistics.histories import TrafficWindows
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import (
@@ -104,13 +103,10 @@ class StatusHandler:
 
     @handles(QueryTopicGroups)
     def groups_of_topic(self, request: QueryTopicGroups, context: RequestContext) -> Response[None]:
-        """Return the consumer groups that are consuming a topic or have subscribed to it."""
+        """Return the consumer groups that read a topic, and any others that are consuming it."""
         online_groups = self.broker.client_table.consumer_groups_of(request.topic)
         state = self.broker.state
-        subscribed_groups = state.subscribed_groups(request.topic)
-        is_parent = topic_type(state.topics.get(request.topic)) == LITE
-        bound_groups = lite_groups(state).get(request.topic, []) if is_parent else []
-        groups = sorted({*online_groups, *subscribed_groups, *bound_groups})
+        groups = sorted({*readers_of(state, request.topic), *online_groups})
         body = GroupList(
             group_list=tuple(groups),
             subscribed_ms=subscription_times(state, request.topic),

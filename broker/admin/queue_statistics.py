@@ -6,13 +6,13 @@ clients, because clients send heartbeats to all members.
 Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, ConsumerOffsetManager.java.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from attrs import define, evolve
 
 from dledger_py.access.permissions import GET
-from dledger_py.broker.clients.client_table import has_unsubscribed
+from dledger_py.broker.clients.current_readers import current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.formats import UNIT
@@ -24,7 +24,7 @@ from dledger_py.broker.request_checks import check_has_queue_offsets, known_queu
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.remoting.commands.heartbeats import SubscriptionData
+from dledger_py.remoting.commands.heartbeats import MessageModel, SubscriptionData
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
@@ -113,7 +113,9 @@ class QueueStatisticsHandler:
             table[self._queue(topic, queue_id)] = progress
             if queue_id == 0:
                 tps += broker.rates.delivered_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
-        return Response(body=encode_body(ConsumeStats(offset_table=table, consume_tps=tps)))
+        left_topics = self._left_topics(group, {queue.topic for queue in table})
+        stats = ConsumeStats(offset_table=table, consume_tps=tps, left_topics=left_topics or None)
+        return Response(body=encode_body(stats))
 
     @handles(GetAllOffsets)
     def all_offsets(self, request: GetAllOffsets, context: RequestContext) -> Response[None]:
@@ -138,8 +140,8 @@ class QueueStatisticsHandler:
 
     @handles(QueryGroupTopics)
     def topics_of_group(self, request: QueryGroupTopics, context: RequestContext) -> Response[None]:
-        """Return the topics in which a consumer group has committed offsets."""
-        topics = self._consumed_topics(request.group)
+        """Return the topics that a consumer group reads."""
+        topics = current_topics(self.broker, request.group)
         return Response(body=encode_body(TopicList(topic_list=tuple(sorted(topics)))))
 
     @handles(QuerySubscription)
@@ -191,17 +193,15 @@ class QueueStatisticsHandler:
     async def all_consume_stats(
         self, request: GetAllConsumeStats, context: RequestContext
     ) -> Response[None]:
-        """Return the progress of every consumer group, for all topics with committed offsets."""
+        """Return the progress of every consumer group in the topics that it reads."""
         broker = self.broker
         stats = []
         lag = in_flight = 0
         for group in broker.state.groups.names():
             group_stats = []
-            for name in self._consumed_topics(group):
+            for name in current_topics(broker, group):
                 topic = broker.state.topics.get(name)
                 if topic is None or (request.is_order and not topic.order):
-                    continue
-                if has_unsubscribed(broker.client_table.consumer_group(group), name):
                     continue
                 topic_stats = await self._consume_stats(group, topic)
                 group_stats.append(topic_stats)
@@ -309,9 +309,19 @@ class QueueStatisticsHandler:
         parent = self.broker.state.groups.options(group).lite_parent
         return parent if parent in self.broker.state.topics else None
 
-    def _consumed_topics(self, group: str) -> list[str]:
-        topics, parent = list(self.broker.state.offsets.topics_of(group)), self._lite_parent(group)
-        return topics if parent is None or parent in topics else [*topics, parent]
+    def _left_topics(self, group: str, topics: Collection[str]) -> tuple[str, ...]:
+        """Return those of the topics that the group reads, but its running consumers do not."""
+        online_group = self.broker.client_table.consumer_group(group)
+        if online_group is None or not online_group.subscriptions:
+            return ()
+        is_broadcasting = online_group.message_model is MessageModel.BROADCASTING
+        return tuple(
+            topic
+            for topic in sorted(self.broker.state.subscribed_topics(group))
+            if topic in topics
+            and not names.is_retry_topic(topic)
+            and (is_broadcasting or topic not in online_group.subscriptions)
+        )
 
     async def _lite_stats(self, group: str, parent: str) -> ConsumeStats:
         """Return a lite group's progress as a single queue, so that every tool shows its lag."""
@@ -361,28 +371,18 @@ class QueueStatisticsHandler:
         """Yield the queues to include in a consumer group's statistics.
 
         These are the readable queues of the requested topics, and any queues beyond `readQueueNums`
-        that have unconsumed messages. If no topic is requested, the default is every topic for
-        which the group has a subscription or a committed offset.
-
-        Deleted topics are omitted, because admin tools fail if a topic has no route. If the group
-        has unsubscribed from a topic, that topic is included only if it is in `topic_list`.
+        that have unconsumed messages. The default is every topic that the group reads or is
+        consuming. Deleted topics are omitted, because admin tools fail if a topic has no route.
         """
         broker = self.broker
-        online_group = broker.client_table.consumer_group(group)
         if topic_list:
             topics = topic_list.split(";")
         elif topic:
-            topics = [] if has_unsubscribed(online_group, topic) else [topic]
+            topics = [topic]
         else:
-            subscriptions = online_group.subscriptions if online_group else {}
-            subscribed = {*broker.state.subscribed_topics(group), *subscriptions}
-            # The group has no offset in a pop retry topic until it has popped from it.
-            retries = {names.pop_retry_topic_name(group, name) for name in subscribed}
-            topics = sorted(subscribed | retries)
-            retry_topic = names.retry_topic_name(group)
-            if retry_topic in broker.state.topics and retry_topic not in topics:
-                topics.append(retry_topic)
-            topics = [name for name in topics if not has_unsubscribed(online_group, name)]
+            online_group = broker.client_table.consumer_group(group)
+            consuming = online_group.subscriptions if online_group else ()
+            topics = sorted({*current_topics(broker, group), *consuming})
         for name in topics:
             config = broker.state.topics.get(name)
             if config is not None:

@@ -167,6 +167,14 @@ class ConsumerGroup:
         """The approximate memory used by the subscriptions, in bytes."""
         return self._bytes + self.consumer_subscriptions.size
 
+    def subscribes_to(self, topic: str) -> bool:
+        """Check whether the heartbeats make the group a reader of a topic (see `state.readers`)."""
+        return (
+            topic in self.subscriptions
+            and self.message_model is MessageModel.CLUSTERING
+            and not names.is_system_group(self.name)
+        )
+
     def growth(self, data: ConsumerData) -> int:
         """Return the most that a heartbeat would add to `size`."""
         growth = max(0, size_of(data.subscription_data_set) - self._bytes)
@@ -630,19 +638,3 @@ def _id_conflicts(group: ConsumerGroup, client: ConnectedClient) -> Iterable[Cli
 def _filters(subscriptions: dict[str, SubscriptionData]) -> dict[str, tuple[str, str]]:
     """Return the parts of the subscriptions that determine which messages consumers receive."""
     return {topic: (s.sub_string, s.expression_type) for topic, s in subscriptions.items()}
-
-
-def has_unsubscribed(group: ConsumerGroup | None, topic: str) -> bool:
-    """Check whether a consumer group has unsubscribed from `topic`.
-
-    A group has unsubscribed if its connected consumers subscribe only to other topics. The result
-    is always False if no consumer is connected (`group` is None) or if `topic` is one of the
-    group's retry topics. Messages in an unsubscribed topic do not count as lag
-    (AdminBrokerProcessor.java, getTopicsForCollectingConsumeStats).
-    """
-    if group is None or not group.subscriptions or topic in group.subscriptions:
-        return False
-    if not names.is_retry_topic(topic):
-        return True
-    is_popped = names.popped_topic(group.name, topic) in group.subscriptions
-    return topic != names.retry_topic_name(group.name) and not is_popped

@@ -13,14 +13,13 @@ from typing import Final
 import trio
 from attrs import define, field
 
+from dledger_py.broker.clients.current_readers import current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.message_states import leases, lite_progress
 from dledger_py.broker.message_states.delayed import DelayedCounts, DelayedMessages
 from dledger_py.broker.message_states.origins import CopiedMessages
 from dledger_py.broker.message_states.positions import (
-    consumed_topics,
-    is_broadcasting,
     is_unread,
     may_consume,
     pull_offsets,
@@ -85,9 +84,7 @@ class Count:
         return MessageCounts(topics=(counts,), is_complete=self.delayed.is_complete)
 
     async def of_group(self, group: str) -> MessageCounts:
-        """Count the messages of a consumer group. A broadcasting group has no counts."""
-        if is_broadcasting(self.counter.broker, group):
-            return MessageCounts()
+        """Count the messages in the topics that a consumer group reads, and its dead letters."""
         return await _GroupCount(self, self.counter.broker, group).run()
 
 
@@ -125,7 +122,7 @@ class _GroupCount:
 
     async def run(self) -> MessageCounts:
         state, group = self.broker.state, self.group
-        for topic in consumed_topics(self.broker, group):
+        for topic in current_topics(self.broker, group):
             self._add_delayed(topic)
             if topic == state.groups.options(group).lite_parent:
                 await self._add_lite_topics(topic)

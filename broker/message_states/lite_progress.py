@@ -22,15 +22,6 @@ LOOKUP_STEPS: Final = 20
 """The cost of finding a message in the lite index, which may follow 63 links."""
 
 
-def lite_groups(state: Tables) -> dict[str, list[str]]:
-    """Return the sorted lite groups of each parent topic that exists."""
-    groups: dict[str, list[str]] = {}
-    for name, config in state.groups.by_name.items():
-        if config.attributes and (parent := config.options.lite_parent) in state.topics:
-            groups.setdefault(parent, []).append(name)
-    return {parent: sorted(group_names) for parent, group_names in groups.items()}
-
-
 def offset_sums(state: Tables, group: str, parent: str) -> tuple[int, int]:
     """Return the sums of the group's offsets and of the end offsets in all lite topics."""
     totals = state.lite_topics.parents.get(parent)

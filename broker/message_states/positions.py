@@ -1,8 +1,6 @@
-"""Finds the topics that a consumer group reads, and how far it has got in their queues."""
+"""Finds how far a consumer group has got in a queue, and whether it can continue."""
 
-from dledger_py.broker.clients.client_table import has_unsubscribed
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.state import names
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.remoting.commands.heartbeats import MessageModel
@@ -41,30 +39,3 @@ def is_broadcasting(broker: BrokerContext, group: str) -> bool:
     """Check whether a group's consumers store their offsets themselves."""
     online_group = broker.client_table.consumer_group(group)
     return online_group is not None and online_group.message_model is MessageModel.BROADCASTING
-
-
-def consumer_groups(broker: BrokerContext) -> list[str]:
-    """Return the consumer groups that have a position, a connected consumer or a parent topic."""
-    online_group = (group.name for group in broker.client_table.consumer_groups())
-    bound = (name for groups in lite_progress.lite_groups(broker.state).values() for name in groups)
-    subscribed = (group for group, _topic in broker.state.subscribers.by_pair)
-    return list(dict.fromkeys((*broker.state.offsets.groups(), *subscribed, *online_group, *bound)))
-
-
-def consumed_topics(broker: BrokerContext, group: str) -> list[str]:
-    """Return the topics that a consumer group reads, including its retry topics."""
-    state, online_group = broker.state, broker.client_table.consumer_group(group)
-    if is_broadcasting(broker, group):
-        return []
-    if (parent := state.groups.options(group).lite_parent) in state.topics:
-        return [parent]
-    topics = [
-        *state.subscribed_topics(group),
-        *(online_group.subscriptions if online_group else ()),
-    ]
-    topics += [names.pop_retry_topic_name(group, topic) for topic in topics]
-    return [
-        topic
-        for topic in dict.fromkeys((*topics, names.retry_topic_name(group)))
-        if topic in state.topics and not has_unsubscribed(online_group, topic)
-    ]

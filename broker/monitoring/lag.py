@@ -15,13 +15,10 @@ from typing import Final, NamedTuple
 import trio
 from attrs import define, field
 
+from dledger_py.broker.clients.current_readers import current_groups, current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states import lite_progress
-from dledger_py.broker.message_states.positions import (
-    consumed_topics,
-    consumer_groups,
-    pull_offsets,
-)
+from dledger_py.broker.message_states.positions import pull_offsets
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
@@ -128,9 +125,9 @@ class LagSurvey:
         others: Lag | None = None
         backlogs, stuck_groups = {}, {}
         full: set[tuple[str, str]] = set()
-        for group in consumer_groups(broker):
+        for group in current_groups(broker):
             await pacer.step()
-            for topic in consumed_topics(broker, group):
+            for topic in current_topics(broker, group):
                 if topic == broker.state.groups.options(group).lite_parent:
                     lag = await self._measure_lite(group, topic)
                 else:

@@ -6,8 +6,8 @@ from typing import Final
 import trio
 from attrs import define, field
 
+from dledger_py.broker.clients.current_readers import current_groups
 from dledger_py.broker.message_states.counter import MessageCounter
-from dledger_py.broker.message_states.positions import consumer_groups
 from dledger_py.broker.monitoring.lag import OTHER
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
 
@@ -50,7 +50,7 @@ class StateSurvey:
         async with self._lock:
             started = trio.current_time()
             if not self._remaining:
-                self._remaining, self._counted = consumer_groups(broker), []
+                self._remaining, self._counted = current_groups(broker), []
                 self._has_read_all = True
             count, remaining = await self.counter.start(READING_S), self._remaining
             while remaining:

@@ -9,6 +9,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter
 from dledger_py.broker.state import names
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.readers import topics_read_by
 from dledger_py.broker.state.request_modes import POP
 from dledger_py.broker.state.topics import TopicConfig, pop_retry_topic
 from dledger_py.remoting.commands.heartbeats import ConsumeType
@@ -53,7 +54,7 @@ def pop_retry_topic_for(
             f"not exist on {broker.config.broker_name}; create the topic there, or send the "
             "message to another topic"
         )
-    consumed_topics = state.offsets.topics_of(group.name)
+    consumed_topics = topics_read_by(state, group.name)
     if topic not in consumed_topics and any(map(names.is_dead_letter_topic, consumed_topics)):
         raise InvalidParameter(
             f"group {group.name!r} cannot receive this dead letter: the group consumes dead "

@@ -21,6 +21,7 @@ from dledger_py.broker.state.attributes import (
     apply_changes,
     parse_changes,
 )
+from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.state.retention_rules import rule_error
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
@@ -72,7 +73,7 @@ class StorageHandler:
         state = self.broker.state
         if state.retention_rule(topic) is None:
             return []
-        pulled = set(map(names.retry_topic_name, state.subscribed_groups(topic)))
+        pulled = set(map(names.retry_topic_name, readers_of(state, topic)))
         return sorted(
             name
             for name in state.archive.topics()

@@ -15,6 +15,7 @@ from typing import Final
 import trio
 from attrs import Factory, define, field, frozen
 
+from dledger_py.broker.clients.current_readers import current_readers
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.retention.log_ages import LogAges
@@ -26,7 +27,6 @@ from dledger_py.broker.state.needs import consumed_offset
 from dledger_py.broker.state.retention_rules import rule_sources
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.monitoring.samples import Pacer
-from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 from dledger_py.remoting.router import Refused
 
@@ -94,7 +94,7 @@ class Rules:
     async def cut(self, topic: str, rule: RetentionRule, positions: ExpiredPositions) -> TopicCut:
         """Evaluate one rule. `positions` caches the searches of the log between calls."""
         expired = await self._over_limits(topic, rule, positions)
-        if not rule.until_consumed or not (groups := self._subscribers(topic)):
+        if not rule.until_consumed or not (groups := current_readers(self.broker, topic)):
             return TopicCut(expired=expired)
         unneeded, consumed = self._consumed(topic, groups)
         return TopicCut(expired=expired, unneeded=unneeded, consumed=consumed)
@@ -117,18 +117,6 @@ class Rules:
         over_limits = await self._over_limits(topic, limits, positions)
         unneeded, consumed = self._consumed(topic, [group])
         return TopicCut(unneeded=_highest(unneeded, over_limits), consumed=consumed)
-
-    def _subscribers(self, topic: str) -> list[str]:
-        """Return the subscribed groups, including those whose subscription is not recorded yet."""
-        state = self.broker.state
-        connected = (
-            group.name
-            for group in self.broker.client_table.consumer_groups()
-            if topic in group.subscriptions
-            and group.message_model is not MessageModel.BROADCASTING
-            and not names.is_system_group(group.name)
-        )
-        return [*filter(state.groups.__contains__, state.subscribed_groups(topic)), *connected]
 
     def _consumed(
         self, topic: str, groups: Sequence[str]

@@ -13,15 +13,16 @@ from typing import NamedTuple
 import structlog
 from attrs import define
 
+from dledger_py.broker.clients.current_readers import current_groups, current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states import lite_progress
-from dledger_py.broker.message_states.positions import consumed_topics, consumer_groups
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.lite_topics import LiteTopic
-from dledger_py.broker.state.names import LITE_INDEX, group_of_retry_topic, is_retry_topic
+from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.needs import Range, count_within, union
+from dledger_py.broker.state.readers import lite_groups
 from dledger_py.monitoring.samples import Pacer
 
 log = structlog.get_logger()
@@ -55,17 +56,12 @@ class UnreadLosses:
     async def find_readers(self) -> Readers:
         """Find the consumer groups of each topic's queues, yielding to other tasks regularly."""
         readers, pacer = defaultdict(list), Pacer()
-        for group in consumer_groups(self.broker):
-            topics = consumed_topics(self.broker, group)
+        for group in current_groups(self.broker):
+            topics = current_topics(self.broker, group)
             for topic in topics:
                 if topic != self.broker.state.groups.options(group).lite_parent:
                     readers[topic].append(group)
             await pacer.step(1 + len(topics))
-        # A group owns its archived retries even if it has no offsets left, or reads other topics.
-        for topic in filter(is_retry_topic, self.broker.state.archive.topics()):
-            group = group_of_retry_topic(topic)
-            if group in self.broker.state.groups and group not in readers[topic]:
-                readers[topic].append(group)
         return readers
 
     def count_trimmed(self, readers: Readers, queues: Iterable[QueueTrim]) -> Losses:
@@ -139,7 +135,7 @@ class UnreadLosses:
             is_whole = row.queue_id >= first_stored and row.last_index_offset < first_kept
             return len(groups) if is_whole else lite_progress.LOOKUP_STEPS
 
-        for parent, groups in lite_progress.lite_groups(state).items():
+        for parent, groups in lite_groups(state).items():
             lagging = [group for group in groups if state.lite_topics.lag(group, parent)]
             if lagging and first_kept > first_stored:
                 await lite_progress.scan_lite_topics(state, parent, partial(visit, parent, lagging))

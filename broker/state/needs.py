@@ -13,6 +13,7 @@ from itertools import takewhile
 from operator import itemgetter
 
 from dledger_py.broker.state.names import HALF_TOPIC
+from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.remoting.commands.gaps import Range as Range
@@ -45,7 +46,7 @@ def consumed_offset(tables: Tables, topic: str, queue_id: int) -> int | None:
 
     A subscribed group that has no offset in this queue has consumed nothing of it.
     """
-    groups = (group for group in tables.subscribed_groups(topic) if group in tables.groups)
+    groups = subscribers_of(tables, topic)
     return min((tables.offsets.get(group, topic, queue_id) or 0 for group in groups), default=None)
 
 

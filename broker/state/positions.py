@@ -11,6 +11,7 @@ from typing import Final
 
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import SUBSCRIPTIONS
+from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.tables import Tables
 from dledger_py.limits import has_room
 
@@ -90,8 +91,7 @@ def subscription_times(tables: Tables, topic: str) -> dict[str, int] | None:
     recorded = tables.subscribers.by_pair
     return {
         group: recorded[group, topic].since_ms if (group, topic) in recorded else 0
-        for group in sorted(tables.subscribed_groups(topic))
-        if group in tables.groups
+        for group in sorted(subscribers_of(tables, topic))
     }
 
 

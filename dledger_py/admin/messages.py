@@ -316,7 +316,7 @@ async def _track(admin: Admin, broker: BrokerData, message: Message, group: str)
         queue_id=message.queue.queue_id,
     )
     address = preferred_address(broker)
-    # Setting `topic_list` makes the broker report the topic even if the group has unsubscribed.
+    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
     request = GetConsumeStats(consumer_group=group, topic=queue.topic, topic_list=queue.topic)
     reply = await admin.ask(address, request)
     table = decode_response(ConsumeStats, reply.body, address).offset_table

@@ -120,7 +120,7 @@ async def _progress(
     if not addresses:
         raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
     read_queue_counts = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
-    # Setting `topic_list` makes brokers report the topic even if the group has unsubscribed.
+    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
     request = GetConsumeStats(
         consumer_group=group, topic=topic, topic_list=topic, with_finished=True
     )

@@ -109,6 +109,7 @@ def view_of(source, *targets, abandoned=(), **options):
         version = "V4_9_7" if "plain" in server.traits else "V5_5_0"
         proxies = {PROXY_GROUP: SimpleNamespace(connection_set=["a proxy"])}
         return BrokerGroup(
+            readers={},
             admin=admin,
             name=name,
             address=f"{name}-0",

@@ -34,7 +34,7 @@ from dledger_py.remoting.commands.assignments import (
 )
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
+from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
 from dledger_py.remoting.commands.routing import GetSetting, PutSetting
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import TopicConfig
@@ -422,3 +422,15 @@ async def test_attributes_that_mean_something_else_to_apache_are_left_out_with_a
         config, reports = TopicConfig(topic_name="T", attributes=attributes), []
         assert expected == rules.topic_attributes(config, source, target, reports.append)
         assert len(attributes) - len(expected) == len(reports)
+
+
+async def test_a_stopped_group_without_offsets_keeps_the_source_from_being_drained(tmp_path):
+    async with open_site(tmp_path) as site:
+        await site.ask("old", CreateGroup(), GroupConfig(group_name="idle"))
+        await site.ask("old", QueryConsumerOffset(consumer_group="idle", topic="T", queue_id=0))
+        await site.send("old")
+        await site.commit("old", 1)
+        source = (await read_cluster(site.migration)).source
+        backlog = await read_backlog(source, ["T"], ())
+
+    assert ["lag in T for idle (1)"] == [*map(str, backlog.remainders)]

@@ -10,6 +10,7 @@ from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
 from dledger_py.broker.monitoring.name_metrics import version_text
 from dledger_py.broker.settings.config import BrokerMetricsSettings
 from dledger_py.broker.state.claims import Claim
+from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.ledger.machine import RoleView
@@ -44,6 +45,11 @@ def survey_after(member, events):
     return after
 
 
+def add_reader(member: BrokerHarness, group: str, offset: int) -> None:
+    member.machine.groups.put([GroupConfig(name=group)], member.now_ms)
+    member.machine.offsets.put(group, TOPIC, 0, offset)
+
+
 def event_lines(events: Events) -> list[str]:
     return [f"{event.key} {event.subject}" for event in events.all()]
 
@@ -53,7 +59,7 @@ async def test_lag_consists_of_ready_and_in_flight_messages(member, survey_after
     member.beat("broadcasts", TOPIC, model=MessageModel.BROADCASTING)
     member.machine.offsets.put("pulls", TOPIC, 0, 10)
     member.context.client_table.pulled("pulls", TOPIC, 0, 30)
-    member.machine.offsets.put("pops", TOPIC, 0, 0)
+    add_reader(member, "pops", 0)
     claim = Claim(topic=TOPIC, queue_id=0, first_offset=0, next_offset=8, runs=((0, 5),))
     member.machine.pops.pop(
         ("pops", TOPIC, 0), claim, member.machine, stamped_ms=1, invisible_ms=1000
@@ -69,7 +75,7 @@ async def test_a_group_is_stuck_only_while_it_lags_without_progress(
 ) -> None:
     offsets = member.machine.offsets
     for group, offset in (("stopped", 5), ("slow", 5), ("idle", 100)):
-        offsets.put(group, TOPIC, 0, offset)
+        add_reader(member, group, offset)
     await survey_after(0)
     await survey_after(299)
     assert [] == event_lines(events)
@@ -88,7 +94,7 @@ async def test_the_largest_lags_are_named_and_the_others_summed(
 ) -> None:
     member.change_settings(metrics=BrokerMetricsSettings(names_max=2))
     for number in range(30):
-        member.machine.offsets.put(f"g{number}", TOPIC, 0, 100 - number)
+        add_reader(member, f"g{number}", 100 - number)
 
     lags = {group: ready for group, (ready, _, _) in (await survey_after(0)).items()}
     await survey_after(300)

@@ -32,6 +32,7 @@ from dledger_py.broker.state.feature_level import (
 )
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.positions import can_subscribe
+from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.retention_rules import record_rule_change, rule_error
 from dledger_py.broker.state.subscribers import SubscriberRow
@@ -246,10 +247,10 @@ def _create(
 
 def _keep_subscribers(tables: Tables, topic: str) -> None:
     """Subscribe a deleted topic's groups to the next topic with this name, which has no history."""
-    groups = sorted(tables.subscribed_groups(topic))
+    groups = sorted(subscribers_of(tables, topic))
     tables.subscribers.drop_topic(topic)
     for group in groups:
-        if group in tables.groups and can_subscribe(tables, group, topic):
+        if can_subscribe(tables, group, topic):
             tables.subscribers.put(SubscriberRow(group, topic, since_ms=0))
 
 

@@ -19,9 +19,10 @@ from dledger_py.broker.archive.claim_format import Claim
 from dledger_py.broker.archive.compaction import NewestOffsets
 from dledger_py.broker.archive.repair import Repair
 from dledger_py.broker.archive.rewriter import Rewriter
+from dledger_py.broker.clients.current_readers import current_readers
+from dledger_py.broker.retention import rules
 from dledger_py.broker.retention.archiver import Archiver
 from dledger_py.broker.retention.copier import Copier
-from dledger_py.broker.retention.rules import Rules
 from dledger_py.broker.state import needs, positions
 from dledger_py.broker.state.archive import Archive, Chunk
 from dledger_py.broker.state.commands.archive import RecordChunk
@@ -46,7 +47,7 @@ class ArchiveMutant(Mutant):
 
 
 original_run_step, original_pending = Archiver._run_step, needs.pending_ranges
-original_put, original_subscribers = Bucket.put, Rules._subscribers
+original_put = Bucket.put
 original_find_unused = claims._find_unused
 
 
@@ -188,7 +189,7 @@ MUTANTS = (
     _mutant(
         "only the fastest consumer group counts",
         "W18",
-        (Rules, "_subscribers", lambda *args: sorted(original_subscribers(*args))[:1]),
+        (rules, "current_readers", lambda *args: sorted(current_readers(*args))[:1]),
     ),
     _mutant(
         "a subscription does not limit where a group starts",

@@ -18,11 +18,13 @@ from dledger_py.remoting.commands.operations import (
     GetConsumerConnections,
     GetSystemTopics,
     GetTopicStats,
+    QueryTopicGroups,
 )
 from dledger_py.remoting.commands.progress import GetAllOffsets, OffsetTable
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.statistics import (
     ConsumerConnections,
+    GroupList,
     KeyValueTable,
     QueueOffsets,
     TopicStats,
@@ -59,6 +61,8 @@ class BrokerGroup:
     """The committed offsets, keyed by topic, consumer group and queue id."""
     consumers: Mapping[str, ConsumerConnections]
     """The connected consumers, keyed by consumer group."""
+    readers: Mapping[str, tuple[str, ...]]
+    """The consumer groups that read each topic. This is empty for Apache's brokers."""
 
     @property
     def is_apache(self) -> bool:
@@ -73,7 +77,10 @@ class BrokerGroup:
         return config is not None and bool(config.perm & PERM_WRITE and config.write_queue_nums)
 
     def readers_of(self, topic: str) -> list[str]:
-        """Return the consumer groups that have offsets in a topic or are subscribed to it."""
+        """Return the consumer groups that read a topic."""
+        if not self.is_apache:
+            return sorted(self.readers.get(topic, ()))
+        # Apache's own list omits the broadcasting groups that are not running.
         return sorted({*self.offsets.get(topic, ()), *self.subscribers_of(topic)})
 
     def subscribers_of(self, topic: str) -> list[str]:
@@ -145,7 +152,7 @@ async def read_broker_group(admin: Admin, name: str, address: str) -> BrokerGrou
         topic, _, group = key.removesuffix("@broadcast").partition("@")
         offsets.setdefault(topic, {}).setdefault(group, queue_offsets)
     all_groups = group_table.subscription_group_table
-    return BrokerGroup(
+    broker_group = BrokerGroup(
         admin=admin,
         name=name,
         address=address,
@@ -171,7 +178,19 @@ async def read_broker_group(admin: Admin, name: str, address: str) -> BrokerGrou
         ),
         offsets=offsets,
         consumers=await _connected_consumers(admin, address, list(all_groups)),
+        readers={},
     )
+    if broker_group.is_apache:
+        return broker_group
+    return evolve(broker_group, readers=await _readers(broker_group))
+
+
+async def _readers(broker_group: BrokerGroup) -> dict[str, tuple[str, ...]]:
+    async def query(topic: str) -> tuple[str, ...]:
+        return (await broker_group.query(QueryTopicGroups(topic=topic), GroupList)).group_list
+
+    topics = list(broker_group.all_topics)
+    return dict(zip(topics, await map_concurrently(topics, query), strict=True))
 
 
 async def _connected_consumers(

@@ -219,34 +219,6 @@ async def test_consume_statistics_report_the_progress_of_a_group(harness, fields
         } == first
 
 
-@pytest.mark.parametrize(
-    "fields, reported",
-    [
-        ({}, {"other", "%RETRY%shop", "%RETRY%shop_other"}),
-        ({"topic": "orders"}, set()),
-        ({"topic": "other"}, {"other"}),
-        ({"topic_list": "orders"}, {"orders"}),
-    ],
-)
-async def test_a_topic_that_a_group_has_left_has_no_lag(harness, fields, reported) -> None:
-    topics = ("orders", "other", "%RETRY%shop_orders", "%RETRY%shop_other")
-    for topic in topics:
-        harness.ask(create(topic))
-    harness.beat("shop", "orders")
-    for topic in topics:
-        harness.ask(
-            UpdateConsumerOffset(consumer_group="shop", topic=topic, queue_id=0, commit_offset=0)
-        )
-    before = await harness.ask_async(GetConsumeStats(consumer_group="shop", topic="orders"))
-    harness.beat("shop", "other", version=2)
-    answer = await harness.ask_async(GetConsumeStats(consumer_group="shop", **fields))
-
-    def named(body: bytes) -> set[str]:
-        return {parse(str(key).encode())["topic"] for key in parse(body)["offsetTable"]}
-
-    assert ({"orders"}, reported) == (named(before.body), named(answer.body))
-
-
 @pytest.mark.parametrize("consumed, queues", [(0, {0, 1}), (1, {0})])
 async def test_messages_in_unreadable_queues_count_until_consumed(
     harness, consumed, queues

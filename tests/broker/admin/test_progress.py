@@ -179,13 +179,11 @@ async def test_progress_is_reported_for_all_groups(harness, is_order, topics) ->
         } == shop_statistics[0]["offsetTable"][key(0)]
 
 
-async def test_topics_without_subscribers_are_omitted(harness) -> None:
+async def test_a_topic_that_the_consumers_have_left_is_included(harness) -> None:
     harness.beat("shop", "bills")
     body = parse((await harness.ask_async(GetAllConsumeStats())).body)
 
-    assert [] == next(
-        by_group["shop"] for by_group in body["consumeStatsList"] if "shop" in by_group
-    )
+    assert 1 == body["totalDiff"]
 
 
 # --- consume queue entries ---

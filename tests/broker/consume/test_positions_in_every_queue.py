@@ -3,7 +3,7 @@
 import pytest
 from attrs import define, evolve
 
-from dledger_py.broker.monitoring.lag import consumed_topics, consumer_groups
+from dledger_py.broker.clients.current_readers import current_readers, current_topics
 from dledger_py.broker.state import positions
 from dledger_py.broker.state.commands.offsets import CommitOffsets, ResetOffsets
 from dledger_py.broker.state.feature_level import ARCHIVE
@@ -309,9 +309,8 @@ def test_an_offline_group_without_offsets_holds_messages_and_has_lag(scene):
     scene.apply(CommitOffsets(stamped_ms=scene.now_ms, commits=(("fast", TOPIC, 0, 5),)))
 
     assert 0 == consumed_offset(scene.machine, TOPIC, 0)
-    assert GROUP in scene.broker.retention.rules._subscribers(TOPIC)
-    assert GROUP in consumer_groups(scene.context)
-    assert TOPIC in consumed_topics(scene.context, GROUP)
+    assert GROUP in current_readers(scene.context, TOPIC)
+    assert TOPIC in current_topics(scene.context, GROUP)
 
 
 def test_tools_and_broadcasting_consumers_do_not_subscribe(scene):

@@ -1,0 +1,30 @@
+"""Returns the readers that `state.readers` defines, and those that are about to be recorded.
+
+A heartbeat's subscription is missing from the replicated state while it waits for a leader or for
+the other broker groups, and below feature level 7. It must hold messages in the meantime.
+"""
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.state.readers import readers_of, topics_read_by
+
+
+def current_readers(broker: BrokerContext, topic: str) -> list[str]:
+    """Return the consumer groups that read a topic."""
+    connected = broker.client_table.consumer_groups()
+    subscribing = (group.name for group in connected if group.subscribes_to(topic))
+    return list(dict.fromkeys((*readers_of(broker.state, topic), *subscribing)))
+
+
+def current_topics(broker: BrokerContext, group: str) -> list[str]:
+    """Return the existing topics that a consumer group reads."""
+    topics = topics_read_by(broker.state, group)
+    if online := broker.client_table.consumer_group(group):
+        existing = filter(broker.state.topics.__contains__, online.subscriptions)
+        topics += filter(online.subscribes_to, existing)
+    return list(dict.fromkeys(topics))
+
+
+def current_groups(broker: BrokerContext) -> list[str]:
+    """Return the consumer groups that may read a topic: those that exist or are connected."""
+    connected = (group.name for group in broker.client_table.consumer_groups())
+    return list(dict.fromkeys((*broker.state.groups.names(), *connected)))
