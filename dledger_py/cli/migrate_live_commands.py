@@ -374,7 +374,7 @@ def _report(sentence: str) -> None:
 
 
 def _show(arguments: _Arguments, progress: "Status") -> None:
-    from dledger_py.migration.live.cluster_view import listing
+    from dledger_py.admin.wording import listing
 
     say(f"Do not stop {arguments.source} yet (phase: {progress.phase}).", style="yellow")
     if progress.unprepared:

@@ -1,6 +1,6 @@
 """The operator's request, and a view of the two broker groups and the name servers."""
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from typing import Final, Literal
 
@@ -11,6 +11,7 @@ from dledger_py.admin import Admin
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.plain_acl import PlainAcl
 from dledger_py.admin.requester import decode_response, leader_of, map_concurrently
+from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live.broker_group import BrokerGroup, read_broker_group
@@ -24,9 +25,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 ORDER_NAMESPACE: Final = "ORDER_TOPIC_CONFIG"
 """The name servers' table of `orderTopicConf` entries, such as `broker-a:4;broker-b:4`."""
-
-NAMES_MAX: Final = 10
-"""The maximum number of names in a message, so that it fits on a few lines."""
 
 
 @frozen(kw_only=True)
@@ -178,13 +176,6 @@ def parse_order_entry(entry: str) -> dict[str, str]:
     """Return the queue counts of an `orderTopicConf` entry, keyed by broker group."""
     parts = (part.partition(":") for part in entry.split(";") if part)
     return {name: count for name, _, count in parts}
-
-
-def listing(names: Iterable[str]) -> str:
-    """Join names for a message, and abbreviate a long list."""
-    all_names = list(names)
-    more = f" and {len(all_names) - NAMES_MAX} more" if len(all_names) > NAMES_MAX else ""
-    return ", ".join(all_names[:NAMES_MAX]) + more
 
 
 def _check_names(kind: str, names: frozenset[str], existing: Collection[str]) -> None:
