@@ -107,10 +107,18 @@ class StatusHandler:
         online_groups = self.broker.client_table.consumer_groups_of(request.topic)
         state = self.broker.state
         groups = sorted({*readers_of(state, request.topic), *online_groups})
+        ordered = state.locks.groups_of(request.topic) | {
+            key[0] for key, queue in state.pops.of_topic(request.topic) if queue.order.is_active
+        }
         body = GroupList(
             group_list=tuple(groups),
             subscribed_ms=subscription_times(state, request.topic),
             now_ms=self.broker.now_ms(),
+            in_order={
+                group: group in ordered
+                for group in groups
+                if group in ordered or group in online_groups
+            },
         )
         return Response(body=encode_body(body))
 

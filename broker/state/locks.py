@@ -52,6 +52,10 @@ class Locks:
         """Check whether any consumer in the group currently owns a queue."""
         return any(_is_valid(lock, now_ms) for lock in self._groups.get(group, {}).values())
 
+    def groups_of(self, topic: str) -> set[str]:
+        """Return the groups that have a lock on a queue of the topic, even an expired one."""
+        return {group for group, _topic, _queue_id in self._keys.keys_with(1, topic)}
+
     def has_room(self, group: str, shares: Shares) -> bool:
         """Check whether the group may lock another queue."""
         return shares.has_room(LOCKS_MAX, self._usage, group)

@@ -1,5 +1,7 @@
 """The `dledger admin` commands for broker settings, permissions and expired transactions."""
 
+from typing import TYPE_CHECKING
+
 import click
 
 from dledger_py.cli.admin_group import (
@@ -10,9 +12,15 @@ from dledger_py.cli.admin_group import (
     run_admin,
     target_options,
 )
+from dledger_py.cli.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import columns, print_json, print_table, say
+from dledger_py.cli.topic_commands import hosts_among
 from dledger_py.values.quantities import ROCKETMQ_SETTINGS
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.admin.key_moves import KeyMove
 
 
 @admin.command("getBrokerConfig")
@@ -107,22 +115,47 @@ def _plain_setting(key: str, value: str) -> tuple[str, str]:
     required=True,
     help="Permission: 0 for none, 2 for write, 4 for read, 6 for read and write.",
 )
+@DRY_RUN
+@FORCE
 def update_topic_perm(
-    name_servers: str, as_json: bool, broker: str | None, cluster: str | None, topic: str, perm: str
+    name_servers: str,
+    as_json: bool,
+    broker: str | None,
+    cluster: str | None,
+    topic: str,
+    perm: str,
+    dry_run: bool,
+    force: bool,
 ) -> None:
-    """Change only the permission of a topic."""
-    check_single_target(broker, cluster)
-    addresses = run_admin(
-        name_servers,
-        lambda admin: admin.update_topic_perm(
+    """Change only the permission of a topic.
+
+    If keys would move to other broker groups, the command asks for confirmation.
+    """
+    from dledger_py.admin import resizing
+
+    async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
+        targets = await admin.masters(cluster, broker)
+        return await resizing.preview_perm(admin, targets, topic, int(perm))
+
+    async def change(admin: "Admin") -> tuple[str, ...]:
+        if dry_run:
+            return await hosts_among(admin, await admin.masters(cluster, broker), topic)
+        return await admin.update_topic_perm(
             topic, int(perm), cluster=cluster, broker_address=broker
-        ),
-    )
+        )
+
+    check_single_target(broker, cluster)
+    confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
+    addresses = run_admin(name_servers, change)
+    if not addresses:
+        fail(f"topic {topic!r} does not exist")
     if as_json:
         print_json({"topic": topic, "perm": int(perm), "brokers": list(addresses)})
-        return
-    for address in addresses:
-        say(f"update topic perm to {perm} in {address} success.")
+    elif dry_run:
+        say(f"Would set perm to {perm} in {', '.join(addresses)}. Nothing was changed.")
+    else:
+        for address in addresses:
+            say(f"update topic perm to {perm} in {address} success.")
 
 
 @admin.command("wipeWritePerm")

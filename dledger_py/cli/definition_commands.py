@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dledger_py.cli.admin_group import common_options, run_admin
+from dledger_py.cli.confirmation import FORCE, confirm_changes
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
-from dledger_py.cli.retention_commands import FORCE, confirm_shortenings
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
@@ -89,9 +89,10 @@ def import_definitions(
     Topics, consumer groups and settings that are not in FILE are left unchanged. If any part of
     FILE is rejected, nothing is changed. If FILE is -, standard input is read.
 
-    If a retention rule in FILE would delete messages, the command asks for confirmation.
+    If a retention rule in FILE would delete messages, or if keys would move to other queues, the
+    command asks for confirmation.
     """
-    from dledger_py.admin import definition_files, definitions, retention
+    from dledger_py.admin import definition_files, definitions, resizing, retention
     from dledger_py.client import AccessDenied
     from dledger_py.readers.text_files import NotText, decode_text, read_file
 
@@ -114,7 +115,8 @@ def import_definitions(
     except (NotText, definition_files.DefinitionsError) as error:
         _warn_about_extension(file)
         raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
-    confirm_shortenings(shortenings, ask=not (force or dry_run))
+    moves = run_admin(name_servers, lambda admin: resizing.preview_plan(admin, plan))
+    confirm_changes(shortenings=shortenings, moves=moves, ask=not (force or dry_run))
     if not dry_run:
         with progress_reporter(as_json=as_json) as progress:
             run_admin(name_servers, lambda admin: definitions.apply(admin, plan, progress))

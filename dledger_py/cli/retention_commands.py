@@ -1,24 +1,13 @@
-"""The `topicRetention` command, and the confirmation of changes that shorten a retention rule."""
+"""The `topicRetention` command."""
 
-import sys
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
-
-import click
+from typing import TYPE_CHECKING
 
 from dledger_py.cli.admin_group import TOPIC, admin, common_options, run_admin
-from dledger_py.cli.exits import fail
-from dledger_py.cli.output import Field, hint, print_records
+from dledger_py.cli.output import Field, print_records
 from dledger_py.values.sizes import format_size
 
 if TYPE_CHECKING:
-    from dledger_py.admin.retention import Shortening, TopicRetention
-
-FORCE: Final = click.option(
-    "--force",
-    is_flag=True,
-    help="Do not ask for confirmation if a shorter retention rule deletes messages.",
-)
+    from dledger_py.admin.retention import TopicRetention
 
 
 @admin.command("topicRetention")
@@ -55,15 +44,3 @@ def _stored(name: str, column: str, attribute: str) -> Field:
         return format_size(number) if number is not None and name.endswith("Bytes") else number
 
     return Field(name, column, value, text)
-
-
-def confirm_shortenings(shortenings: "Sequence[Shortening]", *, ask: bool) -> None:
-    """Show what the new rules delete. With *ask*, exit unless the operator accepts any loss."""
-    for shortening in shortenings:
-        hint(str(shortening))
-    if not ask or not any(shortening.messages for shortening in shortenings):
-        return
-    if not sys.stdin.isatty():
-        fail("nothing was changed; to delete these messages, run the command again with --force")
-    if not click.confirm("Delete these messages permanently?", err=True):
-        fail("nothing was changed")

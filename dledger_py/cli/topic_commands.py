@@ -14,15 +14,16 @@ from dledger_py.cli.admin_group import (
     common_options,
     run_admin,
 )
+from dledger_py.cli.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import Field, columns, hint, print_json, print_records, print_table, say
 from dledger_py.cli.quantities import Attributes, Integer
-from dledger_py.cli.retention_commands import FORCE, confirm_shortenings
 from dledger_py.cli.state_commands import warn_if_incomplete
 from dledger_py.cli.timestamps import format_timestamp
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin, QueueState
+    from dledger_py.admin.key_moves import KeyMove
     from dledger_py.admin.retention import TopicUpdate
     from dledger_py.admin.topics import UnreadQueues
     from dledger_py.remoting.commands.message_states import MessageCounts
@@ -178,9 +179,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
     help="How long messages are kept, such as 7d, 20GiB, '7d,20GiB', 'until consumed,30d' or "
     "forever. With default, the broker's settings apply.",
 )
-@click.option(
-    "--dry-run", is_flag=True, help="Show what would be set and deleted, and change nothing."
-)
+@DRY_RUN
 @FORCE
 def update_topic(
     name_servers: str,
@@ -195,12 +194,14 @@ def update_topic(
     """Create or update a topic.
 
     Unlike in mqadmin, settings that you do not specify keep their current values. If a new
-    retention rule would delete messages, the command asks for confirmation.
+    retention rule would delete messages, or if keys would move to other queues, the command asks
+    for confirmation.
     """
-    from dledger_py.admin import definitions, retention
+    from dledger_py.admin import definitions, resizing, retention
     from dledger_py.admin.requester import map_concurrently
 
     check_single_target(broker, cluster)
+    perm = None if settings["perm"] is None else int(settings["perm"])
 
     async def prepare(admin: "Admin") -> "TopicUpdate":
         addresses = await admin.masters(cluster, broker)
@@ -223,7 +224,7 @@ def update_topic(
             broker_address=address,
             read_queues=settings["read"],
             write_queues=settings["write"],
-            perm=None if settings["perm"] is None else int(settings["perm"]),
+            perm=perm,
             order=settings["order"],
             attributes=update.attributes[address],
         )
@@ -237,7 +238,13 @@ def update_topic(
     addresses = list(update.attributes)
     if dry_run:
         run_admin(name_servers, check)
-    confirm_shortenings(update.shortenings, ask=not (force or dry_run))
+    moves = run_admin(
+        name_servers,
+        lambda admin: resizing.preview_update(
+            admin, addresses, topic, write_queues=settings["write"], perm=perm
+        ),
+    )
+    confirm_changes(shortenings=update.shortenings, moves=moves, ask=not (force or dry_run))
     similar = (
         None
         if update.existing
@@ -253,12 +260,16 @@ def update_topic(
         document = _deletions(update) if dry_run else {"brokers": addresses}
         created = {"created": not update.existing, "similarTopic": similar}
         print_json({"topic": topic} | document | created | {"changes": changes})
-        return
+    else:
+        _report_update(topic, update, changes, dry_run=dry_run)
+
+
+def _report_update(topic: str, update: "TopicUpdate", changes: list[str], *, dry_run: bool) -> None:
     if dry_run:
         verb = "Would update topic" if update.existing else "Would create the new topic"
     else:
         verb = "Updated topic" if update.existing else "Created the new topic"
-        for address in addresses:
+        for address in update.attributes:
             action = "update topic on" if address in update.existing else "create topic to"
             say(f"{action} {address} success.")
     say(f"{verb} {topic}{': ' if changes else ''}{'; '.join(changes)}.")
@@ -340,9 +351,28 @@ def _deletions(update: "TopicUpdate") -> dict[str, Any]:
     "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
 )
 @TOPIC
-def delete_topic(name_servers: str, as_json: bool, cluster: str | None, topic: str) -> None:
-    """Delete a topic from the brokers and name servers."""
-    addresses = run_admin(name_servers, lambda admin: admin.delete_topic(topic, cluster=cluster))
+@DRY_RUN
+@FORCE
+def delete_topic(
+    name_servers: str, as_json: bool, cluster: str | None, topic: str, dry_run: bool, force: bool
+) -> None:
+    """Delete a topic from the brokers and name servers.
+
+    If the topic remains in another cluster, so that keys move there, the command asks for
+    confirmation.
+    """
+    from dledger_py.admin import resizing
+
+    async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
+        return await resizing.preview_removal(admin, await admin.masters(cluster, None), topic)
+
+    async def delete(admin: "Admin") -> tuple[str, ...]:
+        if dry_run:
+            return await hosts_among(admin, await admin.masters(cluster, None), topic)
+        return await admin.delete_topic(topic, cluster=cluster)
+
+    confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
+    addresses = run_admin(name_servers, delete)
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
@@ -351,7 +381,15 @@ def delete_topic(name_servers: str, as_json: bool, cluster: str | None, topic: s
     if as_json:
         return
     origin = "" if cluster is None else f" from cluster [{cluster}]"
-    say(f"delete topic [{topic}]{origin} success.")
+    if dry_run:
+        say(f"Would delete topic {topic} from {', '.join(addresses)}. Nothing was changed.")
+    else:
+        say(f"delete topic [{topic}]{origin} success.")
+
+
+async def hosts_among(admin: "Admin", addresses: Iterable[str], topic: str) -> tuple[str, ...]:
+    """Return the addresses of the brokers that have a topic."""
+    return tuple([address for address in addresses if await admin.topic_config(address, topic)])
 
 
 def _addresses(addresses: Any) -> str:

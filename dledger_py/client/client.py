@@ -271,7 +271,8 @@ class Client:
     async def ensure_topic(self, topic: str, *, queues: int, message_type: MessageType) -> None:
         """Create *topic*, or give it the type *message_type* and at least *queues* queues.
 
-        An existing topic keeps its messages and its other settings. The errors are the same as for
+        An existing topic keeps its messages and its other settings. Adding queues moves message
+        groups to other queues, which is logged as a warning. The errors are the same as for
         `create_topic`.
         """
         await ensure_topic(self._services, checked_topic(topic), queues, message_type)

@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from dledger_py.admin import Admin, queue_browser, retention
 from dledger_py.admin.units import format_retention
 from dledger_py.broker.retention import retention as trimming
-from dledger_py.cli import retention_commands
+from dledger_py.cli import confirmation
 from dledger_py.cli.consume_command import consume
 from dledger_py.cli.definition_commands import export_definitions, import_definitions
 from dledger_py.client import Queue, connect
@@ -91,12 +91,12 @@ def test_a_terminal_is_asked_for_confirmation(monkeypatch, capsys, agrees):
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("click.confirm", lambda *_, **__: agrees)
     exits = []
-    monkeypatch.setattr(retention_commands, "fail", exits.append)
+    monkeypatch.setattr(confirmation, "fail", exits.append)
     loss = retention.Shortening(
         topic="T", old=None, new=None, messages=1200, size_bytes=3 << 20, unread={"billing": 7}
     )
 
-    retention_commands.confirm_shortenings([loss], ask=True)
+    confirmation.confirm_changes(shortenings=[loss], ask=True)
 
     assert "1,200 messages (3 MiB). Not yet consumed: 7 by billing." in capsys.readouterr().err
     assert ([] if agrees else ["nothing was changed"]) == exits

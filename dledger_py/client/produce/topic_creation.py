@@ -1,5 +1,6 @@
 """Creates or extends a topic. `dledger_py.admin` makes all other changes to topics."""
 
+import logging
 from typing import Final, Literal, get_args
 
 import anyio
@@ -11,6 +12,8 @@ from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
+
+logger = logging.getLogger(__name__)
 
 MessageType = Literal["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE"]
 
@@ -108,6 +111,15 @@ async def _extend_on(
         attributes=f"+{MESSAGE_TYPE}={message_type}",
     )
     await _create_on(services, group, request)
+    if queues > config.write_queue_nums:
+        logger.warning(
+            "topic %r now has %d write queues on %s instead of %d, so message groups move to "
+            "other queues, and their new messages may be consumed before their older ones",
+            topic,
+            queues,
+            group.broker_name,
+            config.write_queue_nums,
+        )
 
 
 async def _create_on(services: Services, group: BrokerData, request: CreateTopic) -> None:

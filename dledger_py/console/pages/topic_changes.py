@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from starlette.responses import Response
 
-from dledger_py.admin import definitions, retention, stored_settings, topics
+from dledger_py.admin import definitions, resizing, retention, stored_settings, topics
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.admin.definition_files import Settings
 from dledger_py.admin.stored_settings import StoredSettings
@@ -43,14 +43,16 @@ async def creation_form(ctx: PageRequest) -> Response:
     except (Rejected, ClientError) as error:
         return form.show(ctx, error)
     values = summarise(await _table(ctx), new)
+    notes, warnings = await _key_moves(ctx, stored.name, new)
     return form.preview(
         ctx,
         title=f"Create the topic {stored.name}",
         effects=[
             f"The topic is created on {', '.join(new)}.",
             *(f"{label}: {value}" for label, value in values.items()),
+            *notes,
         ],
-        warnings=_unread_write_queues(new),
+        warnings=[*warnings, *_unread_write_queues(new)],
         button="Create topic",
     )
 
@@ -80,8 +82,8 @@ async def settings_form(ctx: PageRequest) -> Response:
     except (Rejected, ClientError) as error:
         return editor.form.show(ctx, error)
     old = editor.stored.by_broker
-    effects = [text for broker in old for text in _effects(old[broker], new[broker])]
-    warnings = [text for broker in old for text in _warnings(old[broker], new[broker])]
+    effects, warnings = await _key_moves(ctx, editor.stored.name, new)
+    warnings += [text for broker in old for text in _warnings(old[broker], new[broker])]
     for shortening in shortenings:
         (warnings if shortening.messages else effects).append(str(shortening))
     removed = [
@@ -237,13 +239,14 @@ async def _stranded_messages(ctx: PageRequest, topic: str, read_queues: int) -> 
     return f"{counted(waiting, 'unconsumed message')} will be {consequence}" if waiting else ""
 
 
-def _effects(old: Settings, new: Settings) -> list[str]:
-    if old[WRITE_QUEUES.key] == new[WRITE_QUEUES.key]:
-        return []
-    return [
-        "A message group may move to another queue, so its new messages may be consumed "
-        "before its older ones."
-    ]
+async def _key_moves(
+    ctx: PageRequest, topic: str, new: Mapping[str, Settings]
+) -> tuple[list[str], list[str]]:
+    """Return the effects and the warnings that describe which keys move."""
+    move = await resizing.preview(ctx.viewer.reader, topic, new)
+    if move is None:
+        return [], []
+    return ([], [str(move)]) if move.needs_consent else ([str(move)], [])
 
 
 def _warnings(old: Settings, new: Settings) -> list[str]:

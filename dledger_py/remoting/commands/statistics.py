@@ -148,6 +148,8 @@ class GroupList:
     protocol, like `now_ms`, which is the current time on the same clock.
     """
     now_ms: int | None = None
+    in_order: Mapping[str, bool] | None = None
+    """Extension: whether each running group holds a queue lock or an ordered pop in the topic."""
 
 
 @frozen(kw_only=True)

@@ -288,4 +288,5 @@ def test_current_and_former_consumer_groups_of_a_topic_are_listed(harness) -> No
         "groupList": ["did", "now"],
         "subscribedMs": {"did": 0, "now": harness.now_ms},
         "nowMs": harness.now_ms,
+        "inOrder": {"now": False},
     } == parse(harness.ask(QueryTopicGroups(topic="orders")).body)
