@@ -12,7 +12,7 @@ CLUSTER: Final = (
 MEMBERS: Final = ("transferLeader", "addMember", "removeMember", "replaceMember")
 TOPICS: Final = (
     *("topicList", "topicRoute", "topicStatus", "topicRetention"),
-    *("updateTopic", "updateTopicPerm", "deleteTopic"),
+    *("updateTopic", "updateTopicPerm", "spreadTopics", "deleteTopic"),
 )
 GROUPS: Final = (
     *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),
