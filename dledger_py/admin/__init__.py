@@ -7,6 +7,7 @@ from dledger_py.admin.access import PolicyEntry, User
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.all_groups import PartlyChanged
 from dledger_py.admin.health import Finding, GroupHealth, Health, Severity
+from dledger_py.admin.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.records import (
     BrokerState,
     GroupProgress,
@@ -34,6 +35,7 @@ __all__ = [
     "GroupHealth",
     "GroupProgress",
     "GroupSites",
+    "GroupsMissing",
     "Health",
     "LostMessages",
     "MemberState",
@@ -53,4 +55,5 @@ __all__ = [
     "UnknownName",
     "UnreadableChunk",
     "User",
+    "partial_results",
 ]

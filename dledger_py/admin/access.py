@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 from attrs import frozen
 
 from dledger_py.access.users import check_secret
-from dledger_py.admin.all_groups import GroupEndpoint, all_groups, change_all
+from dledger_py.admin.all_groups import GroupEndpoint, all_groups, change_all, responding
 from dledger_py.admin.requester import Requester, decode_response, map_concurrently
 from dledger_py.remoting.commands.access import (
     AclInfo,
@@ -311,6 +311,7 @@ def _user_body(
 async def _compare_groups(
     groups: Sequence[GroupEndpoint], read: Callable[[GroupEndpoint], Awaitable[set[RecordT]]]
 ) -> dict[RecordT, tuple[str, ...]]:
+    groups = await responding(groups)
     records_by_group = await map_concurrently(groups, read)
     return {
         record: tuple(

@@ -14,6 +14,7 @@ Invariants:
   to reach individual members.
 - Methods raise the same exceptions as the client. `Unreachable` and `ResponseError` mean that the
   outcome of the request is known, and `Indefinite` means that it is unknown.
+- A method that spans broker groups never omits one silently. See `missing_groups`.
 
 The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
@@ -32,6 +33,7 @@ from attrs import frozen
 from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.lost_chunks import ChunkAdmin
 from dledger_py.admin.members import MemberAdmin
+from dledger_py.admin.missing_groups import GroupsMissing, report_missing
 from dledger_py.admin.quotas import QuotaAdmin
 from dledger_py.admin.records import (
     GroupProgress,
@@ -40,6 +42,7 @@ from dledger_py.admin.records import (
     UnknownName,
 )
 from dledger_py.admin.requester import (
+    absent_groups,
     decode_response,
     groups_of,
     map_concurrently,
@@ -57,12 +60,11 @@ from dledger_py.remoting.commands.operations import (
     GetTopicStats,
     QueryTopicGroups,
 )
-from dledger_py.remoting.commands.routes import TopicList, TopicRoute
+from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.routing import (
     AddWritePerm,
     DeleteTopicRoute,
     GetAllTopicNames,
-    GetRoute,
     GetTopicsOfCluster,
     WipeWritePerm,
 )
@@ -118,8 +120,9 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
         **Raises** UnknownName if *cluster* is not registered.
         """
         request: Request[None] = GetAllTopicNames()
+        report_missing(absent_groups(info := await self.cluster_routes(), cluster))
         if cluster is not None:
-            groups_of(await self.cluster_routes(), cluster)
+            groups_of(info, cluster)
             request = GetTopicsOfCluster(cluster=cluster)
         reply = await self.ask_name_server(request)
         return decode_response(TopicList, reply.body, self.name_servers[0]).topic_list
@@ -127,26 +130,11 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
     async def topic_groups(self) -> tuple[tuple[str, str, tuple[str, ...]], ...]:
         """Return a (cluster, topic, consumer groups) tuple for every topic in every cluster."""
         rows = []
-        for cluster in sorted((await self.cluster_routes()).cluster_addr_table):
+        for cluster in sorted({group.cluster for group in await self.broker_groups()}):
             topics = sorted(await self.topic_list(cluster=cluster))
             groups = await map_concurrently(topics, self._groups_of_topic)
             rows += [(cluster, *pair) for pair in zip(topics, groups, strict=True)]
         return tuple(rows)
-
-    async def topic_route(self, topic: str) -> TopicRoute:
-        """Return the route of a topic, which lists its brokers and queues as clients see them.
-
-        **Raises** NoRoute if the topic does not exist.
-        """
-        try:
-            reply = await self.ask_name_server(
-                GetRoute(topic=topic, accept_standard_json_only=True)
-            )
-        except ResponseError as error:
-            if error.code == ResponseCode.TOPIC_NOT_EXIST:
-                raise NoRoute(topic, "it does not exist") from error
-            raise
-        return decode_response(TopicRoute, reply.body, self.name_servers[0])
 
     async def topic_status(self, topic: str) -> tuple[QueueState, ...]:
         """Return the offsets of every queue of a topic, ordered by broker group and queue id.
@@ -158,8 +146,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
 
     async def topic_status_and_rate(self, topic: str) -> tuple[tuple[QueueState, ...], float]:
         """Return the result of `topic_status` and the number of messages stored per second."""
-        route = await self.topic_route(topic)
-        addresses = [preferred_address(group) for group in route.broker_datas]
+        addresses = [preferred_address(group) for group in await self.topic_hosts(topic)]
 
         async def query(address: str) -> TopicStats:
             reply = await self.ask(address, GetTopicStats(topic=topic))
@@ -239,7 +226,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
 
         **Raises** ResponseError with code TOPIC_NOT_EXIST (17) if the topic does not exist.
         """
-        addresses = await self.masters(cluster, broker_address)
+        addresses = await self.masters(cluster, broker_address, topic=topic)
 
         async def change(address: str) -> None:
             reply = await self.ask(address, GetTopic(topic=topic))
@@ -265,11 +252,11 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
         result is empty and no error is raised.
         """
         cluster = cluster or await self.only_cluster()
-        addresses = await self.masters(cluster, None)
+        addresses = await self.masters(cluster, None, topic=topic)
         configs = await map_concurrently(
             addresses, lambda address: self.topic_config(address, topic)
         )
-        await self.tell_masters(DeleteTopic(topic=topic), cluster, None)
+        await map_concurrently(addresses, lambda at: self.ask(at, DeleteTopic(topic=topic)))
         try:
             await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
         except AccessDenied as error:  # Releases up to 0.8.0 require Update on the cluster.
@@ -320,7 +307,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
 
         **Raises** UnknownName if the consumer group has neither offsets nor connected consumers.
         """
-        groups = groups_of(await self.cluster_routes(), cluster)
+        groups = await self.broker_groups(cluster, topic=topic)
         addresses = [preferred_address(brokers) for brokers in groups]
 
         async def query(address: str) -> ConsumeStats:
@@ -358,7 +345,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
     # -- queries -----------------------------------------------------------------------------------
 
     async def _groups_of_brokers(self) -> set[str]:
-        addresses = [*map(preferred_address, groups_of(await self.cluster_routes(), None))]
+        addresses = [*map(preferred_address, await self.broker_groups())]
         tables = await map_concurrently(addresses, partial(read_groups, self))
         return {name for table in tables for name in table}
 
@@ -374,11 +361,11 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
 
     async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
         try:
-            route = await self.topic_route(topic)
-        except NoRoute:  # The topic was deleted after it was listed.
+            hosts = await self.topic_hosts(topic)
+        except (NoRoute, GroupsMissing):  # It was deleted, or its groups have been reported.
             return ()
         names: set[str] = set()
-        for group in route.broker_datas:
+        for group in hosts:
             reply = await self.ask(preferred_address(group), QueryTopicGroups(topic=topic))
             names.update(
                 decode_response(GroupList, reply.body, preferred_address(group)).group_list

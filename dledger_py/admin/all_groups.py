@@ -18,6 +18,14 @@ from attrs import frozen
 
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.membership import merge_cluster_info
+from dledger_py.admin.missing_groups import (
+    NOT_RESPONDING,
+    NOT_RUNNING,
+    GroupsMissing,
+    describe_missing,
+    report_missing,
+    unrouted_groups,
+)
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import Requester, decode_response, map_concurrently
 from dledger_py.client.errors import ClientError, Indefinite, ResponseError
@@ -57,6 +65,8 @@ class GroupEndpoint:
 
         **Raises** ClientError if the request fails.
         """
+        if not self.addresses:
+            raise GroupsMissing({self.name: NOT_RUNNING})
         deadline = anyio.current_time() + RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
         indefinite_error: Indefinite | None = None
         failures = 0
@@ -101,8 +111,7 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
     clusters.
     """
     info = await _merged_registrations(requester)
-    unrouted = {**(info.standby_groups or {}), **(info.lost_groups or {})}
-    groups_by_name = {**unrouted, **info.broker_addr_table}
+    groups_by_name = {**unrouted_groups(info), **info.broker_addr_table}
     clusters = sorted({group.cluster for group in groups_by_name.values()})
     if cluster is None and len(clusters) > 1:
         raise UnknownName(f"there are several clusters; specify one of {', '.join(clusters)}")
@@ -117,6 +126,23 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
         suffix = "" if cluster is None else f" of cluster {cluster!r}"
         raise UnknownName(f"no broker{suffix} has registered with the name server")
     return groups
+
+
+async def responding(groups: Sequence[GroupEndpoint]) -> list[GroupEndpoint]:
+    """Return the groups of which a member responds, and report the others as missing."""
+
+    async def responds(group: GroupEndpoint) -> bool:
+        for address in group.addresses:
+            if await group.requester.responds(address):
+                return True
+        return False
+
+    results = await map_concurrently(groups, responds)
+    if not any(results):  # The requests wait for an election, and then report their own errors.
+        return list(groups)
+    pairs = list(zip(groups, results, strict=True))
+    report_missing({group.name: NOT_RESPONDING for group, result in pairs if not result})
+    return [group for group, result in pairs if result]
 
 
 async def _merged_registrations(requester: Requester) -> ClusterInfo:
@@ -162,7 +188,11 @@ async def change_all(
     if not failures:
         return dict(sorted(results.items()))
     if not results:
-        raise max(failures.values(), key=lambda error: isinstance(error, Indefinite))
+        error = max(failures.values(), key=lambda error: isinstance(error, Indefinite))
+        silent = [name for name, failure in failures.items() if _is_temporary(failure)]
+        if 0 < len(silent) < len(groups):  # A refusal such as "no such user" may not apply there.
+            error.hint = describe_missing(dict.fromkeys(silent, NOT_RESPONDING))
+        raise error
     failed = "; ".join(f"failed in {name}: {error}" for name, error in sorted(failures.items()))
     raise PartlyChanged(
         f"the change was applied only in {', '.join(sorted(results))}; {failed}",

@@ -24,7 +24,7 @@ from dledger_py.admin import messages as lookups
 from dledger_py.admin import queue_browser
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.topic_reader import read_range
+from dledger_py.admin.topic_reader import available_queues, read_range
 from dledger_py.client import Client, Message, Queue, Receipt
 from dledger_py.client.errors import AccessDenied, NoRoute
 from dledger_py.remoting.commands.queries import ANY_TOPIC
@@ -94,7 +94,7 @@ async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
     """
     topic = DEAD_LETTER_PREFIX + group
     try:
-        queues = await client.queues(topic)
+        queues = await available_queues(client, topic)
     except NoRoute:
         return
     for queue in queues:

@@ -61,6 +61,9 @@ _PARSERS: Final[Mapping[str, Callable[[str], int]]] = {
 }
 """The parsers of the integers that are not counts."""
 
+MISSING_KEY: Final = "missingBrokerGroups"
+"""The key that marks an incomplete export. Earlier releases reject it as unknown."""
+
 
 class DefinitionsError(ValueError):
     """Raised when the file is invalid or ambiguous. No part of the file is used."""
@@ -115,15 +118,19 @@ class Definitions:
     users: Mapping[str, Settings] = field(factory=dict)
     notes: tuple[str, ...] = ()
     """Notes about the parts of the file that are not imported."""
+    missing_groups: tuple[str, ...] = ()
+    """The broker groups whose definitions an export lacks."""
 
     def as_text(self) -> str:
         """Return the definitions as JSON, sorted by name."""
-        tables = {
+        tables: dict[str, object] = {
             TOPIC.table_key: dict(sorted(self.topics.items())),
             GROUP.table_key: dict(sorted(self.groups.items())),
         }
         if self.users:  # Earlier releases reject the key.
             tables[USER.table_key] = dict(sorted(self.users.items()))
+        if self.missing_groups:
+            tables = {MISSING_KEY: self.missing_groups, **tables}
         return json.dumps(tables, indent=2, ensure_ascii=False) + "\n"
 
 
@@ -140,6 +147,11 @@ def from_text(text: str) -> Definitions:
         raise DefinitionsError(str(error)) from error
     if not isinstance(document, JsonObject):
         raise DefinitionsError(f"the file does not contain a JSON object; {_FORMAT_HINT}")
+    if MISSING_KEY in document:
+        raise DefinitionsError(
+            f"this export is incomplete, because the broker groups in {MISSING_KEY} were "
+            "unavailable; to import it anyway, remove that key"
+        )
     return _Reader().read(document)
 
 

@@ -30,6 +30,7 @@ from dledger_py.admin.definition_files import (
     DefinitionsError,
     Settings,
 )
+from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.admin.requester import decode_response, map_concurrently
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.groups import (
@@ -175,7 +176,8 @@ async def read_cluster(
                 old, new = parse_rule(previous["attributes"]), parse_rule(topic["attributes"])
                 keeps_less = old is not None and may_keep_less(old, new)
                 topics[name] = {**(previous if keeps_less else topic), **queues}
-    return Definitions(topics=topics, groups=groups, users=users)
+    missing = tuple(sorted(missing_so_far()))
+    return Definitions(topics=topics, groups=groups, users=users, missing_groups=missing)
 
 
 async def plan(

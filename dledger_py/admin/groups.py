@@ -14,15 +14,16 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.config_tables import read_groups
+from dledger_py.admin.missing_groups import any_group_suffices
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
     decode_response,
-    groups_of,
     leader_of,
     map_concurrently,
     preferred_address,
+    writable,
 )
-from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError, Unreachable
+from dledger_py.client.errors import AccessDenied, ResponseError, Unreachable
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     DeleteGroup,
@@ -86,7 +87,7 @@ async def settings(
 
     **Raises** UnknownName if the consumer group does not exist in any broker group.
     """
-    brokers = groups_of(await admin.cluster_routes(), cluster)
+    brokers = await admin.broker_groups(cluster)
 
     async def query(broker: BrokerData) -> GroupSettings | None:
         config = await _settings_at(admin, preferred_address(broker), group)
@@ -100,6 +101,12 @@ async def settings(
     if not results:
         raise UnknownName(f"consumer group {group!r} does not exist")
     return results
+
+
+async def any_settings(admin: Admin, group: str) -> tuple[GroupSettings, ...]:
+    """Like `settings`, but missing broker groups matter only if no other one has the group."""
+    with any_group_suffices():
+        return await settings(admin, group)
 
 
 async def update(
@@ -163,7 +170,7 @@ async def replace_attributes(admin: Admin, group: str, values: Mapping[str, str]
 
     **Raises** UnknownName if the consumer group does not exist.
     """
-    brokers = (await admin.cluster_routes()).broker_addr_table
+    brokers = {broker.broker_name: broker for broker in writable(await admin.broker_groups())}
     for entry in await settings(admin, group):
         changes = {
             f"+{key}" if value else f"-{key}": value
@@ -240,7 +247,7 @@ async def consumers(admin: Admin, group: str, *, cluster: str | None = None) -> 
 
     **Raises** UnknownName if no consumer is connected.
     """
-    brokers = groups_of(await admin.cluster_routes(), cluster)
+    brokers = await admin.broker_groups(cluster)
 
     async def query(broker: BrokerData) -> ConsumerConnections | None:
         address = preferred_address(broker)
@@ -296,7 +303,7 @@ async def consumer_running_info(
     request = GetConsumerRunningInfo(
         consumer_group=group, client_id=client_id, jstack_enable=stacks
     )
-    for broker in groups_of(await admin.cluster_routes(), None):
+    for broker in await admin.broker_groups():
         try:
             reply = await relay_admin.ask(preferred_address(broker), request)
         except ResponseError as error:
@@ -313,9 +320,7 @@ async def consumer_running_info(
 
 async def group_producers(admin: Admin, group: str, topic: str) -> tuple[ClientConnection, ...]:
     """Return the group's producers that are connected to any broker that hosts the topic."""
-    addresses = [
-        preferred_address(broker) for broker in (await admin.topic_route(topic)).broker_datas
-    ]
+    addresses = [preferred_address(broker) for broker in await admin.topic_hosts(topic)]
 
     async def query(address: str) -> ProducerConnections:
         try:
@@ -373,13 +378,7 @@ async def reset(
         offset=None if offset == NO_OFFSET else offset,
         lite_topic=lite_topic,
     )
-    brokers = [
-        candidate
-        for candidate in (await admin.topic_route(topic)).broker_datas
-        if broker_name in (None, candidate.broker_name)
-    ]
-    if not brokers:
-        raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
+    brokers = writable(await admin.topic_hosts(topic, broker_name))
     if lite_topic is not None:
         brokers = await _hosts_of_lite_topic(admin, brokers, group, lite_topic)
 
@@ -420,13 +419,13 @@ async def clone(admin: Admin, source: str, destination: str, topic: str, *, offl
     Set *offline* to copy the offsets anyway.
     """
     request = CloneOffsets(src_group=source, dest_group=destination, topic=topic, offline=offline)
-    addresses = [leader_of(broker) for broker in (await admin.topic_route(topic)).broker_datas]
+    addresses = [leader_of(broker) for broker in writable(await admin.topic_hosts(topic))]
     await map_concurrently(addresses, lambda address: admin.ask(address, request))
 
 
 async def names(admin: Admin) -> tuple[str, ...]:
     """Return the names of all consumer groups that have a retry topic or stored settings."""
-    brokers = groups_of(await admin.cluster_routes(), None)
+    brokers = await admin.broker_groups()
     group_names = set(await admin.consumer_groups())
     addresses = [*map(preferred_address, brokers)]
     for table in await map_concurrently(addresses, partial(read_groups, admin)):
@@ -436,9 +435,7 @@ async def names(admin: Admin) -> tuple[str, ...]:
 
 async def is_known(admin: Admin, group: str) -> bool:
     """Check whether any broker has settings, offsets or a retry topic for this consumer group."""
-    addresses = [
-        preferred_address(broker) for broker in groups_of(await admin.cluster_routes(), None)
-    ]
+    addresses = [preferred_address(broker) for broker in await admin.broker_groups()]
 
     async def query(address: str) -> bool:
         if await _settings_at(admin, address, group) is not None:

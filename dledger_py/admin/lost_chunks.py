@@ -6,7 +6,6 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
     Requester,
     decode_response,
-    groups_of,
     map_concurrently,
     preferred_address,
 )
@@ -37,7 +36,7 @@ class ChunkAdmin(Requester):
                 return ()
             return decode_response(ChunkList, reply.body, address).chunks
 
-        parts = await map_concurrently(groups_of(await self.cluster_routes(), cluster), query)
+        parts = await map_concurrently(await self.broker_groups(cluster), query)
         return [chunk for part in parts for chunk in part]
 
     async def examine_chunk(self, broker_name: str, chunk: str) -> ChunkLoss:

@@ -24,6 +24,12 @@ from dledger_py.admin.membership import (
     parse_pairs,
     unregistered_members,
 )
+from dledger_py.admin.missing_groups import (
+    NO_LEADER,
+    NOT_RESPONDING,
+    report_missing,
+    unrouted_groups,
+)
 from dledger_py.admin.records import (
     NOT_REGISTERED_ID,
     BrokerState,
@@ -35,6 +41,7 @@ from dledger_py.admin.records import (
     raft_states,
 )
 from dledger_py.admin.requester import (
+    absent_groups,
     decode_response,
     groups_of,
     leader_of,
@@ -49,6 +56,7 @@ from dledger_py.client.errors import (
     AccessDenied,
     ClientError,
     Refused,
+    ResponseError,
 )
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
 from dledger_py.remoting.commands.json_bodies import MalformedBody
@@ -146,7 +154,7 @@ class MemberAdmin(AccessAdmin):
     async def events(self, broker_name: str | None = None) -> tuple[Event, ...]:
         """Return the recent events of all broker groups, or of one group, oldest first.
 
-        Members that do not respond are skipped.
+        A member that does not respond is skipped, unless its whole group is missing.
 
         **Raises** UnknownName if *broker_name* is not registered, AccessDenied or TlsFailed if
         authentication fails, or MembersOutOfReach if a broker group is reachable only at its stable
@@ -169,6 +177,11 @@ class MemberAdmin(AccessAdmin):
                     raise stable_addresses.members_unreachable_error(
                         group.broker_name, stable, members.values()
                     )
+        missing = absent_groups(info, None) | {g.broker_name: NOT_RESPONDING for g in groups}
+        for group in groups:
+            if any(events_by_address[address] is not None for address in group.members.values()):
+                missing.pop(group.broker_name, None)
+        report_missing({name: why for name, why in missing.items() if broker_name in (None, name)})
         return merged_events(
             event for events in events_by_address.values() for event in events or ()
         )
@@ -284,7 +297,9 @@ class MemberAdmin(AccessAdmin):
         if broker_address is not None:
             return (await self._broker_state(broker_address),)
         async with self.reaching_members() as info:
-            groups = groups_of(info, cluster)
+            members = info.broker_addr_table
+            groups = [members.get(g.broker_name, g) for g in await self.broker_groups(cluster)]
+            report_missing({g.broker_name: NO_LEADER for g in groups if not masters_of(g)})
             addresses = [address for group in groups for address in masters_of(group)]
             return await map_concurrently(addresses, self._broker_state)
 
@@ -328,7 +343,8 @@ class MemberAdmin(AccessAdmin):
         routed = () if only_unrouted else groups_of(info, cluster)
         members_to_query: dict[tuple[str, str], MemberState] = {}
         for group in (*routed, *unrouted):
-            for broker_id, address in sorted(group.broker_addrs.items()):
+            # A lost group must be listed even if none of its addresses is known.
+            for broker_id, address in sorted(group.broker_addrs.items()) or [(0, "")]:
                 member = MemberState(
                     cluster=group.cluster,
                     broker_name=group.broker_name,
@@ -399,7 +415,9 @@ class MemberAdmin(AccessAdmin):
             ).events
         except AUTH_ERRORS:
             raise
-        except ClientError:  # The member is down, or runs a release that does not record events.
+        except ResponseError:  # The member runs a release that does not record events.
+            return ()
+        except ClientError:
             return None
 
     async def _broker_state(self, address: str) -> BrokerState:
@@ -413,12 +431,10 @@ def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:
 
     **Raises** UnknownName unless exactly one group matches.
     """
-    groups = [group for group in groups_of(info, None) if broker_name in (None, group.broker_name)]
-    if len(groups) != 1:
-        names = ", ".join(sorted(group.broker_name for group in groups))
-        raise UnknownName(
-            f"there are several broker groups; specify one of {names}"
-            if groups
-            else f"broker group {broker_name!r} is not registered"
-        )
-    return groups[0]
+    known = sorted({*info.broker_addr_table, *unrouted_groups(info)})
+    if broker_name is None and len(known) > 1:
+        raise UnknownName(f"there are several broker groups; specify one of {', '.join(known)}")
+    name = broker_name or next(iter(known), None)
+    if name is None or name not in info.broker_addr_table:
+        raise UnknownName(f"broker group {name!r} is not registered")
+    return info.broker_addr_table[name]

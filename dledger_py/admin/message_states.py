@@ -17,9 +17,9 @@ from attrs import evolve, frozen
 from dledger_py.admin import messages as lookups
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX, resent_copies
+from dledger_py.admin.missing_groups import GroupsMissing
 from dledger_py.admin.requester import (
     decode_response,
-    groups_of,
     map_concurrently,
     preferred_address,
 )
@@ -132,7 +132,7 @@ async def _count(
     async def query(address: str) -> MessageCounts:
         return decode_response(MessageCounts, (await admin.ask(address, request)).body, address)
 
-    addresses = map(preferred_address, groups_of(await admin.cluster_routes(), cluster))
+    addresses = map(preferred_address, await admin.broker_groups(cluster, topic=request.topic))
     try:
         parts = await map_concurrently(list(addresses), query)
     except AccessDenied:  # Older brokers deny the requests that they do not know.
@@ -249,9 +249,9 @@ async def _groups_of_topic(admin: Admin, topic: str) -> set[str]:
         return decode_response(GroupList, reply.body, address).group_list
 
     try:
-        addresses = map(preferred_address, (await admin.topic_route(topic)).broker_datas)
+        addresses = map(preferred_address, await admin.topic_hosts(topic))
         return {name for names in await map_concurrently(list(addresses), query) for name in names}
-    except NoRoute:
+    except (NoRoute, GroupsMissing):  # The search has reported the missing groups.
         return set()
 
 
@@ -294,7 +294,7 @@ async def _may_be_dead(admin: Admin, group: str, topic: str) -> bool:
     except AccessDenied:
         result = await counts(admin, group, topic=topic)
         return result is None or result.total.dead > 0
-    except NoRoute:
+    except (NoRoute, GroupsMissing):  # The search has reported the missing groups.
         pass
     return False
 

@@ -129,9 +129,9 @@ async def search(
     )
     groups: Iterable[BrokerData]
     if topic == ANY_TOPIC:
-        groups = (await admin.cluster_routes()).broker_addr_table.values()
+        groups = await admin.broker_groups()
     else:
-        groups = (await admin.topic_route(topic)).broker_datas
+        groups = await admin.topic_hosts(topic)
 
     async def query(group: BrokerData) -> KeyedMessages:
         return await _search_group(admin, group, request, most + 1)

@@ -14,8 +14,14 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import LOG_POSITION_MAX, messages_in
+from dledger_py.admin.missing_groups import partial_results, report_missing
 from dledger_py.admin.records import QueueState, UnknownName
-from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requester import (
+    absent_groups,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.client import Message, Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.gaps import NO_GAPS, Gaps
@@ -133,14 +139,18 @@ async def message_at(admin: Admin, queue: Queue, offset: int) -> Message:
 
 
 async def by_offset_id(admin: Admin, message_id: str) -> Message | None:
-    """Return the message with this offset message id, even if the member that stored it is down."""
+    """Return the message with this offset message id, even if the member that stored it is down.
+
+    Only the broker groups that are available are searched.
+    """
     try:
         host, port, position = parse_offset_message_id(message_id)
     except MalformedRecord:
         return None
     if not 0 <= position <= LOG_POSITION_MAX:
         return None
-    groups = (await admin.cluster_routes()).broker_addr_table.values()
+    with partial_results():  # The id may be a unique id, which no missing group concerns.
+        groups = await admin.broker_groups()
     matching_groups = [
         group
         for group in groups
@@ -160,8 +170,10 @@ async def address_of(admin: Admin, broker_name: str) -> str:
 
     **Raises** UnknownName if no member of the group is registered.
     """
-    group = (await admin.cluster_routes()).broker_addr_table.get(broker_name)
-    if group is None:
+    info = await admin.cluster_routes()
+    if (group := info.broker_addr_table.get(broker_name)) is None:
+        if reason := absent_groups(info, None).get(broker_name):
+            report_missing({broker_name: reason})
         raise UnknownName(f"no member of broker group {broker_name!r} is available")
     return preferred_address(group)
 

@@ -7,7 +7,6 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
     Requester,
     decode_response,
-    groups_of,
     map_concurrently,
     preferred_address,
 )
@@ -69,7 +68,7 @@ async def _list_quotas(requester: Requester, cluster: str | None) -> list[QuotaS
             return ()
         return decode_response(QuotaList, reply.body, address).quotas
 
-    parts = await map_concurrently(groups_of(await requester.cluster_routes(), cluster), query)
+    parts = await map_concurrently(await requester.broker_groups(cluster), query)
     return sorted(
         (row for part in parts for row in part),
         key=lambda row: (row.kind, row.name, row.direction, row.broker_name),

@@ -1,8 +1,16 @@
 """Sends administrative requests, and chooses which member of a broker group to contact."""
 
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final, Self, TypeVar
 
@@ -11,12 +19,24 @@ from attrs import evolve, field, frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.addresses import expand_names
+from dledger_py.admin.missing_groups import (
+    NO_LEADER,
+    NOT_RESPONDING,
+    NOT_RUNNING,
+    GroupsMissing,
+    missing_so_far,
+    probe_results,
+    report_missing,
+    unrouted_groups,
+)
 from dledger_py.admin.records import MEMBERS_HINT, UnknownName
 from dledger_py.client.credentials import Credentials, FilePath, find_credentials
 from dledger_py.client.errors import (
+    AUTH_ERRORS,
     ClientError,
     InvalidSetting,
     MalformedAnswer,
+    NoRoute,
     ResponseError,
     Unreachable,
 )
@@ -30,8 +50,10 @@ from dledger_py.client.transport.connection import (
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
-from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
-from dledger_py.remoting.commands.routing import GetClusterInfo
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.queue_lists import queue_counts
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
+from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 
@@ -80,7 +102,10 @@ async def map_concurrently(
 
 
 def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
-    """Return the broker groups of a cluster, or of all clusters if *cluster* is None."""
+    """Return the registered broker groups of a cluster, or of all clusters if *cluster* is None.
+
+    To query or change all groups, use `Requester.broker_groups`, which notices the missing ones.
+    """
     if cluster is None:
         return [group for _, group in sorted(info.broker_addr_table.items())]
     if cluster not in info.cluster_addr_table:
@@ -90,6 +115,34 @@ def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
         )
     names = info.cluster_addr_table[cluster]
     return [info.broker_addr_table[name] for name in sorted(names)]
+
+
+def absent_groups(info: ClusterInfo, cluster: str | None) -> dict[str, str]:
+    """Return the broker groups that `groups_of` omits, in the form that `report_missing` needs."""
+    unrouted = unrouted_groups(info).items()
+    return {name: NOT_RUNNING for name, group in unrouted if cluster in (None, group.cluster)}
+
+
+def writable(groups: Sequence[BrokerData]) -> list[BrokerData]:
+    """Return the groups without those that have been reported to have no leader."""
+    missing = missing_so_far()
+    remaining = [group for group in groups if group.broker_name not in missing]
+    if groups and not remaining:
+        raise GroupsMissing(missing)
+    return remaining
+
+
+def _possible_hosts(route: TopicRoute, absent: Iterable[str]) -> set[str]:
+    """Return the groups that may have a topic. Only a queue list rules out an absent group."""
+    routed = {group.broker_name for group in route.broker_datas}
+    return routed.union(queue_counts(route), () if route.queue_list else absent)
+
+
+def _reporting(groups: Sequence[BrokerData], missing: Mapping[str, str]) -> Sequence[BrokerData]:
+    report_missing(missing)
+    if missing and not groups:
+        raise GroupsMissing(missing)
+    return groups
 
 
 def with_members(info: ClusterInfo) -> ClusterInfo:
@@ -210,6 +263,101 @@ class Requester:
         reply = await self.ask_name_server(GetClusterInfo())
         return decode_response(ClusterInfo, reply.body, self.name_servers[0])
 
+    async def topic_route(self, topic: str) -> TopicRoute:
+        """Return the route of a topic, which lists its brokers and queues as clients see them.
+
+        **Raises** NoRoute if no registered broker group has the topic.
+        """
+        try:
+            reply = await self.ask_name_server(
+                GetRoute(topic=topic, accept_standard_json_only=True)
+            )
+        except ResponseError as error:
+            if error.code == ResponseCode.TOPIC_NOT_EXIST:
+                raise NoRoute(topic, "it does not exist") from error
+            raise
+        return decode_response(TopicRoute, reply.body, self.name_servers[0])
+
+    async def broker_groups(
+        self, cluster: str | None = None, *, topic: str | None = None
+    ) -> Sequence[BrokerData]:
+        """Return the broker groups of a cluster, or of all clusters, for a call that spans them.
+
+        If the call concerns only *topic*, a group that is known not to have it may be missing.
+
+        **Raises** GroupsMissing, or UnknownName if there is no such cluster.
+        """
+        info = await self.cluster_routes()
+        absent = absent_groups(info, cluster)
+        is_down = absent and cluster not in info.cluster_addr_table and cluster is not None
+        groups, missing = await self._responding(info, () if is_down else groups_of(info, cluster))
+        missing |= absent
+        if missing and groups and topic is not None:
+            with suppress(NoRoute, *AUTH_ERRORS):
+                route = await self.topic_route(topic)
+                hosts = _possible_hosts(route, absent)
+                missing = {name: reason for name, reason in missing.items() if name in hosts}
+        return _reporting(groups, missing)
+
+    async def topic_hosts(self, topic: str, broker_name: str | None = None) -> Sequence[BrokerData]:
+        """Return the broker groups that have a topic, or only the named one, for a call to them.
+
+        **Raises** GroupsMissing, or NoRoute if there are none.
+        """
+        absent = absent_groups(info := await self.cluster_routes(), None)
+        absent = {name: reason for name, reason in absent.items() if broker_name in (None, name)}
+        try:
+            route = await self.topic_route(topic)
+        except NoRoute:
+            report_missing(absent)
+            raise
+        groups, missing = await self._responding(
+            info,
+            [group for group in route.broker_datas if broker_name in (None, group.broker_name)],
+        )
+        for name in _possible_hosts(route, absent) - {g.broker_name for g in route.broker_datas}:
+            if broker_name in (None, name):
+                missing[name] = NOT_RUNNING
+        if not groups and not missing:
+            raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
+        return _reporting(groups, missing)
+
+    async def responds(self, address: str) -> bool:
+        """Probe a broker, once per `partial_results` block. Outside one, assume that it responds.
+
+        Without a probe, the call fails with the error of its own request.
+        """
+        if (results := probe_results()) is None:
+            return True
+        if address not in results:
+            try:
+                await self.ask(address, GetFeatureLevel())
+                results[address] = True
+            except ClientError as error:
+                results[address] = isinstance(error, (ResponseError, *AUTH_ERRORS))
+        return results[address]
+
+    async def _responding(
+        self, info: ClusterInfo, groups: Sequence[BrokerData]
+    ) -> tuple[list[BrokerData], dict[str, str]]:
+        """Return the groups that respond, and those to report.
+
+        A group without a leader is in both, because its followers may be out of date. If only one
+        group is registered, the request's own result says more than a probe.
+        """
+        if len(info.broker_addr_table) < 2 or probe_results() is None:
+            return list(groups), {}
+        results = await map_concurrently(map(preferred_address, groups), self.responds)
+        responding, missing = [], {}
+        for group, responds in zip(groups, results, strict=True):
+            if not responds:
+                missing[group.broker_name] = NOT_RESPONDING
+                continue
+            responding.append(group)
+            if MASTER_ID not in group.members:
+                missing[group.broker_name] = NO_LEADER
+        return responding, missing
+
     @asynccontextmanager
     async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
         """Yield the result of `cluster_info` to a `with` block that sends requests to members.
@@ -245,25 +393,30 @@ class Requester:
         await map_concurrently(addresses, lambda address: self.ask(address, request, body))
         return addresses
 
-    async def masters(self, cluster: str | None, broker_address: str | None) -> tuple[str, ...]:
+    async def masters(
+        self, cluster: str | None, broker_address: str | None, *, topic: str | None = None
+    ) -> tuple[str, ...]:
         """Return the addresses to which a change must be sent, one per broker group.
 
         Each address is the group's stable address or its leader. If *broker_address* is given, only
-        that address is returned. *cluster* is required if there are several clusters.
+        that address is returned. *cluster* is required if there are several clusters. See
+        `broker_groups` for *topic*.
 
-        **Raises** UnknownName if the cluster cannot be determined.
+        **Raises** GroupsMissing, or UnknownName if the cluster cannot be determined.
         """
         if broker_address is not None:
             return (broker_address,)
-        groups = groups_of(await self.cluster_routes(), cluster or await self.only_cluster())
-        return tuple(preferred_address(group) for group in groups)
+        groups = await self.broker_groups(cluster or await self.only_cluster(), topic=topic)
+        return tuple(preferred_address(group) for group in writable(groups))
 
     async def only_cluster(self) -> str:
         """Return the name of the only cluster.
 
         **Raises** UnknownName if there is no cluster or more than one.
         """
-        names = sorted((await self.cluster_info()).cluster_addr_table)
+        info = await self.cluster_info()
+        unrouted = unrouted_groups(info).values()
+        names = sorted({*info.cluster_addr_table, *(group.cluster for group in unrouted)})
         if len(names) != 1:
             raise UnknownName(
                 f"there are several clusters; specify one of {', '.join(names)}"

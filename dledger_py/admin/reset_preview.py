@@ -6,7 +6,7 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.groups import NO_OFFSET
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
-from dledger_py.client.errors import NoRoute, Refused
+from dledger_py.client.errors import Refused
 from dledger_py.remoting.commands import lite_admin
 from dledger_py.remoting.commands.gaps import NO_END, NO_GAPS, Gaps, Range
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
@@ -111,14 +111,9 @@ async def _progress(
     admin: Admin, group: str, topic: str, broker_name: str | None = None
 ) -> tuple[dict[str, str], dict[tuple[str, int], QueueProgress]]:
     """Return the address of each broker group, and the progress in each readable queue."""
+    hosts = await admin.topic_hosts(topic, broker_name)
+    addresses = {broker.broker_name: preferred_address(broker) for broker in hosts}
     route = await admin.topic_route(topic)
-    addresses = {
-        broker.broker_name: preferred_address(broker)
-        for broker in route.broker_datas
-        if broker_name in (None, broker.broker_name)
-    }
-    if not addresses:
-        raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
     read_queue_counts = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
     # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
     request = GetConsumeStats(

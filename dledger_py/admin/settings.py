@@ -6,7 +6,12 @@ from contextlib import asynccontextmanager
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.messages import locate_message
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import groups_of, leader_of, map_concurrently, preferred_address
+from dledger_py.admin.requester import (
+    leader_of,
+    map_concurrently,
+    preferred_address,
+    writable,
+)
 from dledger_py.client.errors import MalformedAnswer
 from dledger_py.remoting.commands.json_bodies import MalformedBody
 from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
@@ -59,8 +64,9 @@ async def _leaders(
         yield [broker_address]
         return
     async with admin.reaching_members() as info:
-        groups = groups_of(info, cluster or await admin.only_cluster())
-        yield [preferred_address(group) for group in groups]
+        groups = writable(await admin.broker_groups(cluster or await admin.only_cluster()))
+        members = info.broker_addr_table
+        yield [preferred_address(members.get(group.broker_name, group)) for group in groups]
 
 
 async def resume_transaction(admin: Admin, message_id: str) -> str:
@@ -73,6 +79,7 @@ async def resume_transaction(admin: Admin, message_id: str) -> str:
     """
     group, _position = await locate_message(admin, message_id)
     if group is None:
+        await admin.broker_groups()  # The id may belong to a missing group.
         raise UnknownName(f"{message_id!r} is not an offset message id from any registered broker")
     address = leader_of(group)
     await admin.ask(address, ResumeCheck(msg_id=message_id))

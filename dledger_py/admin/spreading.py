@@ -20,9 +20,9 @@ from dledger_py.admin.definitions import Change, Plan
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
     decode_response,
-    groups_of,
     map_concurrently,
     preferred_address,
+    writable,
 )
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import Refused
@@ -141,11 +141,11 @@ async def _targets(
     admin: Admin, cluster: str | None, broker_name: str | None
 ) -> tuple[str, Sequence[BrokerData]]:
     """Return the cluster, and those of its broker groups that are to get the topics."""
-    info = await admin.cluster_routes()
     if broker_name is None:
         cluster = cluster or await admin.only_cluster()
-        return cluster, [group for group in groups_of(info, cluster) if not group.closed]
-    for group in groups_of(info, cluster):
+        groups = writable(await admin.broker_groups(cluster))
+        return cluster, [group for group in groups if not group.closed]
+    for group in writable(await admin.broker_groups(cluster)):
         if group.broker_name == broker_name:
             if group.closed:
                 raise Refused(
@@ -160,7 +160,7 @@ async def _details(admin: Admin, topic: str) -> tuple[set[str], int]:
     """Return a topic's consumer groups, and `PERM_WRITE` if any broker group grants that."""
     route = await admin.topic_route(topic)
     readers: set[str] = set()
-    for address in map(preferred_address, route.broker_datas):
+    for address in map(preferred_address, await admin.topic_hosts(topic)):
         reply = await admin.ask(address, QueryTopicGroups(topic=topic))
         readers.update(decode_response(GroupList, reply.body, address).group_list)
     is_writable = any(queues.perm & PERM_WRITE for queues in route.queue_datas)

@@ -11,7 +11,7 @@ from dledger_py.admin import groups
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.definition_files import GROUP, TOPIC, DefinitionKind, Settings
 from dledger_py.admin.definitions import Change, Plan
-from dledger_py.admin.requester import groups_of, map_concurrently, preferred_address
+from dledger_py.admin.requester import map_concurrently, preferred_address
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.routes import BrokerData
 
@@ -44,9 +44,9 @@ async def of_topic(admin: Admin, topic: str, cluster: str | None = None) -> Stor
     **Raises** NoRoute if the topic does not exist and *cluster* is None.
     """
     if cluster is None:
-        addresses = _addresses((await admin.topic_route(topic)).broker_datas)
+        addresses = _addresses(await admin.topic_hosts(topic))
     else:
-        addresses = _addresses(groups_of(await admin.cluster_routes(), cluster))
+        addresses = _addresses(await admin.broker_groups(cluster))
     configs = await map_concurrently(
         addresses.values(), lambda address: admin.topic_config(address, topic)
     )
@@ -58,7 +58,7 @@ async def of_topic(admin: Admin, topic: str, cluster: str | None = None) -> Stor
 
 async def of_group(admin: Admin, group: str) -> StoredSettings:
     """Return a consumer group's settings. **Raises** UnknownName if the group does not exist."""
-    addresses = _addresses(groups_of(await admin.cluster_routes(), None))
+    addresses = _addresses(await admin.broker_groups())
     by_broker = {
         entry.broker_name: plain(entry.config)
         for entry in await groups.settings(admin, group)

@@ -12,6 +12,7 @@ from typing import Final
 import anyio
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
+from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.client import Client, ClientError, Message, PullStatus, Queue, ResponseError
 from dledger_py.client.errors import AUTH_ERRORS
 from dledger_py.client.subscriptions import Selection
@@ -63,6 +64,11 @@ async def read_range(
         offset = max(offset, result.next_offset)
 
 
+async def available_queues(client: Client, topic: str) -> list[Queue]:
+    """Return a topic's queues, except in the broker groups that have been reported as missing."""
+    return [queue for queue in await client.queues(topic) if queue.broker not in missing_so_far()]
+
+
 async def stored_between(
     client: Client, topic: str, begin_ms: int, end_ms: int, *, tags: str = "*"
 ) -> AsyncIterator[Message]:
@@ -73,7 +79,7 @@ async def stored_between(
     **Raises** NoRoute if the topic does not exist.
     """
     begin = _EPOCH + timedelta(milliseconds=max(0, min(begin_ms, _LATEST_MS)))
-    for queue in await client.queues(topic):
+    for queue in await available_queues(client, topic):
         end = await _offset_at(client, queue, None)
         offset = await _offset_at(client, queue, begin)
         async with aclosing(read_range(client, queue, offset, end, tags=tags)) as messages:
@@ -104,7 +110,7 @@ async def open_tail(
     **Raises** NoRoute if the topic does not exist, AccessDenied or TlsFailed if authentication
     fails, or ResponseError if a broker rejects the filter.
     """
-    queues = await client.queues(topic)
+    queues = await available_queues(client, topic)
     starts = {queue: await _offset_at(client, queue, start) for queue in queues}
     ends = {queue: await _offset_at(client, queue, None) for queue in queues if to_the_end}
     sender, receiver = anyio.create_memory_object_stream[Message]()

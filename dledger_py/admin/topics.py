@@ -54,7 +54,7 @@ async def unread_queues(
 
     **Raises** NoRoute if the topic does not exist.
     """
-    brokers = (await admin.topic_route(topic)).broker_datas
+    brokers = await admin.topic_hosts(topic)
 
     async def query(broker: BrokerData) -> UnreadQueues:
         address = preferred_address(broker)

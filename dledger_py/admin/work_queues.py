@@ -9,11 +9,10 @@ from typing import TypeVar
 from attrs import evolve
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.groups import settings
+from dledger_py.admin.groups import any_settings
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
     decode_response,
-    groups_of,
     map_concurrently,
     preferred_address,
 )
@@ -33,20 +32,20 @@ async def broker_lite_info(
     admin: Admin, cluster: str | None = None
 ) -> dict[str, wire.BrokerLiteInfo]:
     """Return the lite topic totals of each broker group, by name."""
-    brokers = groups_of(await admin.cluster_routes(), cluster)
+    brokers = await admin.broker_groups(cluster)
     return await _query(admin, brokers, wire.GetBrokerLiteInfo(), wire.BrokerLiteInfo)
 
 
 async def parent_info(admin: Admin, parent: str) -> dict[str, wire.ParentTopicInfo]:
     """Return the totals of a parent topic in each broker group."""
     request = wire.GetParentTopicInfo(topic=parent)
-    return await _query(admin, await _brokers(admin, parent), request, wire.ParentTopicInfo)
+    return await _query(admin, await admin.topic_hosts(parent), request, wire.ParentTopicInfo)
 
 
 async def lite_topic_info(admin: Admin, parent: str, name: str) -> dict[str, wire.LiteTopicInfo]:
     """Return a lite topic's offsets and subscribers in each broker group."""
     request = wire.GetLiteTopicInfo(parent_topic=parent, lite_topic=name)
-    return await _query(admin, await _brokers(admin, parent), request, wire.LiteTopicInfo)
+    return await _query(admin, await admin.topic_hosts(parent), request, wire.LiteTopicInfo)
 
 
 async def lite_client_info(
@@ -57,7 +56,7 @@ async def lite_client_info(
     request = wire.GetLiteClientInfo(
         parent_topic=parent, group=group, client_id=client_id, max_count=max_count
     )
-    return await _query(admin, await _brokers(admin, parent), request, wire.LiteClientInfo)
+    return await _query(admin, await admin.topic_hosts(parent), request, wire.LiteClientInfo)
 
 
 async def lite_group_info(
@@ -67,7 +66,7 @@ async def lite_group_info(
 
     The result covers *lite_topic*, or else ranks the *top* lite topics that are furthest behind.
     """
-    brokers = await _brokers(admin, await parent_of(admin, group))
+    brokers = await admin.topic_hosts(await parent_of(admin, group))
     request = wire.GetLiteGroupInfo(group=group, lite_topic=lite_topic, top_k=top)
     patient_admin = evolve(admin, timeout_s=max(admin.timeout_s, RANKING_TIMEOUT_S))
     return await _query(patient_admin, brokers, request, wire.LiteGroupInfo)
@@ -86,7 +85,7 @@ def furthest_behind(
 
 async def parent_of(admin: Admin, group: str) -> str:
     """Return a lite group's parent topic. **Raises** UnknownName if there is no such lite group."""
-    for entry in await settings(admin, group):
+    for entry in await any_settings(admin, group):
         if parent := entry.config.attributes.get(LITE_PARENT):
             return parent
     raise UnknownName(f"consumer group {group!r} is not a lite group: it has no {LITE_PARENT}")
@@ -101,8 +100,8 @@ async def blocked_groups(
     of them. The result is empty unless the consumer group keeps order per message group.
     """
     request = GetBlockedGroups(consumer_group=group, topic=topic, max_count=max_count)
-    hosts = {entry.broker_name for entry in await settings(admin, group)}
-    brokers = [broker for broker in await _brokers(admin, topic) if broker.broker_name in hosts]
+    hosts = {entry.broker_name for entry in await any_settings(admin, group)}
+    brokers = [broker for broker in await admin.topic_hosts(topic) if broker.broker_name in hosts]
     parts = (await _query(admin, brokers, request, BlockedGroups)).values()
     listed = sorted((entry for part in parts for entry in part.groups), key=lambda row: row.rank)
     return BlockedGroups(
@@ -111,10 +110,6 @@ async def blocked_groups(
         full_queues=sum(part.full_queues for part in parts),
         groups=tuple(listed[:max_count]),
     )
-
-
-async def _brokers(admin: Admin, topic: str) -> Sequence[BrokerData]:
-    return (await admin.topic_route(topic)).broker_datas
 
 
 async def _query(

@@ -17,6 +17,7 @@ from dledger_py.cli.output import (
     printable,
     say,
 )
+from dledger_py.cli.partial_results import naming_missing_groups
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
@@ -65,6 +66,7 @@ def with_target(command: Callable[..., None]) -> Callable[..., None]:
         type=FILE,
         help="Sign requests with the cluster key in this file instead of a user's credentials.",
     )
+    @naming_missing_groups
     @wraps(command)
     def run(name_servers: str, cluster: str | None, key_file: Path | None, **options: Any) -> None:
         from dledger_py.admin import Admin

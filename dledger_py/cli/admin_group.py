@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from dledger_py.cli.connection import given_key_file, name_servers_option, security_options
+from dledger_py.cli.partial_results import naming_missing_groups
 from dledger_py.cli.sections import AdminGroup
 
 if TYPE_CHECKING:
@@ -29,7 +30,11 @@ def admin() -> None:
 
 
 def common_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the -n and --json options, which are common to all admin commands."""
+    """Add the -n and --json options, which are common to all admin commands.
+
+    The command also names the broker groups that it could not reach, and then fails.
+    """
+    command = naming_missing_groups(command)
     command = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")(
         command
     )
@@ -55,6 +60,21 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
         return await request(client)
 
     return trio.run(send_request)
+
+
+def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None = None) -> None:
+    """Report a topic's missing broker groups, for a command that does not call them with `Admin`.
+
+    Other errors are left to the command, which describes them better.
+    """
+    from dledger_py.admin import GroupsMissing
+    from dledger_py.client.errors import ClientError
+
+    try:
+        run_admin(name_servers, lambda admin: admin.topic_hosts(topic, broker_name))
+    except ClientError as error:
+        if isinstance(error, GroupsMissing):
+            raise
 
 
 class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3

@@ -134,12 +134,14 @@ def update_topic_perm(
     from dledger_py.admin import resizing
 
     async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
-        targets = await admin.masters(cluster, broker)
+        targets = await admin.masters(cluster, broker, topic=topic)
         return await resizing.preview_perm(admin, targets, topic, int(perm))
 
     async def change(admin: "Admin") -> tuple[str, ...]:
         if dry_run:
-            return await hosts_among(admin, await admin.masters(cluster, broker), topic)
+            return await hosts_among(
+                admin, await admin.masters(cluster, broker, topic=topic), topic
+            )
         return await admin.update_topic_perm(
             topic, int(perm), cluster=cluster, broker_address=broker
         )

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from dledger_py.cli.admin_group import report_missing_hosts
 from dledger_py.cli.connection import name_servers_option, security_options
 from dledger_py.cli.message_commands import body_bytes, message_as_json
-from dledger_py.cli.output import printable
+from dledger_py.cli.output import hint, printable
+from dledger_py.cli.partial_results import naming_missing_groups
 from dledger_py.cli.quantities import Integer
 from dledger_py.cli.timestamps import TIMESTAMP
 
@@ -57,6 +59,7 @@ if TYPE_CHECKING:
     help="Also print the queue, offset, tag and keys of each message.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@naming_missing_groups
 def consume(
     name_servers: str,
     topic: str,
@@ -82,6 +85,7 @@ def consume(
     """
     import trio
 
+    from dledger_py.admin.missing_groups import describe_missing, missing_so_far
     from dledger_py.admin.topic_reader import open_tail
     from dledger_py.client import Sql, connect
 
@@ -119,6 +123,10 @@ def consume(
                         if not remaining:
                             return
 
+    if group is None:  # A consumer finds the queues of a broker group that returns.
+        report_missing_hosts(name_servers, topic)
+        if not stored and (missing := missing_so_far()):
+            hint(f"some queues are not read: {describe_missing(missing)}")
     try:
         trio.run(run)
     except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.

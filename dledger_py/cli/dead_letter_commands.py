@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from dledger_py.cli.admin_group import GROUP, admin, common_options, run_admin
+from dledger_py.cli.admin_group import GROUP, admin, common_options, report_missing_hosts, run_admin
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.message_commands import BODY_SHOWN_CHARACTERS, body_text
-from dledger_py.cli.output import columns, print_json, print_table, say
+from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
 from dledger_py.cli.quantities import Integer
 from dledger_py.cli.timestamps import format_timestamp
@@ -28,10 +28,12 @@ REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
     """List a group's dead letters, oldest first."""
     from dledger_py.admin import dead_letters as letters
+    from dledger_py.admin.missing_groups import qualified
 
     async def read(client: "Client") -> "list[Message]":
         return [message async for message in letters.dead_letters(client, group)]
 
+    report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
     messages = run_client(name_servers, read)
     if as_json:
         print_json([_as_json(dead_letter) for dead_letter in messages])
@@ -40,7 +42,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     if as_json:
         return
     if not messages:
-        say(f"consumer group {group} has no dead letters")
+        say(qualified(f"consumer group {group} has no dead letters"))
         return
     print_table(
         columns(
@@ -95,6 +97,7 @@ def resend_dead_letters(
     The originals remain in the dead-letter topic.
     """
     from dledger_py.admin import dead_letters as letters
+    from dledger_py.admin.missing_groups import qualified
 
     if resend_all == bool(offsets):
         raise click.UsageError("specify either --offset or --all")
@@ -108,10 +111,8 @@ def resend_dead_letters(
         ]
         unknown_offsets = set(offsets) - {dead_letter.queue_offset for dead_letter in messages}
         if unknown_offsets:
-            raise click.UsageError(
-                f"consumer group {group} has no dead letter at offset {min(unknown_offsets)}; "
-                "nothing was sent"
-            )
+            denial = f"consumer group {group} has no dead letter at offset {min(unknown_offsets)}"
+            raise click.UsageError(f"{qualified(denial)}; nothing was sent")
         progress.begin("sending", len(messages), "messages")
         for dead_letter in messages:
             receipt = await letters.resend_dead_letter(client, dead_letter, group, to)
@@ -129,6 +130,7 @@ def resend_dead_letters(
                     f"{receipt.message_id}"
                 )
 
+    report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
         run_client(name_servers, send)
     if as_json:
@@ -145,9 +147,10 @@ def _warn_if_unknown(name_servers: str, group: str) -> None:
     This is only a warning, because the group may simply not have had any consumers yet.
     """
     from dledger_py.admin import groups
+    from dledger_py.admin.missing_groups import qualified
 
     if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
-        click.echo(f"dledger: consumer group {group!r} does not exist", err=True)
+        hint(qualified(f"consumer group {group!r} does not exist"))
 
 
 def _reason_text(message: "Message", length_max: int | None) -> str:

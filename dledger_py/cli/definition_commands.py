@@ -10,6 +10,7 @@ import click
 
 from dledger_py.cli.admin_group import common_options, run_admin
 from dledger_py.cli.confirmation import FORCE, confirm_changes
+from dledger_py.cli.exits import UNREACHABLE, fail
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
 
@@ -59,6 +60,8 @@ def export_definitions(
     if file is None or file == STDIO_PATH:
         click.echo(cluster_definitions.as_text(), nl=False)
         return
+    if cluster_definitions.missing_groups and file.is_file():
+        fail(f"{file} was not replaced, because the export is incomplete", UNREACHABLE)
     file.write_text(cluster_definitions.as_text(), encoding="utf-8")
     _warn_about_extension(file)
     topics, groups = len(cluster_definitions.topics), len(cluster_definitions.groups)

@@ -5,7 +5,7 @@ Scripts rely on these codes, so they are part of the command's interface.
     0    Success.
     1    The operation was rejected or failed, and had no effect.
     2    The command line is invalid.
-    3    A server is unreachable, or the cluster is not running.
+    3    A server is unreachable, the cluster is not running, or a broker group was left out.
     4    No response arrived, so the operation may or may not have taken effect.
     130  The command was interrupted.
 

@@ -14,7 +14,6 @@ from dledger_py.cli.admin_group import (
     run_admin,
     target_options,
 )
-from dledger_py.cli.exits import fail
 from dledger_py.cli.output import (
     Field,
     as_document,
@@ -25,6 +24,7 @@ from dledger_py.cli.output import (
     print_table,
     say,
 )
+from dledger_py.cli.partial_results import not_found
 from dledger_py.cli.quantities import Attributes, Integer
 from dledger_py.cli.state_commands import (
     STATE_COLUMNS,
@@ -244,7 +244,7 @@ def delete_group(
             say(f"delete subscription group from {address} success.")
     if not addresses:
         scope = f"on {broker}" if broker else f"in {cluster or 'the cluster'}"
-        fail(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
+        raise not_found(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
 
 
 @admin.command("getConsumerConfig")
@@ -475,7 +475,9 @@ def producer_connection(name_servers: str, as_json: bool, group: str, topic: str
 
     producers = run_admin(name_servers, lambda admin: groups.group_producers(admin, group, topic))
     if not producers:
-        fail(f"no producer of group {group} is connected to a broker that hosts topic {topic}")
+        raise not_found(
+            f"no producer of group {group} is connected to a broker that hosts topic {topic}"
+        )
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
 

@@ -7,9 +7,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.admin_group import TOPIC, admin, common_options, run_admin
+from dledger_py.cli.admin_group import TOPIC, admin, common_options, report_missing_hosts, run_admin
 from dledger_py.cli.connection import run_client
-from dledger_py.cli.exits import FAILED
 from dledger_py.cli.output import (
     Field,
     as_document,
@@ -21,6 +20,7 @@ from dledger_py.cli.output import (
     printable,
     say,
 )
+from dledger_py.cli.partial_results import not_found
 from dledger_py.cli.quantities import Integer
 from dledger_py.cli.send_command import run_sender
 from dledger_py.cli.timestamps import TIMESTAMP, TIMESTAMP_MS_MAX, format_timestamp
@@ -132,7 +132,7 @@ def _query_by_id(
                 [(track.group, track.status.name, track.detail) for track in tracks],
             )
     if not matches:
-        _exit_not_found(f"no message in topic {topic} has id {message_id}")
+        raise not_found(f"no message in topic {topic} has id {message_id}")
 
 
 @admin.command("queryMsgById")
@@ -176,6 +176,7 @@ def query_by_offset(
 
     The exit code is 1 if there is no message at that offset.
     """
+    report_missing_hosts(name_servers, topic, broker)
     result = run_client(
         name_servers,
         lambda client: client.pull(topic, queue_id, offset, broker=broker, max_messages=1),
@@ -187,7 +188,7 @@ def query_by_offset(
         for message in matches:
             _print_details(message)
     if not matches:
-        _exit_not_found(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
+        raise not_found(f"queue {queue_id} of topic {topic} has no message at offset {offset}")
 
 
 RECEIPT_FIELDS = (
@@ -273,6 +274,7 @@ def print_messages(
             if len(matches) > limit:
                 return
 
+    report_missing_hosts(name_servers, topic)
     run_client(name_servers, read)
     first_matches = matches[:limit]
     if as_json:
@@ -328,7 +330,7 @@ def query_trace(
     if trace.more:
         hint("older traces of this message were not read; narrow the time range with -b and -e")
     if not trace.known:
-        _exit_not_found(
+        raise not_found(
             f"no trace of message {message_id} was found; check that the producer has message "
             "tracing enabled and that this is the unique id (traces arrive after a few seconds)"
         )
@@ -341,18 +343,13 @@ admin.add_command(query_trace, "queryMsgTraceById")
 # --- printing ------------------------------------------------------------------------------------
 
 
-def _exit_not_found(reason: str) -> None:
-    click.echo(f"dledger: {reason}", err=True)
-    raise click.exceptions.Exit(FAILED)
-
-
 def _print(messages: "tuple[Message, ...]", as_json: bool, not_found_text: str) -> None:
     if as_json:
         print_json([message_as_json(message) for message in messages])
     elif messages:
         _print_table(messages)
     if not messages:
-        _exit_not_found(not_found_text)
+        raise not_found(not_found_text)
 
 
 def _print_table(messages: "list[Message] | tuple[Message, ...]") -> None:

@@ -109,7 +109,7 @@ def _reset(
     change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
 
     async def preview(admin: "Admin") -> "tuple[OffsetMove, ...]":
-        await groups.settings(admin, group)  # This raises if the group does not exist.
+        await groups.any_settings(admin, group)  # This raises if the group does not exist.
         return await reset_preview.preview_reset(admin, group, topic, **target)
 
     if dry_run:
@@ -129,11 +129,12 @@ def _reset(
 
 async def _due_retries(admin: "Admin", group: str, topic: str) -> list[tuple[str, int]]:
     """Return the retry topics that may have a topic's messages for a group, with their lag."""
-    from dledger_py.admin import UnknownName
+    from dledger_py.admin import UnknownName, partial_results
     from dledger_py.client.errors import ClientError
 
     names, lags = {f"%RETRY%{group}", f"%RETRY%{group}+{topic}"}, Counter[str]()
-    with suppress(ClientError, UnknownName):  # The user may not have permission to see the lag.
+    # This is only advice, and the user may not have permission to see the lag.
+    with suppress(ClientError, UnknownName), partial_results():
         for queue in (await admin.consumer_progress(group)).queues:
             if queue.topic in names and queue.topic != topic and queue.lag > 0:
                 lags[queue.topic] += queue.lag
@@ -204,7 +205,7 @@ def clone_offsets(
                 f"consumer group {source!r} has not consumed any messages from topic {topic!r}"
             )
         if dry_run:
-            await groups.settings(admin, destination)  # This raises if the group does not exist.
+            await groups.any_settings(admin, destination)  # This raises for an unknown group.
             return await reset_preview.preview_clone(admin, source, destination, topic)
         await groups.clone(admin, source, destination, topic, offline=offline)
         return ()

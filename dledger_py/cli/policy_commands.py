@@ -26,6 +26,7 @@ from dledger_py.cli.output import (
     print_table,
     say,
 )
+from dledger_py.cli.partial_results import not_found
 
 if TYPE_CHECKING:
     from dledger_py.admin import PolicyEntry
@@ -132,7 +133,7 @@ def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
     if user is not None and all(
         existing.name != user for existing in target.run(target.admin.users)
     ):
-        fail(f"user {user!r} does not exist")
+        raise not_found(f"user {user!r} does not exist")
     print_with_missing_groups(
         target.run(target.admin.policies, user), ENTRY_FIELDS, as_json=as_json
     )

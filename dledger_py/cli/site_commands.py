@@ -82,11 +82,13 @@ def site() -> None:
 @BROKER_GROUP
 def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
     """Show both sites, and what a promotion would lose now."""
+    from dledger_py.admin.missing_groups import NOT_RESPONDING, report_missing
+
     groups = run_admin(name_servers, lambda admin: admin.site_status(broker_name=broker_name))
     print_records([row for group in groups for row in _rows(group)], MEMBER, as_json=as_json)
     for group in groups:
         if not group.members:
-            hint(f"{group.broker_name}: no member responded")
+            report_missing({group.broker_name: NOT_RESPONDING})
         elif not as_json:
             say(printable(f"{group.broker_name}: {_summary(group)}"))
 

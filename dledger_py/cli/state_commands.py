@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from dledger_py.cli.admin_group import admin, common_options, run_admin
-from dledger_py.cli.exits import fail
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.partial_results import not_found
 from dledger_py.cli.timestamps import format_timestamp
 from dledger_py.values.durations import rounded_duration
 
@@ -42,7 +42,9 @@ def locate_message(name_servers: str, as_json: bool, id_or_key: str, topic: str 
         hint("the search left out older messages or copies; an id is more specific than a key")
     if not found.messages:
         scope = f" in topic {topic!r}" if topic else ""
-        fail(f"no stored message{scope} that you may read has the id or key {id_or_key!r}")
+        raise not_found(
+            f"no stored message{scope} that you may read has the id or key {id_or_key!r}"
+        )
     if as_json:
         print_json([_message_document(located) for located in found.messages])
         return

@@ -2,6 +2,7 @@
 
 import difflib
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -12,11 +13,12 @@ from dledger_py.cli.admin_group import (
     admin,
     check_single_target,
     common_options,
+    report_missing_hosts,
     run_admin,
 )
 from dledger_py.cli.confirmation import DRY_RUN, FORCE, confirm_changes
-from dledger_py.cli.exits import fail
 from dledger_py.cli.output import Field, columns, hint, print_json, print_records, print_table, say
+from dledger_py.cli.partial_results import not_found
 from dledger_py.cli.quantities import Attributes, Integer
 from dledger_py.cli.state_commands import warn_if_incomplete
 from dledger_py.cli.timestamps import format_timestamp
@@ -75,6 +77,10 @@ def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
 @TOPIC
 def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
     """Show the brokers and queue counts of a topic."""
+    from dledger_py.admin import GroupsMissing
+
+    with suppress(GroupsMissing):  # The route may exist although none of its groups responds.
+        report_missing_hosts(name_servers, topic)
     route = run_admin(name_servers, lambda admin: admin.topic_route(topic))
     if as_json:
         from dledger_py.remoting.commands.json_bodies import plain
@@ -280,6 +286,7 @@ def _report_update(topic: str, update: "TopicUpdate", changes: list[str], *, dry
 
 async def warn_if_missing(admin: "Admin", topic: str) -> None:
     """Tell the user if a topic does not exist, and name a similar one."""
+    from dledger_py.admin.missing_groups import qualified
     from dledger_py.client.errors import ClientError, NoRoute
 
     try:
@@ -287,17 +294,19 @@ async def warn_if_missing(admin: "Admin", topic: str) -> None:
     except NoRoute:
         similar = await _similar_topic(admin, topic)
         suggestion = "" if similar is None else f"; did you mean {similar!r}?"
-        hint(f"topic {topic!r} does not exist{suggestion}")
+        hint(qualified(f"topic {topic!r} does not exist{suggestion}"))
     except ClientError:  # The command itself may not need the permission to read the route.
         pass
 
 
 async def _similar_topic(admin: "Admin", topic: str) -> str | None:
     """Return the existing topic whose name is most like this one, if any is close."""
+    from dledger_py.admin import partial_results
     from dledger_py.client.errors import ClientError
 
     try:
-        topics = await admin.topic_list()
+        with partial_results():  # A suggestion need not be complete.
+            topics = await admin.topic_list()
     except ClientError:  # A user may be allowed to create a topic, but not to list the others.
         return None
     return similar_name(topic, (name for name in topics if name[0] != "%"))
@@ -364,11 +373,12 @@ def delete_topic(
     from dledger_py.admin import resizing
 
     async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
-        return await resizing.preview_removal(admin, await admin.masters(cluster, None), topic)
+        addresses = await admin.masters(cluster, None, topic=topic)
+        return await resizing.preview_removal(admin, addresses, topic)
 
     async def delete(admin: "Admin") -> tuple[str, ...]:
         if dry_run:
-            return await hosts_among(admin, await admin.masters(cluster, None), topic)
+            return await hosts_among(admin, await admin.masters(cluster, None, topic=topic), topic)
         return await admin.delete_topic(topic, cluster=cluster)
 
     confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
@@ -377,7 +387,7 @@ def delete_topic(
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
         scope = "the cluster" if cluster is None else f"cluster {cluster!r}"
-        fail(f"topic {topic!r} does not exist in {scope}; nothing was deleted")
+        raise not_found(f"topic {topic!r} does not exist in {scope}; nothing was deleted")
     if as_json:
         return
     origin = "" if cluster is None else f" from cluster [{cluster}]"
@@ -400,13 +410,15 @@ async def _unread_after_update(
     admin: "Admin", topic: str, settings: dict[str, Any]
 ) -> "tuple[UnreadQueues, ...]":
     """Return the queues that no consumer reads, or () if the update changed no queue count."""
+    from dledger_py.admin import partial_results
     from dledger_py.admin.topics import unread_queues
     from dledger_py.client.errors import ClientError
 
     if settings["read"] is None and settings["write"] is None:
         return ()
     try:
-        return await unread_queues(admin, topic)
+        with partial_results():  # Only the groups that were changed matter.
+            return await unread_queues(admin, topic)
     except ClientError:  # The update succeeded, but a new topic may not have a route yet.
         return ()
 

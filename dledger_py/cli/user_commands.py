@@ -26,6 +26,7 @@ from dledger_py.cli.access_group import (
 )
 from dledger_py.cli.exits import fail
 from dledger_py.cli.output import Field, hint, print_json, say
+from dledger_py.cli.partial_results import not_found
 
 if TYPE_CHECKING:
     from dledger_py.admin import User
@@ -179,7 +180,7 @@ def delete_user(target: AccessTarget, name: str, as_json: bool) -> None:
     """Delete a user and its policies."""
     groups = target.run(target.admin.delete_user, name)
     if not groups:
-        fail(f"user {name!r} does not exist")
+        raise not_found(f"user {name!r} does not exist")
     if as_json:
         print_json({"user": name, "brokerGroups": groups})
     else:

@@ -5,8 +5,8 @@ from typing import Any
 import click
 
 from dledger_py.cli.admin_group import GROUP, TOPIC, admin, common_options, run_admin
-from dledger_py.cli.exits import fail
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.partial_results import not_found
 from dledger_py.cli.quantities import Integer
 from dledger_py.cli.timestamps import format_timestamp
 
@@ -88,7 +88,7 @@ def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) ->
     }
     clients = {(row.group, row.client_id) for info in infos.values() for row in info.subscriber}
     if not offsets and not clients:
-        fail(f"topic {parent!r} has no lite topic {name!r}")
+        raise not_found(f"topic {parent!r} has no lite topic {name!r}")
     if as_json:
         _print_by_broker(infos)
         return
@@ -122,7 +122,7 @@ def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: st
     )
     count = max((info.lite_topic_count for info in infos.values()), default=0)
     if count <= 0:
-        fail(f"client {client_id!r} has no subscription in consumer group {group!r}")
+        raise not_found(f"client {client_id!r} has no subscription in consumer group {group!r}")
     if count > LIST_MAX:
         hint(f"only the first {LIST_MAX} of {count} lite topics are listed")
     if as_json:
@@ -166,7 +166,7 @@ def lite_group_info(
     )
     rows = {key: row for key, info in infos.items() if (row := info.lite_topic_offset_wrapper)}
     if name and not rows:
-        fail(f"the parent of consumer group {group!r} has no lite topic {name!r}")
+        raise not_found(f"the parent of consumer group {group!r} has no lite topic {name!r}")
     if as_json:
         _print_by_broker(infos)
         return

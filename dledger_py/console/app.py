@@ -1,7 +1,7 @@
 """The console's routes, and the dispatcher that checks each request and calls its page handler."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 from typing import Final
 
@@ -14,6 +14,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
+from dledger_py.admin.missing_groups import partial_results
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console import assets
@@ -157,20 +158,25 @@ class _Dispatcher:
             templates=self.templates,
             is_read_only=self.is_read_only,
         )
-        try:
-            with trio.fail_after(REQUEST_TIMEOUT_S):
-                response = await self._open(page, ctx)
-        except (Rejected, ClientError, trio.TooSlowError) as error:
-            response = errors.explain(ctx, error)
-        except Exception:
-            log.exception("console.page_failed", path=request.scope["path"])
-            response = errors.explain(ctx, Rejected("See the console's log for details.", 500))
+        # A page shows what is available, but a change is refused if it would omit a broker group.
+        with nullcontext() if request.method == "POST" else partial_results():
+            response = await self._respond(page, ctx)
         if ctx.cookie != request.cookies.get(name):
             # Behind a proxy, only the Origin header shows whether the browser uses TLS.
             secure = request.headers.get("origin", request.scope["scheme"]).startswith("https")
             response.set_cookie(name, ctx.cookie, httponly=True, samesite="lax", secure=secure)
         response.headers.update(HEADERS)
         return response
+
+    async def _respond(self, page: Page, ctx: PageRequest) -> Response:
+        try:
+            with trio.fail_after(REQUEST_TIMEOUT_S):
+                return await self._open(page, ctx)
+        except (Rejected, ClientError, trio.TooSlowError) as error:
+            return errors.explain(ctx, error)
+        except Exception:
+            log.exception("console.page_failed", path=ctx.request.scope["path"])
+            return errors.explain(ctx, Rejected("See the console's log for details.", 500))
 
     async def _open(self, page: Page, ctx: PageRequest) -> Response:
         if ctx.request.method == "POST":

@@ -127,16 +127,6 @@ class ClusterStatus:
         return cls(health, tuple(groups))
 
     @property
-    def absent(self) -> list[str]:
-        """The broker groups that cannot be reached at any address that clients use."""
-        return [
-            group.name
-            for group in self.groups
-            if not group.health.reached_node
-            and not any(m.failure is None and m.belongs_in_routes for m in group.members)
-        ]
-
-    @property
     def disks(self) -> list[Disk]:
         """The disks of the members that responded."""
         members = (member for group in self.groups for member in group.members)

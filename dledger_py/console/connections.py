@@ -1,8 +1,8 @@
 """An `Admin` for the console's pages, which reuses connections and skips unresponsive servers.
 
 A server that misses a deadline is marked as unresponsive. Requests to that server then fail
-immediately, and it is omitted from routes. The mark is cleared when the server responds to a
-background probe.
+immediately, and the other members of its group are used instead. The mark is cleared when the
+server responds to a background probe.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -59,18 +59,17 @@ class ConsoleConnections:
     def responsive_members(self, groups: Iterable[BrokerData]) -> tuple[BrokerData, ...]:
         """Return the groups without their unresponsive members.
 
-        If that would leave no groups, return the groups unchanged.
+        A group without a responsive member is unchanged, so that it is reported as missing.
         """
-        all_groups, responsive_groups = tuple(groups), []
-        for group in all_groups:
+        responsive_groups = []
+        for group in groups:
             members = {
                 id_: address
                 for id_, address in group.broker_addrs.items()
                 if address not in self._unresponsive
             }
-            if members:
-                responsive_groups.append(evolve(group, broker_addrs=members))
-        return tuple(responsive_groups) or all_groups
+            responsive_groups.append(evolve(group, broker_addrs=members or group.broker_addrs))
+        return tuple(responsive_groups)
 
     async def _call(
         self,
@@ -115,7 +114,7 @@ class ConsoleConnections:
 class Reader(Admin):
     """An `Admin` that reads only from responsive members.
 
-    To make changes, use a plain `Admin`, which does not skip any broker group.
+    To make changes, use a plain `Admin`, which waits for slow members.
     """
 
     connections: ConsoleConnections = field(kw_only=True)

@@ -12,6 +12,7 @@ from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
+from dledger_py.admin.missing_groups import describe_missing, missing_so_far
 from dledger_py.client import Queue
 from dledger_py.client.errors import Refused
 from dledger_py.console.checks import Rejected
@@ -117,6 +118,7 @@ class PageRequest:
         html = self.templates.get_template(f"{template}.html").render(
             ctx=self,
             cluster_status=self.cluster_status,
+            missing=describe_missing(missing_so_far()),
             token=self.sessions.token_of(self.cookie),
             notice="" if self.is_refresh else self.sessions.pop_notice(self.cookie),
             now_ms=time.time() * 1000,

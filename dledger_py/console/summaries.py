@@ -17,6 +17,7 @@ from dledger_py.admin import (
 )
 from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
+from dledger_py.admin.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.console.formats import reason
@@ -138,9 +139,7 @@ async def topic_names(admin: Admin) -> dict[str, list[str]]:
 async def group_names(admin: Admin) -> dict[str, list[str]]:
     """Return the consumer group names, grouped by kind."""
     names: set[str] = set()
-    for address in map(
-        preferred_address, (await admin.cluster_routes()).broker_addr_table.values()
-    ):
+    for address in map(preferred_address, await admin.broker_groups()):
         names.update(await read_groups(admin, address))
     kinds: dict[str, list[str]] = {"application": [], "system": []}
     for name in sorted(names, key=str.lower):
@@ -150,7 +149,7 @@ async def group_names(admin: Admin) -> dict[str, list[str]]:
 
 async def groups_of_topic(admin: Admin, topic: str) -> list[str]:
     names: set[str] = set()
-    for address in map(preferred_address, (await admin.topic_route(topic)).broker_datas):
+    for address in map(preferred_address, await admin.topic_hosts(topic)):
         reply = await admin.ask(address, QueryTopicGroups(topic=topic))
         names.update(decode_response(GroupList, reply.body, address).group_list)
     return sorted(names)
@@ -171,7 +170,7 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
         progress = GroupProgress(group=group, queues=(), consume_tps=0, online=0)
     try:
         dead_letters = await topic_summary(admin, DEAD_LETTER_PREFIX + group)
-    except NoRoute:
+    except (NoRoute, GroupsMissing):  # Reading the progress has reported the missing groups.
         dead_letters = TopicSummary(DEAD_LETTER_PREFIX + group)
     except AccessDenied:
         dead_letters = None
@@ -182,7 +181,7 @@ async def group_summary(admin: Admin, group: str, topic: str | None = None) -> G
 async def lite_parent(admin: Admin, group: str) -> str | None:
     """Return a lite group's parent. Return None for other groups. **Raises** AccessDenied."""
     with suppress(UnknownName):
-        for entry in await groups.settings(admin, group):
+        for entry in await groups.any_settings(admin, group):
             if parent := entry.config.attributes.get(LITE_PARENT):
                 return parent
     return None
@@ -190,7 +189,7 @@ async def lite_parent(admin: Admin, group: str) -> str | None:
 
 async def quotas_of(admin: Admin, kind: str, name: str) -> list[QuotaStatus]:
     """Return the quotas of a topic, group or user, or nothing if the viewer may not see them."""
-    with suppress(AccessDenied):
+    with suppress(AccessDenied), partial_results():  # The page reports the groups that matter.
         return [row for row in await admin.quotas() if (row.kind, row.name) == (kind, name)]
     return []
 

@@ -9,7 +9,7 @@ Invariants:
 
 import secrets
 import ssl
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Mapping
 from contextlib import AbstractAsyncContextManager, suppress
 from math import inf
 from typing import Any, Final, TypeVar, cast
@@ -19,6 +19,7 @@ from attrs import evolve
 
 from dledger_py.admin import Admin, NameServerState
 from dledger_py.admin.health import evaluate_health
+from dledger_py.admin.missing_groups import partial_results, report_missing
 from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ClientError
@@ -70,7 +71,7 @@ class Viewer:
         self.history = History()
         self.last_request_s = -inf
         """The time of the user's last page request."""
-        self._responses: dict[str, tuple[float, Hashable, object]] = {}
+        self._responses: dict[str, tuple[float, Hashable, object, Mapping[str, str]]] = {}
         self._last_name_servers: tuple[NameServerState, ...] = ()
         self._sampling_scope = trio.CancelScope()
         nursery.start_soon(self._sample)
@@ -110,11 +111,13 @@ class Viewer:
         version: Hashable = None,
     ) -> T:
         """Return the cached response for this name and *version*, refreshing it if it is stale."""
-        at_s, known_version, response = self._responses.get(name, (-inf, None, None))
+        at_s, known_version, response, missing = self._responses.get(name, (-inf, None, None, {}))
         if trio.current_time() - at_s > age_s_max or known_version != version:
             self._responses.pop(name, None)
-            response = await fetch()
-            self._responses[name] = trio.current_time(), version, response
+            with partial_results() as missing:
+                response = await fetch()
+            self._responses[name] = trio.current_time(), version, response, missing
+        report_missing(missing)
         return cast(T, response)
 
     def clear_cache(self) -> None:

@@ -6,6 +6,7 @@ import trio
 from starlette.responses import Response
 
 from dledger_py.admin import UnknownName
+from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.client.errors import (
     AccessDenied,
     Indefinite,
@@ -59,7 +60,7 @@ def describe(ctx: PageRequest, error: Exception) -> tuple[int, str]:
         case AccessDenied():
             return 403, text
         case NoRoute() | UnknownName() if not is_change:
-            if ctx.cluster_status and ctx.cluster_status.absent:
+            if missing_so_far():
                 return 503, "The requested item may be in a broker group that is down."
             return 404, text
         case Indefinite() | trio.TooSlowError() if is_change:

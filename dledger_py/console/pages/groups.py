@@ -4,6 +4,7 @@ import trio
 from starlette.responses import Response
 
 from dledger_py.admin import UnknownName, groups, stored_settings
+from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.console import summaries
 from dledger_py.console.history import largest_first
 from dledger_py.console.page_request import PageRequest
@@ -32,7 +33,8 @@ async def group(ctx: PageRequest) -> Response:
             raise
         settings = {}  # The offsets of a deleted group can outlive its settings.
     lags = ctx.viewer.history.watch(name)
-    lags.add(trio.current_time(), summary)
+    if not missing_so_far():  # A partial total would appear as a drop in the chart.
+        lags.add(trio.current_time(), summary)
     return ctx.show(
         "group",
         group=summary,

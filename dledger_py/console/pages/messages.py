@@ -7,6 +7,7 @@ from attrs import evolve
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, messages, queue_browser
+from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.client import Message
 from dledger_py.client.errors import NoRoute, UnsupportedCompression
 from dledger_py.console import bodies, lifecycle, resends, states
@@ -28,7 +29,11 @@ async def search(ctx: PageRequest) -> Response:
             search_result = await _by_key_or_id(reader, topic, query)
             locations = await states.locate(reader, query, topic)
         except NoRoute as error:
-            problem = reason(error)
+            problem = (
+                "No broker group that responded has this topic."
+                if missing_so_far()
+                else reason(error)
+            )
     rows = [
         {"queue": result.queue, "offset": result.queue_offset, "message": result}
         for result in (search_result.messages if search_result else ())

@@ -30,7 +30,7 @@ class Target:
 
 async def preview(ctx: PageRequest) -> Response:
     reader, group, topic = ctx.viewer.reader, ctx.text("group"), ctx.text("topic")
-    await groups.settings(reader, group)  # This raises if the group does not exist.
+    await groups.any_settings(reader, group)  # This raises if the group does not exist.
     moves: tuple[OffsetMove, ...] = ()
     target, problem = None, ""
     if "to" in ctx.fields:

@@ -10,6 +10,7 @@ from starlette.responses import Response
 from dledger_py.admin import definitions, resizing, retention, stored_settings, topics
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
 from dledger_py.admin.definition_files import Settings
+from dledger_py.admin.missing_groups import describe_missing, missing_so_far
 from dledger_py.admin.stored_settings import StoredSettings
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console import states, storage, summaries
@@ -147,7 +148,7 @@ async def preview_deletion(ctx: PageRequest) -> Response:
         title=f"Delete the topic {name}",
         effects=effects,
         warnings=["The messages become unreachable, even if you create the topic again."],
-        obstacle=_deletion_obstacle(ctx, name),
+        obstacle=_deletion_obstacle(name),
         button="Delete topic",
         fields=[("name", name)],
         back=link("/topic", name=name),
@@ -156,7 +157,7 @@ async def preview_deletion(ctx: PageRequest) -> Response:
 
 async def delete(ctx: PageRequest) -> Response:
     admin, stored = ctx.viewer.admin, await _existing_topic(ctx)
-    if obstacle := _deletion_obstacle(ctx, stored.name):
+    if obstacle := _deletion_obstacle(stored.name):
         raise Rejected(obstacle, 409)
     clusters = (await admin.cluster_routes()).cluster_addr_table
     with ctx.audit_change("delete_topic", topic=stored.name):
@@ -166,13 +167,13 @@ async def delete(ctx: PageRequest) -> Response:
     return ctx.redirect("/topics", f"The topic {stored.name} was deleted.")
 
 
-def _deletion_obstacle(ctx: PageRequest, topic: str) -> str:
+def _deletion_obstacle(topic: str) -> str:
     if summaries.is_system_topic(topic):
         return f"{topic} is a system topic, so it cannot be deleted."
-    if ctx.cluster_status and ctx.cluster_status.absent:
+    if missing := missing_so_far():
         return (
-            f"No member of {', '.join(ctx.cluster_status.absent)} is responding, so the topic "
-            "cannot be deleted everywhere. Try again when all broker groups are available."
+            f"The topic cannot be deleted everywhere, because {describe_missing(missing)}. "
+            "Try again when all broker groups are available."
         )
     return ""
 

@@ -1,0 +1,111 @@
+"""Keeps a result that lacks a broker group from passing for a complete one.
+
+`Requester.broker_groups` and `Requester.topic_hosts` choose the broker groups for every call that
+spans several of them, and report here those that they must leave out.
+
+Invariants:
+- Outside `partial_results`, a missing group raises an error. Code that ignores the subject
+  therefore fails, instead of returning a wrong total.
+- The command line and the console open one such block around each command and each page.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+from attrs import frozen
+
+from dledger_py.admin.records import UnknownName
+from dledger_py.client.errors import ClientError, NoRoute, Unreachable
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
+
+NOT_RUNNING: Final = "is not registered"
+NOT_RESPONDING: Final = "does not respond"
+NO_LEADER: Final = "has no leader"
+
+
+class GroupsMissing(Unreachable):
+    """Raised when a call concerns broker groups that are unavailable. Nothing was changed.
+
+    `groups` maps the name of each of them to the reason.
+    """
+
+    def __init__(self, groups: Mapping[str, str]) -> None:
+        ClientError.__init__(self, describe_missing(groups))
+        self.groups = dict(groups)
+        self.address, self.reason, self.at_once = "", str(self), True
+
+
+@frozen
+class _Block:
+    missing: dict[str, str]
+    responds: dict[str, bool]
+    """The result of each probe, by address. Nested blocks share it."""
+
+
+_BLOCK: Final[ContextVar[_Block | None]] = ContextVar("partial_results", default=None)
+
+
+@contextmanager
+def partial_results() -> Iterator[Mapping[str, str]]:
+    """Let the calls in a `with` block continue with the broker groups that are available.
+
+    The yielded mapping receives the name of each missing group, and the reason. A call still raises
+    `GroupsMissing` if none of its groups is available. An inner block does not report to an outer
+    one.
+    """
+    outer = _BLOCK.get()
+    block = _Block({}, outer.responds if outer else {})
+    token = _BLOCK.set(block)
+    try:
+        yield block.missing
+    finally:
+        _BLOCK.reset(token)
+
+
+@contextmanager
+def any_group_suffices() -> Iterator[None]:
+    """Enclose a lookup for which missing broker groups matter only if it finds nothing."""
+    try:
+        with partial_results() as missing:
+            yield
+    except (UnknownName, NoRoute, GroupsMissing):
+        report_missing(missing)
+        raise
+
+
+def report_missing(groups: Mapping[str, str]) -> None:
+    """Record missing broker groups. **Raises** GroupsMissing outside `partial_results`."""
+    if (block := _BLOCK.get()) is not None:
+        block.missing.update(groups)
+    elif groups:
+        raise GroupsMissing(groups)
+
+
+def missing_so_far() -> Mapping[str, str]:
+    """Return the broker groups that have been reported in the current block, if there is one."""
+    block = _BLOCK.get()
+    return block.missing if block else {}
+
+
+def probe_results() -> dict[str, bool] | None:
+    """Return whether each probed address responded, or None outside `partial_results`."""
+    block = _BLOCK.get()
+    return block.responds if block else None
+
+
+def unrouted_groups(info: ClusterInfo) -> dict[str, BrokerData]:
+    """Return the broker groups that are known to exist, but are in no route."""
+    known = {**(info.standby_groups or {}), **(info.lost_groups or {})}
+    return {name: group for name, group in known.items() if name not in info.broker_addr_table}
+
+
+def describe_missing(groups: Mapping[str, str]) -> str:
+    """Return a text such as `broker group broker-b is not registered`."""
+    return "; ".join(f"broker group {name} {reason}" for name, reason in sorted(groups.items()))
+
+
+def qualified(denial: str) -> str:
+    """Limit a statement that something does not exist to the broker groups that were searched."""
+    return f"in the broker groups that responded, {denial}" if missing_so_far() else denial

@@ -1,0 +1,52 @@
+"""Tests of how `Admin` reports the broker groups that a call cannot include."""
+
+import pytest
+from attrs import evolve
+
+from dledger_py.admin import Admin, GroupsMissing, partial_results
+from dledger_py.admin.all_groups import GroupEndpoint
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.routes import BrokerData
+from tests.admin.fake_cluster import fake_cluster
+
+CALLS = {
+    "topic_list": lambda admin: admin.topic_list(),
+    "topic_status": lambda admin: admin.topic_status("Orders"),
+    "consumer_progress": lambda admin: admin.consumer_progress("billing"),
+    "broker_status": lambda admin: admin.broker_status(),
+    "update_topic": lambda admin: admin.update_topic("Orders"),
+}
+
+
+@pytest.mark.parametrize("call", CALLS)
+async def test_a_call_omits_a_lost_group_only_if_the_caller_accepts_that(tmp_path, call):
+    async with fake_cluster(tmp_path, lost=("broker-b",)) as fake:
+        admin = Admin(fake.name_server)
+        with pytest.raises(GroupsMissing, match="broker group broker-b is not registered"):
+            await CALLS[call](admin)
+        assert [] == fake.broker.changes
+
+        with partial_results() as missing:
+            assert await CALLS[call](admin)
+
+    assert ["broker-b"] == list(missing)
+
+
+async def test_a_topic_may_exist_in_a_lost_group(tmp_path):
+    async with fake_cluster(tmp_path, lost=("broker-b",)) as fake:
+        with pytest.raises(GroupsMissing):
+            await Admin(fake.name_server).topic_status("Elsewhere")
+
+
+async def test_a_lost_group_without_addresses_is_still_listed(tmp_path):
+    lost = BrokerData(broker_name="broker-b", cluster="DefaultCluster")
+    async with fake_cluster(tmp_path) as fake:
+        admin = Admin(fake.name_server)
+        (server,) = await admin.name_server_states()
+        server = evolve(server, info=evolve(server.info, lost_groups={"broker-b": lost}))
+        *_, member = await admin._members([server], None)
+
+        with pytest.raises(GroupsMissing):
+            await GroupEndpoint(admin, "broker-b", ()).ask(GetFeatureLevel())
+
+    assert ("broker-b", "its address is not known") == (member.broker_name, member.failure)
