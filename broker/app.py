@@ -6,6 +6,7 @@ log, and a command that this release does not understand. Tasks marked * work on
 
     broker
     ├─ ledger               runs the replicated log and applies it to the replicated state
+    ├─ settings survey      * compares and records the settings in the members' files
     ├─ clock watch          compares the members' clocks and maintains the group time
     ├─ deduplication cache  * loads recent messages so that duplicates can be detected
     ├─ cold reads           performs reads that have to wait for the disk
@@ -81,6 +82,7 @@ from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.leadership.preferred_leader import PreferredLeader
+from dledger_py.broker.leadership.settings_survey import SettingsSurvey
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.monitoring.monitor import BrokerMonitor
 from dledger_py.broker.pop.future_pops import FuturePops
@@ -149,7 +151,8 @@ class Broker:
         self.clock_monitor = ClockMonitor(context, self._check_readiness, self._clock_stepped)
         self.key_index = KeyIndex(context, context.config.data_dir / "keyindex")
         self.check_back = components.check_back(context)
-        self.feature_levels = FeatureLevelUpgrader(context)
+        self.settings_survey = SettingsSurvey(context)
+        self.feature_levels = FeatureLevelUpgrader(context, self.settings_survey.run_soon)
         self.preferred_leader = PreferredLeader(context, self.clock_monitor)
         self.pop_queues = PopQueues(context, components.pop_selection(context))
         self.lite_clients = LiteClients(context)
@@ -199,6 +202,7 @@ class Broker:
         context, config = self.context, self.context.config
         children: list[Child[Never]] = [
             Child("ledger", self._ledger),
+            Child("settings survey", lambda: self.settings_survey),
             Child("clock watch", lambda: self.clock_monitor),
         ]
         if (loader := context.deduplication_loader) is not None:
@@ -299,6 +303,7 @@ class Broker:
         self._role_changed()
 
     def _members_changed(self) -> None:
+        self.settings_survey.members_changed()
         self.lag_meter.members_changed()
         self.monitor.sites.check()
         self.standby_objects.members_changed()
@@ -351,6 +356,7 @@ class Broker:
         if is_leader != self._was_leading:
             self._was_leading = is_leader
             context.long_polls.wake_all()  # Consumers may need to switch to another member.
+            self.settings_survey.run_soon()
             self.pop_queues.selection.forget()
             context.new_subscriptions.forget()
             context.quotas.release_all()  # Later sends must not overtake the held ones.

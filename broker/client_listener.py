@@ -79,6 +79,7 @@ _CODES_WHILE_FENCED: Final = frozenset(
         RequestCode.GET_BROKER_RUNTIME_INFO,
         RequestCode.GET_EVENTS,
         RequestCode.GET_FEATURE_LEVEL,
+        RequestCode.GET_MEMBER_FILES,
         RequestCode.GET_SITE_STATUS,
         RequestCode.PROMOTE_SITE,
         RequestCode.FENCE_MEMBER,

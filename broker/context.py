@@ -384,7 +384,10 @@ def open_context(
 
     **Raises** FailStop if the advertised host cannot be resolved.
     """
-    settings = LiveSettings(start=config, files=environment.files, host=environment.host)
+    state = ReplicatedState()
+    settings = LiveSettings(
+        start=config, files=environment.files, host=environment.host, recorded=state.settings
+    )
     config = settings.config
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None
     name, port = split_address(config.routed_address, owner=config.node)
@@ -392,7 +395,7 @@ def open_context(
         settings,
         environment,
         store_host=pack_host(address_of(name), port),
-        state=ReplicatedState(),
+        state=state,
         queue_files=QueueFiles(config.data_dir / DIRECTORY_NAME, queue_files_max()),
         make_ledger=partial(
             Ledger,

@@ -33,6 +33,7 @@ from dledger_py.broker.state.effects import (
     LossCovered,
     OffsetsReset,
     QueueFreed,
+    SettingsChanged,
     TopicsChanged,
     TrimQueues,
     UsersChanged,
@@ -139,6 +140,8 @@ class EffectPerformer:
                         broker.rates.forget_group(group)
             case UsersChanged():
                 broker.registrar.changed(topics=())
+            case SettingsChanged():
+                broker.settings.refresh()
             case OffsetsReset(group, topic):
                 broker.client_table.forget_pulled(group, topic)
                 broker.long_polls.wake_topics((topic,))

@@ -12,6 +12,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py import __version__
+from dledger_py.broker.admin.settings_report import settings_report
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.sites.lag import LagMeter
@@ -99,6 +100,7 @@ class RuntimeTable:
             | self._disk()
             | self._archive()
             | self._clock()
+            | settings_report(broker)
             | self._rates()
             | self._transactions()
             | self._pops()

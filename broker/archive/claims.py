@@ -142,7 +142,7 @@ class Claims:
                 own,
                 set(broker.state.writers.by_number),
                 broker.now_ms(),
-                broker.config.archive.keep_unused_s * 1000,
+                broker.settings.limit("archive.keep_unused_s") * 1000,
             )
             newest = listing.claims.get(self._newest) if self._term == term else None
             old_claims = []

@@ -9,6 +9,7 @@ A disconnected standby site is the exception, because the group does not depend 
 See also: `state.feature_level` lists the features of each level.
 """
 
+from collections.abc import Callable
 from typing import Final
 
 import structlog
@@ -44,6 +45,7 @@ class FeatureLevelUpgrader(SupervisedTask):
     """Queries the other members and proposes the new feature level."""
 
     broker: BrokerContext
+    on_raised: Callable[[], None]
     _changed: trio.Event = field(factory=trio.Event, init=False)
 
     def role_changed(self) -> None:
@@ -86,6 +88,7 @@ class FeatureLevelUpgrader(SupervisedTask):
             log.debug("feature_level.not_raised", to_level=level, reason=str(error))
         else:
             log.info("feature_level.raised", to_level=level)
+            self.on_raised()
             if self.broker.leadership.leads:
                 create_standard_tables(self.broker)
             if ignored_rules:

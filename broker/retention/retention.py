@@ -342,11 +342,12 @@ class Retention(SupervisedTask):
 
     @property
     def limits(self) -> RetentionLimits:
-        """The currently configured retention limits."""
-        config = self.broker.config
-        age_ms = config.retention_hours * 3_600_000
+        """The retention limits that currently apply."""
+        settings = self.broker.settings
+        age_ms = settings.limit("retention_hours") * 3_600_000
         return RetentionLimits(
-            age_ms=age_ms and self.broker.clock.age_limit_ms(age_ms), bytes=config.retention_bytes
+            age_ms=age_ms and self.broker.clock.age_limit_ms(age_ms),
+            bytes=settings.limit("retention_bytes"),
         )
 
     def _limit_for_lagging_members(

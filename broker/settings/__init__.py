@@ -7,5 +7,6 @@
 - `group_identity` checks that the data directory belongs to the configured broker group.
 - `apache` reads RocketMQ's `broker.conf`, and `apache_view` reports settings under RocketMQ's
   names.
-- `live` changes settings while the broker is running.
+- `live` changes settings while the broker is running, and `agreement` decides which values apply
+  if the members disagree.
 """

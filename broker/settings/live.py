@@ -1,14 +1,15 @@
-"""Settings that an operator can change while the broker is running.
+"""Holds the settings that are in effect, and the changes that a member keeps in `settings.json`.
 
-A change is validated as a whole and saved to `settings.json` before it takes effect. As in
-RocketMQ, a change applies only to this member, so the request handler forwards it to the other
-members of the group. Saved changes override the configuration file after a restart. An empty value
-restores the value from the configuration file.
+From feature level 8, a change to a setting of the broker group is in the log, and the file receives
+only changes to `MEMBER_SETTINGS`. Below that level, it receives all changes. A change is validated
+as a whole, and an empty value restores the value from the configuration file.
 
-See also: `config` defines the settings and their limits, and `admin.settings` handles the request.
+See also: `config` defines the settings and their limits, `agreement` decides which values apply,
+and `admin.settings` handles the request.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -16,8 +17,11 @@ import structlog
 from attrs import define, evolve, field
 
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
+from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS, Agreement, merge_files
 from dledger_py.broker.settings.apache import COMBINED_KEYS, IGNORED_KEYS, KEY_MAPPINGS
 from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.settings.rules import RANGES
+from dledger_py.broker.state.recorded_settings import Change, MemberFiles, RecordedSettings
 from dledger_py.readers.json_text import parse_json
 from dledger_py.readers.text_files import decode_text
 from dledger_py.runtime.host import Host
@@ -50,7 +54,19 @@ RUNTIME_SETTINGS: Final[Mapping[str, str]] = {
 }
 """The `BrokerConfig` field of each RocketMQ setting that can be changed."""
 
-_ROCKETMQ_NAMES: Final = {setting: name for name, setting in RUNTIME_SETTINGS.items()}
+ROCKETMQ_NAMES: Final = {setting: name for name, setting in RUNTIME_SETTINGS.items()}
+
+MEMBER_SETTINGS: Final = frozenset({"diskFloorBytes"})
+"""The settings that are not in the log. A disk floor that is too high prevents elections, so it
+must be possible to change it without a leader.
+"""
+
+_GROUP_SETTINGS: Final = sorted(
+    {
+        *CAUTIOUS_SETTINGS,
+        *map(RUNTIME_SETTINGS.__getitem__, RUNTIME_SETTINGS.keys() - MEMBER_SETTINGS),
+    }
+)
 
 HINTS: Final[Mapping[str, str]] = {
     "brokerId": "the members of a broker group elect their leader",
@@ -75,109 +91,169 @@ def _advice_for(name: str) -> str:
     return f"the settings that can be changed are: {', '.join(RUNTIME_SETTINGS)}"
 
 
+def _parse(name: str, text: str) -> int:
+    """Parse a value. **Raises** like `LiveSettings.validate`."""
+    if rocketmq_name := ROCKETMQ_NAMES.get(name):
+        raise InvalidParameter(f"to change {name}, use its RocketMQ name, {rocketmq_name}")
+    if name not in RUNTIME_SETTINGS:
+        raise NotPermitted(
+            f"{name!r:.80} cannot be changed while the broker is running; {_advice_for(name)}"
+        )
+    try:
+        return ROCKETMQ_SETTINGS[name].parse(text) if name in ROCKETMQ_SETTINGS else int(flag(text))
+    except ValueError as error:
+        raise InvalidParameter(f"{name} = {text!r:.40}: {error}") from error
+
+
+def _with_values(config: BrokerConfig, values: Mapping[str, int]) -> BrokerConfig:
+    """Apply values, ignoring settings that only a later release has. **Raises** ValueError."""
+    fields: dict[str, Any] = {
+        name: type(getattr(config, name))(value)  # A flag is recorded as 0 or 1.
+        for name, value in values.items()
+        if hasattr(config, name)
+    }
+    if keep_unused_s := values.get("archive.keep_unused_s"):
+        fields["archive"] = evolve(config.archive, keep_unused_s=keep_unused_s)
+    return evolve(config, **fields)
+
+
+def files_from_shown_settings(node: str, shown: Mapping[str, str]) -> MemberFiles:
+    """Interpret the settings that a member of an earlier release shows as its configuration."""
+    values = (
+        (setting, _parse(name, shown[name]))
+        for name, setting in RUNTIME_SETTINGS.items()
+        if name in shown and name not in MEMBER_SETTINGS
+    )
+    return MemberFiles(node, configured=tuple(sorted(values)), saved=())
+
+
 @define(eq=False, kw_only=True)
 class LiveSettings:
-    """The settings that are currently in effect. Calls to `change` must not overlap."""
+    """The settings that are currently in effect. Call `refresh` after changing their sources."""
 
     start: BrokerConfig
     """The configuration from the file, the environment and the command line."""
     files: FileSystem
     host: Host
-    changed: dict[str, str] = field(factory=dict, init=False)
-    """The settings that override `start`, keyed by their RocketMQ names."""
+    recorded: RecordedSettings = field(factory=RecordedSettings)
+    """The table in the replicated state."""
+    surveyed: Mapping[str, MemberFiles] = field(factory=dict, init=False)
+    """The latest responses of the other members, if this member is the leader."""
+    is_survey_late: bool = field(default=False, init=False)
+    """Whether a member that has never responded has had enough time to do so."""
+    voters: Collection[str] = field(init=False)
     config: BrokerConfig = field(init=False)
+    unknown_limits: frozenset[str] = field(default=frozenset(), init=False)
+    is_file_unreadable: bool = field(default=False, init=False)
+    _saved: dict[str, int] = field(factory=dict, init=False)
+    """The changes in the file, keyed by their `BrokerConfig` fields."""
+    _values: Mapping[str, int] = field(factory=dict, init=False)
     _listeners: list[Callable[[BrokerConfig], None]] = field(factory=list, init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.config = self.start
         # Apply the settings one by one, so that a setting saved by another release cannot prevent
         # startup.
         for name, text in self._load().items():
             try:
-                self.config = self.with_changes({**self.changed, name: text})
-                self.changed[name] = text
+                self._saved = self._saved_with({name: text})
             except (InvalidParameter, NotPermitted) as error:
                 log.warning("settings.passed_over", setting=name, reason=error.remark)
-        if self.changed:
-            log.info("settings.changed_before", **self.changed)
+        if self._saved:
+            log.info("settings.changed_before", **self._saved)
+        self.config, self.voters = self.start, (self.start.node,)
+        self.refresh()
 
     def on_change(self, listener: Callable[[BrokerConfig], None]) -> None:
         """Register `listener` to be called with the new configuration after every change."""
         self._listeners.append(listener)
 
-    async def change(self, changes: Mapping[str, str]) -> None:
-        """Change settings. An empty value restores the value from the configuration file.
+    def limit(self, name: str) -> int:
+        """Return the limit beyond which data is deleted. If it is unknown, nothing reaches it."""
+        value: int = attrgetter(name)(self.config)
+        return RANGES[name][1] if name in self.unknown_limits else value
 
-        **Durability**: the change is durable on return.
+    def own_files(self) -> MemberFiles:
+        """Return what this member's files say about the settings of the broker group."""
+        configured = tuple((name, int(attrgetter(name)(self.start))) for name in _GROUP_SETTINGS)
+        saved = tuple((name, self._saved[name]) for name in _GROUP_SETTINGS if name in self._saved)
+        return MemberFiles(self.start.node, configured, None if self.is_file_unreadable else saved)
 
-        **Raises** NotPermitted if a setting cannot be changed at runtime, InvalidParameter if a
-        value is invalid, and OSError if the file cannot be written. In all three cases, nothing is
-        changed.
-        """
-        overrides = self._merged(changes)
-        config = self.with_changes(overrides)
-        for name in overrides.keys() & ROCKETMQ_SETTINGS.keys():  # Older releases read no units.
-            overrides[name] = str(getattr(config, RUNTIME_SETTINGS[name]))
-        content = add_checksum(msgspec.json.encode(dict(sorted(overrides.items()))))
-        directory = str(self.start.data_dir)
-        await self.host.run_in_thread(
-            lambda: replace_file(self.files, directory, FILE_NAME, content)
-        )
-        self.changed, self.config = overrides, config
-        log.info("settings.changed", **changes)
-        for listener in self._listeners:
-            listener(config)
+    def agreement(self) -> Agreement:
+        """Combine the log with what this member knows of the current files."""
+        members = dict(self.recorded.members)
+        for files in (*self.surveyed.values(), self.own_files()):
+            members[files.node] = merge_files(self.recorded.members, files)
+        return Agreement(changes=self.recorded.changes, members=members, voters=self.voters)
 
-    def with_changes(self, overrides: Mapping[str, str]) -> BrokerConfig:
-        """Return the startup configuration with `overrides` applied.
+    def refresh(self) -> None:
+        """Derive `config` and `unknown_limits`, and notify the listeners if `config` changes."""
+        agreement = self.agreement()
+        self.unknown_limits = agreement.unknown_limits()
+        values = self._saved | agreement.values_of(self.start.node)
+        if values != self._values:
+            self._values, self.config = values, _with_values(self.start, values)
+            for listener in self._listeners:
+                listener(self.config)
+
+    def validate(self, changes: Mapping[str, str]) -> tuple[Change, ...]:
+        """Parse changes that have RocketMQ's names.
 
         **Raises** NotPermitted if a setting cannot be changed at runtime, and InvalidParameter if a
         value is invalid.
         """
-        values: dict[str, Any] = {}
-        for name, text in overrides.items():
-            setting = RUNTIME_SETTINGS.get(name)
-            if rocketmq_name := _ROCKETMQ_NAMES.get(name):
-                raise InvalidParameter(f"to change {name}, use its RocketMQ name, {rocketmq_name}")
-            if setting is None:
-                raise NotPermitted(
-                    f"{name!r:.80} cannot be changed while the broker is running; "
-                    f"{_advice_for(name)}"
-                )
-            try:
-                values[setting] = (
-                    ROCKETMQ_SETTINGS[name].parse if name in ROCKETMQ_SETTINGS else flag
-                )(text)
-            except ValueError as error:
-                raise InvalidParameter(f"{name} = {text!r:.40}: {error}") from error
+        values = {
+            name: _parse(name, text)
+            for name, text in changes.items()
+            if text or name not in RUNTIME_SETTINGS
+        }
         try:
-            return evolve(self.start, **values)
+            _with_values(self.start, {RUNTIME_SETTINGS[name]: values[name] for name in values})
         except ValueError as error:
             raise InvalidParameter(str(error)) from error
+        return tuple((RUNTIME_SETTINGS[name], values.get(name)) for name in changes)
 
-    def _merged(self, changes: Mapping[str, str]) -> dict[str, str]:
-        overrides = {**self.changed, **changes}
-        return {
-            name: text for name, text in overrides.items() if text or name not in RUNTIME_SETTINGS
-        }
+    async def change(self, changes: Mapping[str, str]) -> None:
+        """Change settings in this member's file. Calls must not overlap.
+
+        **Durability**: the change is durable on return.
+
+        **Raises** like `validate`, and OSError if the file cannot be written. In all these cases,
+        nothing is changed.
+        """
+        saved = self._saved_with(changes)
+        config = _with_values(self.start, saved)
+        texts = {ROCKETMQ_NAMES[name]: str(getattr(config, name)).lower() for name in saved}
+        content = add_checksum(msgspec.json.encode(dict(sorted(texts.items()))))
+        directory = str(self.start.data_dir)
+        await self.host.run_in_thread(
+            lambda: replace_file(self.files, directory, FILE_NAME, content)
+        )
+        self._saved, self.is_file_unreadable = saved, False
+        log.info("settings.changed", **changes)
+        self.refresh()
+
+    def _saved_with(self, changes: Mapping[str, str]) -> dict[str, int]:
+        merged = {**self._saved, **dict(self.validate(changes))}
+        return {name: value for name, value in merged.items() if value is not None}
 
     def _load(self) -> dict[str, str]:
         directory = str(self.start.data_dir)
         try:
             file = self.files.open(f"{directory}/{FILE_NAME}")
-        except OSError:
-            return {}  # No setting has ever been changed.
-        try:
-            text = decode_text(verified(file.pread(FILE_BYTES_MAX, 0)))
+            try:
+                text = decode_text(verified(file.pread(FILE_BYTES_MAX, 0)))
+            finally:
+                file.close()
             return msgspec.convert(parse_json(text), dict[str, str])
+        except FileNotFoundError:
+            return {}
         except (OSError, ValueError, msgspec.MsgspecError) as error:
             log.warning(
                 "settings.unreadable",
                 file=FILE_NAME,
                 reason=str(error),
-                advice="the configured settings apply; repeat any changes with: "
-                "dledger admin updateBrokerConfig; if you edit the file by hand, remove its crc32c",
+                advice="run 'dledger health' to see whether any changes must be repeated; if you "
+                "edit the file by hand, remove its crc32c",
             )
+            self.is_file_unreadable = True
             return {}
-        finally:
-            file.close()

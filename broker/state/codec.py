@@ -66,6 +66,7 @@ from dledger_py.broker.state.commands.pops import (
     decode_redelivery,
 )
 from dledger_py.broker.state.commands.quotas import PutUserQuota
+from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
     DeleteTopic,
@@ -150,6 +151,8 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     56: PlaceTopic,
     57: EndPlans,
     58: SetClosed,
+    60: ChangeSettings,
+    61: RecordMemberFiles,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -162,6 +162,13 @@ class PeerChanged:
 
 
 @frozen
+class SettingsChanged:
+    """The recorded settings changed. Derive the values that apply."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+
+
+@frozen
 class OffsetsReset:
     """A consumer group's offsets were reset. Wake the topic's long polls."""
 
@@ -215,6 +222,7 @@ Effect = (
     | GroupsChanged
     | UsersChanged
     | PeerChanged
+    | SettingsChanged
     | OffsetsReset
     | DueTimeAdvanced
     | QueueFreed

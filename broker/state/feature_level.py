@@ -14,7 +14,7 @@ Once all members support a higher level, the leader raises the group's level wit
 | 5 | 0.6.0 | many transaction verdicts in one entry |
 | 6 | 0.8.0 | retention rules and the archive; compaction; quotas |
 | 7 | 0.9.0 | positions in every queue; gaps after a loss; lost chunks; trims per topic; sites |
-| 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes |
+| 8 | 0.10.0 | other broker groups' topics; closed groups; the times of changes; settings |
 
 Invariants: The level never decreases, and the meaning of a level never changes. A member stops if
 it does not support its group's level.
@@ -95,6 +95,9 @@ PEERS: Final = 8
 
 CHANGE_TIMES: Final = 8
 """The time of each change to a topic, consumer group or user is recorded (see `change_times`)."""
+
+SETTINGS: Final = 8
+"""Changes to the group's settings are in the log (see `recorded_settings`)."""
 
 HIGHEST: Final = 8
 """The highest level that this build supports."""

@@ -7,6 +7,7 @@
     ARCHIVE         [highest chunk id, version of the retention rules]
     LOG_LOSSES      [whether a gap is due, lowest new offset, gaps in the positions]
     CLOSURE         [whether the broker group is closed to producers]
+    SETTINGS        [changes to the settings, the members' files]
     all others      the sorted rows of one table; a large table uses several sections
 
 Invariants: A section kind is never reused, and the format of its rows never changes. A new table
@@ -35,6 +36,7 @@ from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
 from dledger_py.broker.state.peers import Peer, PeerTopicRow, Plan, peer_topic_rows
 from dledger_py.broker.state.quotas import UserQuotaRow
 from dledger_py.broker.state.recalls import split_into_sections
+from dledger_py.broker.state.recorded_settings import Change, MemberFiles
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
@@ -92,6 +94,7 @@ class SectionKind(IntEnum):
     PEER_TOPICS = 39
     PLANS = 40
     CLOSURE = 41
+    SETTINGS = 42
 
 
 @frozen(kw_only=True)
@@ -420,6 +423,11 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         tuple[bool],
         lambda tables: (tables.closure.is_closed,),
         lambda tables, row: setattr(tables.closure, "is_closed", row[0]),
+    ),
+    SectionKind.SETTINGS: _single_value_section(
+        tuple[tuple[Change, ...], tuple[MemberFiles, ...]],
+        lambda tables: tables.settings.rows(),
+        lambda tables, rows: tables.settings.restore(*rows),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

@@ -36,6 +36,7 @@ from dledger_py.broker.state.pops import GroupQueue, Pops
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.quotas import UserQuotas
+from dledger_py.broker.state.recorded_settings import RecordedSettings
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
 from dledger_py.broker.state.subscribers import Subscribers
@@ -81,6 +82,7 @@ class Tables:
     change_times: ChangeTimes = field(factory=ChangeTimes)
     peers: Peers = field(factory=Peers)
     closure: Closure = field(factory=Closure)
+    settings: RecordedSettings = field(factory=RecordedSettings)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -227,6 +229,7 @@ class Tables:
             *map(list, self.writers.rows()),
             *map(list, self.change_times.rows()),
             *self.peers.state(),
+            *filter(None, self.settings.rows()),
             *(["closed"] if self.closure.is_closed else []),
         ]
 

@@ -157,8 +157,13 @@ class CheckBack(SupervisedTask):
     @property
     def times(self) -> CheckTimes:
         """The current schedule, with the maximum age extended to allow for clock error."""
-        times = CheckTimes.of(self.broker.config)
-        return evolve(times, age_max_ms=self.broker.clock.age_limit_ms(times.age_max_ms))
+        settings = self.broker.settings
+        age_max_ms = settings.limit("transaction_hours_max") * 3_600_000
+        return evolve(
+            CheckTimes.of(self.broker.config),
+            checks_max=settings.limit("transaction_check_max"),
+            age_max_ms=self.broker.clock.age_limit_ms(age_max_ms),
+        )
 
     def clock_stepped(self) -> None:
         """Recompute all due times in the next scan."""

@@ -12,12 +12,8 @@ from attrs import evolve, frozen
 
 from dledger_py.admin.membership import at_active_site, by_group, leader_among
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
-from dledger_py.admin.site_health import (
-    StandbyHealth,
-    evaluate_standby,
-    settings_findings,
-    site_problem,
-)
+from dledger_py.admin.settings_health import settings_findings
+from dledger_py.admin.site_health import StandbyHealth, evaluate_standby, site_problem
 from dledger_py.admin.stable_addresses import evaluate_stable_address, members_unreachable_error
 from dledger_py.monitoring.health import (
     LAG_ENTRIES_MAX,

@@ -47,7 +47,7 @@ async def update(
     The change applies to the group of the broker at *broker_address*, or else to every group in
     *cluster*. Return the addresses of the brokers to which the change was sent.
 
-    **Raises** ResponseError if any member fails to apply the change.
+    **Raises** ResponseError if the change was not committed, or if a member failed to save it.
     """
     request, body = UpdateBrokerConfig(), encode_settings(changes)
     async with _leaders(admin, cluster, broker_address) as addresses:

@@ -10,7 +10,7 @@ from attrs import frozen
 
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.sites import describe_loss
-from dledger_py.monitoring.health import Finding, Severity, describe_outdated, describe_span
+from dledger_py.monitoring.health import describe_outdated, describe_span
 from dledger_py.remoting.commands.sites import StandbyLag
 from dledger_py.terms import epoch_of
 
@@ -71,20 +71,3 @@ def site_problem(member: MemberState, leader: MemberState | None) -> str:
         copying = " and is copying the whole log" if lag.copying else ""
         return f"is {describe_span(lag.behind_ms)} behind its leader{copying}"
     return ""
-
-
-def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
-    """Report settings that a failover would change, as notes so that a rollout can continue."""
-    return [
-        Finding(
-            severity=Severity.NOTE,
-            about="settings",
-            text=f"{member.node} of {member.broker_name}, a standby member, differs from its "
-            f"leader in {', '.join(lag.different_settings)}; use the same settings at both sites",
-            broker_name=member.broker_name,
-            node=member.node,
-            address=member.address,
-        )
-        for member in members
-        if (lag := member.standby_lag) and lag.different_settings
-    ]

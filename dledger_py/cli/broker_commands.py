@@ -67,8 +67,9 @@ def update_broker_config(
 ) -> None:
     """Change a setting on running brokers.
 
-    The change applies to all members of a broker group. If the setting cannot be changed at run
-    time, or if a member cannot be notified, the command prints the reason and exits with code 1.
+    The change applies to all members of a broker group, including those that are down or are added
+    later. It needs a majority of the members, but a change of diskFloorBytes needs all of them. If
+    the change fails, the command prints the reason and exits with code 1.
     """
     check_single_target(broker, cluster)
     if "\n" in key + value or "=" in key:

@@ -443,7 +443,9 @@ class BrokerHarness:
             "cold_reads": self.cold_reads,
         }
         return BrokerContext(
-            LiveSettings(start=config, files=files, host=environment.host),
+            LiveSettings(
+                start=config, files=files, host=environment.host, recorded=self.machine.settings
+            ),
             environment,
             store_host=STORE_HOST,
             state=self.machine,
@@ -460,7 +462,7 @@ class BrokerHarness:
     def change_settings(self, **changes: Any) -> None:
         """Change settings at run time, as an operator would."""
         settings = self.context.settings
-        settings.config = evolve(settings.config, **changes)
+        settings.start = settings.config = evolve(settings.config, **changes)
 
     # --- sending requests -------------------------------------------------------------------------
 

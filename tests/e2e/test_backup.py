@@ -12,6 +12,8 @@ from attrs import evolve
 
 from dledger_py.admin import Admin
 from dledger_py.admin.groups import update as update_group
+from dledger_py.admin.settings import read_settings
+from dledger_py.admin.settings import update as update_settings
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import Client, connect
 from dledger_py.cluster.layout import MemberPorts, node_names
@@ -55,6 +57,7 @@ async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> Non
             async with connect(cluster.namesrv_address, timeout_s=30) as mq:
                 receipts = await send_some(mq, 60, "kept")
                 assert set(receipts) == await consumed(mq, 60)
+                await update_settings(cluster.admin(), {"fileReservedTime": "500"})
                 output = await dledger("backup", old / leader, backup)
                 await send_some(mq, 5, "too late")
         shutil.rmtree(old)
@@ -71,6 +74,7 @@ async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> Non
             await cluster.wait_leader()
             async with connect(cluster.namesrv_address, timeout_s=30) as mq:
                 found = await stored(mq)
+                ((_, settings),) = await read_settings(cluster.admin())
                 more = await send_some(mq, 10, "and on")
                 assert set(more) == await consumed(mq, 10)  # The group resumes at its offset.
                 killed = await cluster.kill_leader()
@@ -78,6 +82,7 @@ async def test_a_live_backup_restores_a_destroyed_cluster(tmp_path: Path) -> Non
                 assert_all_there(receipts | more, await stored(mq))
 
     assert set(receipts) == set(found.values())
+    assert "500" == settings["fileReservedTime"]
     assert_all_there(receipts, found)
 
 

@@ -106,7 +106,7 @@ async def test_the_console_adds_a_standby_member_and_works_with_it_alone(tmp_pat
             site="west",
         )
         assert "follower standby" in await run(sites.admin, "raftStatus --wait 60")
-        page = await visitor.wait_for("/consensus", "differs from its leader in retention_hours")
+        page = await visitor.wait_for("/consensus", "disagree about retention_hours")
         assert "Make leader" not in page.text
         await visitor.wait_for("/consensus/remove?broker=broker-a&node=n0", "is the only voter")
 

@@ -5,7 +5,7 @@ import shutil
 import pytest
 import trio
 
-from dledger_py.admin import Admin
+from dledger_py.admin import Admin, settings
 from dledger_py.broker.leadership import feature_levels
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.fetch_client import FetchConnection
@@ -63,14 +63,18 @@ async def test_the_standby_site_alone_reports_what_it_lacks(tmp_path, monkeypatc
         assert lag.behind_ms >= 1000 * elapsed_s
 
 
-async def test_a_setting_that_changed_while_the_standby_was_down_is_reported(tmp_path):
+async def test_a_setting_that_changed_while_the_standby_was_down_survives_a_promotion(tmp_path):
     async with two_sites(tmp_path) as sites:
         await sites.stop("n1")
-        await sites.context("n0").settings.change({"fileReservedTime": "500"})
-        await sites.start("n1")
+        await settings.update(sites.admin, {"fileReservedTime": "500"})
+        await sites.start("n1", max_message_bytes=1000)
         meter = sites.nodes["n1"].brokers[0].lag_meter
+        await sites.wait_replicated()
         await wait_until(lambda: meter.lag() and meter.lag().in_contact)
-        assert meter.lag().different_settings == ("retention_hours",)
+        assert meter.lag().different_settings == ("max_message_bytes",)
+        await sites.stop("n0")
+        await sites.promote()
+        assert 500 == sites.context(await sites.leader()).config.retention_hours
 
 
 async def test_a_standby_that_is_down_does_not_hold_back_the_feature_level(tmp_path, monkeypatch):

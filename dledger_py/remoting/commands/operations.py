@@ -32,6 +32,29 @@ class UpdateBrokerConfig(Request[None]):
 
 
 @frozen(kw_only=True)
+class GetMemberFiles(Request[None]):
+    """Get the settings in a member's files. The response body is a `MemberFiles` in CBOR. Code
+    59110.
+
+    This is an extension to RocketMQ's protocol. The leader sends it to the other members.
+    """
+
+    code = RequestCode.GET_MEMBER_FILES
+
+
+@frozen(kw_only=True)
+class ChangeGroupSettings(Request[None]):
+    """Commit changes of settings to the log. The request body has one `key=value` pair per line.
+    Code 59111.
+
+    This is an extension to RocketMQ's protocol. It is the part of an `UpdateBrokerConfig` that a
+    follower passes to the leader.
+    """
+
+    code = RequestCode.CHANGE_GROUP_SETTINGS
+
+
+@frozen(kw_only=True)
 class GetBrokerRuntime(Request[None]):
     """Get the broker's counters and gauges. The response body is a `statistics.KeyValueTable`. Code
     28.

@@ -144,6 +144,8 @@ class RequestCode(IntEnum):
     EXPORT_MESSAGES = 59037  # extension: from admin tools to brokers
     WATCH_CONNECTION = 59040  # extension: from brokers to followers and proxies
     REPORT_CONNECTION = 59041  # extension: from followers and proxies to brokers
+    GET_MEMBER_FILES = 59110  # extension: between the members of a broker group
+    CHANGE_GROUP_SETTINGS = 59111  # extension: between the members of a broker group
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -39,7 +39,8 @@ class Group:
                 proposer=SimpleNamespace(commit=self.commit),
                 now_ms=lambda: 1,
                 dialer=Dialer(),
-            )
+            ),
+            on_raised=lambda: None,
         )
 
     async def commit(self, command) -> None:

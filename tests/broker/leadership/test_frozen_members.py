@@ -98,6 +98,6 @@ async def test_a_change_of_settings_is_not_passed_on_after_a_freeze(tmp_path) ->
         follower.broker.context.settings.on_change(lambda _config: freeze(follower))
         async with dial(follower) as client:
             with pytest.raises(ResponseError, match="was frozen"):
-                await client.call(UpdateBrokerConfig(), SETTING, timeout_s=60)
+                await client.call(UpdateBrokerConfig(), b"diskFloorBytes=12345", timeout_s=60)
 
-    assert 12345 != leader.broker.context.config.max_message_bytes
+    assert 12345 != leader.broker.context.config.disk_floor_bytes

@@ -122,6 +122,7 @@ class FakeDependencies:
         )
         broker = SimpleNamespace(
             config=config,
+            settings=SimpleNamespace(limit=lambda name: getattr(config, name)),
             ledger=SimpleNamespace(
                 log=self.log, furthest_behind=lambda: self.behind, applied_index=99
             ),

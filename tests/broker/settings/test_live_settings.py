@@ -115,9 +115,11 @@ async def test_a_changed_setting_reaches_every_member_and_survives_a_restart(
 ) -> None:
     async with brokers(tmp_path, 3) as group:
         await started(group)
+        await group.wait_initialised()
         follower = (await group.wait_followers())[0]
         async with dial(follower) as client:
             await change(client, maxMessageSize="77")
+        await group.wait_all_applied()
         found = [(await shown(member))["maxMessageSize"] for member in group.members.values()]
         await group.stop(follower.node)
         await group.start(follower.node, max_message_bytes=1000)
@@ -125,6 +127,7 @@ async def test_a_changed_setting_reaches_every_member_and_survives_a_restart(
         kept = (await shown(again))["maxMessageSize"]
         async with dial(again) as client:
             await change(client, maxMessageSize="")
+        await group.wait_all_applied()
         left = [(await shown(member))["maxMessageSize"] for member in group.members.values()]
 
     assert ["77", "77", "77"] == found
@@ -145,18 +148,18 @@ async def test_automatic_creation_of_groups_can_be_changed(tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-async def test_a_member_that_missed_a_change_is_reported(tmp_path: Path) -> None:
+async def test_a_member_that_missed_a_change_of_the_disk_floor_is_reported(tmp_path: Path) -> None:
     async with brokers(tmp_path, 3) as group:
         leader = await started(group)
         stopped = next(node for node in group.members if node != leader.node)
         await group.stop(stopped)
         async with dial(leader) as client:
             with pytest.raises(ResponseError, match=f"{stopped} did not respond") as caught:
-                await change(client, maxMessageSize="77")
+                await change(client, diskFloorBytes="77")
         found = await shown(leader)
 
     assert 1 == caught.value.code
-    assert "77" == found["maxMessageSize"]
+    assert "77" == found["diskFloorBytes"]
 
 
 REFUSED = {

@@ -59,6 +59,7 @@ from dledger_py.broker.state.commands.pops import (
     SetRequestMode,
     encode_redelivery,
 )
+from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
     DeleteTopic,
@@ -83,6 +84,7 @@ from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.ordered_pops import Refill
 from dledger_py.broker.state.peers import PeerTopic
 from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
+from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.machine import LOSS_COMMAND
@@ -353,6 +355,17 @@ EXAMPLES: dict[str, Command] = {
     ),
     "57-end-plans": EndPlans(stamped_ms=1_700_000_010_003, peer="broker-b", topics=("placed",)),
     "58-set-closed": SetClosed(stamped_ms=1_700_000_010_004, is_closed=True),
+    "60-change-settings": ChangeSettings(
+        stamped_ms=1_700_000_011_000, changes=(("retention_hours", 500), ("mixed_topics", None))
+    ),
+    "61-record-member-files": RecordMemberFiles(
+        stamped_ms=1_700_000_011_001,
+        members=(
+            MemberFiles("n0", (("retention_bytes", 0),), (("retention_bytes", 9),)),
+            MemberFiles("n1", (("retention_bytes", 5),), None),
+        ),
+        carried_over=(("retention_bytes", 9), ("retention_hours", 1)),
+    ),
     "48-record-writers": RecordWriters(
         stamped_ms=1_700_000_000_000, added=((1 << 61, 7),), removed=(5,)
     ),
@@ -731,8 +744,24 @@ _peering = st.one_of(
     st.builds(EndPlans, stamped_ms=_times, peer=_peers, topics=_name_lists),
     st.builds(SetClosed, stamped_ms=_times, is_closed=st.booleans()),
 )
+_values = st.lists(st.tuples(_names, _small), max_size=2).map(tuple)
+_member_files = st.builds(MemberFiles, _names, _values, st.none() | _values)
+_configuring = st.one_of(
+    st.builds(
+        ChangeSettings,
+        stamped_ms=_times,
+        changes=st.lists(st.tuples(_names, st.none() | _small), max_size=2).map(tuple),
+    ),
+    st.builds(
+        RecordMemberFiles,
+        stamped_ms=_times,
+        members=st.lists(_member_files, max_size=2).map(tuple),
+        carried_over=_values,
+    ),
+)
 
 commands: st.SearchStrategy[Command] = st.one_of(
+    _configuring,
     _peering,
     _archiving,
     _subscribing,

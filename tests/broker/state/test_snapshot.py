@@ -174,6 +174,8 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(EXAMPLES["55-remove-peer"]),
             encode_command(EXAMPLES["56-place-topic"]),
             encode_command(EXAMPLES["58-set-closed"]),
+            encode_command(EXAMPLES["60-change-settings"]),
+            encode_command(EXAMPLES["61-record-member-files"]),
         ]
     return machine_of(log)
 
@@ -350,6 +352,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "change_times",
                 "peers",
                 "closure",
+                "settings",
                 "feature_level",
                 "users",
                 "lite_topics",

@@ -1,0 +1,137 @@
+"""Asks the members what their files say about the broker group's settings. The leader does this.
+
+From feature level 8, the responses are recorded in the log, so the next leader knows them even if a
+member is down. Below that level, they are kept only in the leader's memory.
+
+See also: `settings.agreement` decides which values apply.
+"""
+
+from typing import Final
+
+import structlog
+import trio
+from attrs import define, field
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import InvalidParameter
+from dledger_py.broker.settings.live import files_from_shown_settings
+from dledger_py.broker.state import cbor
+from dledger_py.broker.state.commands.settings import RecordMemberFiles
+from dledger_py.broker.state.errors import MalformedCommand
+from dledger_py.broker.state.feature_level import SETTINGS
+from dledger_py.broker.state.recorded_settings import MemberFiles
+from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.client.transport.connection import Connection
+from dledger_py.ledger.config import split_address
+from dledger_py.ledger.errors import LedgerError
+from dledger_py.remoting.commands.json_bodies import MalformedBody
+from dledger_py.remoting.commands.operations import GetBrokerConfig, GetMemberFiles
+from dledger_py.remoting.commands.settings_text import decode_settings
+from dledger_py.remoting.wire.codes import ResponseCode
+
+log = structlog.get_logger()
+
+INTERVAL_S: Final = 5.0  # Half the interval between retention checks.
+RETRY_INTERVAL_S: Final = 0.1  # Members start one by one, so the first rounds may miss some.
+RETRIES_MAX: Final = 20
+TIMEOUT_S: Final = 2.0
+
+MEMBER_FILES: Final = cbor.converter(MemberFiles)
+
+
+@define(eq=False)
+class SettingsSurvey(SupervisedTask):
+    """Keeps `broker.settings` informed of the members and their files."""
+
+    broker: BrokerContext
+    _wakeup: trio.Event = field(factory=trio.Event, init=False)
+
+    def run_soon(self) -> None:
+        """Start the next round immediately."""
+        self._wakeup.set()
+
+    def members_changed(self) -> None:
+        """Derive the settings again. The voters may have changed, or a snapshot was restored."""
+        members = self.broker.ledger.members
+        # A founding member that has never run has no files that ever applied.
+        self.broker.settings.voters = [
+            node
+            for node in members.voters
+            if members.directory_id_of(node) or node == self.broker.config.node
+        ]
+        self.broker.settings.refresh()
+        self.run_soon()
+
+    async def work(self) -> None:
+        broker, settings = self.broker, self.broker.settings
+        self.members_changed()
+        retries = 0
+        while True:
+            self._wakeup = trio.Event()
+            if not broker.leadership.leads:
+                settings.surveyed, settings.is_survey_late, retries = {}, False, 0
+                settings.refresh()
+                await self._wakeup.wait()
+                continue
+            await self._query_members()
+            await self._record()
+            is_complete = settings.agreement().members.keys() >= {*broker.ledger.members.names}
+            retries = 0 if is_complete else retries + 1
+            settings.is_survey_late = retries > RETRIES_MAX
+            with trio.move_on_after(RETRY_INTERVAL_S if 0 < retries <= RETRIES_MAX else INTERVAL_S):
+                await self._wakeup.wait()
+
+    async def _query_members(self) -> None:
+        broker = self.broker
+        responses = dict(broker.settings.surveyed)
+
+        async def query(node: str, address: str) -> None:
+            host, port = split_address(address, owner=node)
+            try:
+                async with broker.dialer.open_as_server(host, port) as connection:
+                    files = await _request_files(connection, node)
+            except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
+                log.debug("settings.not_surveyed", member=node, reason=str(error))
+            else:
+                responses[files.node] = files
+
+        with trio.move_on_after(TIMEOUT_S):
+            async with trio.open_nursery() as nursery:
+                for node in filter(broker.ledger.is_connected_to, broker.other_members()):
+                    if address := broker.client_address_of(node):
+                        nursery.start_soon(query, node, address)
+        names = broker.ledger.members.names
+        broker.settings.surveyed = {node: responses[node] for node in names if node in responses}
+        broker.settings.refresh()
+
+    async def _record(self) -> None:
+        broker, agreement = self.broker, self.broker.settings.agreement()
+        if not (broker.leadership.leads and broker.state.feature_level.has(SETTINGS)):
+            return
+        names = broker.ledger.members.names
+        members = {node: files for node, files in agreement.members.items() if node in names}
+        carried_over = agreement.to_carry_over()
+        if members == broker.state.settings.members and not carried_over:
+            return
+        command = RecordMemberFiles(
+            stamped_ms=broker.now_ms(),
+            members=tuple(sorted(members.values())),
+            carried_over=carried_over,
+        )
+        try:
+            await broker.proposer.commit(command)
+        except LedgerError as error:
+            log.debug("settings.not_recorded", reason=str(error))  # The next round tries again.
+
+
+async def _request_files(connection: Connection, node: str) -> MemberFiles:
+    try:
+        reply = await connection.call(GetMemberFiles())
+    except ResponseError as error:
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            raise
+        # An earlier release shows only the values that apply.
+        shown = await connection.call(GetBrokerConfig())
+        return files_from_shown_settings(node, decode_settings(shown.body))
+    return MEMBER_FILES.from_primitives(cbor.decode(reply.body))
