@@ -60,6 +60,7 @@ from dledger_py.actors import (
     TreeNode,
     fail_stop_in,
 )
+from dledger_py.broker.admin.closing import serve_name_server
 from dledger_py.broker.archive.channel import ARCHIVE_CHANNEL
 from dledger_py.broker.archive.garbage import GarbageCollector
 from dledger_py.broker.archive.membership import ArchiveGuard
@@ -69,8 +70,8 @@ from dledger_py.broker.archive.standby_chunks import StandbyChunks
 from dledger_py.broker.archive.standby_objects import StandbyObjects
 from dledger_py.broker.client_listener import ClientListener
 from dledger_py.broker.clients.client_calls import ClientCalls
+from dledger_py.broker.clients.new_group_checks import NewGroupChecks
 from dledger_py.broker.clients.sharing import ClientSharing
-from dledger_py.broker.clients.subscription_sync import SubscriptionSync
 from dledger_py.broker.clock.channel import CLOCK_CHANNEL, serve_clock
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.components import Components
@@ -85,6 +86,8 @@ from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.settings_survey import SettingsSurvey
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.monitoring.monitor import BrokerMonitor
+from dledger_py.broker.peers.receiver import PeerReceiver
+from dledger_py.broker.peers.reporter import PeerReporter
 from dledger_py.broker.pop.future_pops import FuturePops
 from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.owners import PopOwners
@@ -161,8 +164,17 @@ class Broker:
         self.sharing = ClientSharing(context, ClientCalls(context))
         self.relayed = RelayedConnections(context, self.pop_owners)
         self.heartbeats = HeartbeatHandler(context, self.pop_owners, self.relayed, self.sharing)
+        self.peer_reporter = PeerReporter(context)
+        self.peer_receiver = PeerReceiver(context, self.peer_reporter)
+        context.proposer.when_reported = self.peer_reporter.when_reported
+        context.registrar.on_request = partial(serve_name_server, context)
         self.effects = EffectPerformer(
-            context, self.deliveries, self.redelivery, self.lite_clients, self.monitor.events
+            context,
+            self.deliveries,
+            self.redelivery,
+            self.lite_clients,
+            self.monitor.events,
+            self.peer_reporter,
         )
         context.serve(
             request_handlers(
@@ -178,6 +190,7 @@ class Broker:
                 events=self.monitor.events,
                 counter=self.monitor.counter,
                 lag_meter=self.lag_meter,
+                peer_receiver=self.peer_receiver,
             )
         )
         self._client_listener = ClientListener(context, on_ready or _no_op)
@@ -230,7 +243,9 @@ class Broker:
             Child("feature level", lambda: self.feature_levels),
         ]
         if config.namesrv:
-            children.append(Child("subscription sync", lambda: SubscriptionSync(context)))
+            children.append(Child("peer receiver", lambda: self.peer_receiver))
+            children.append(Child("peer reporter", lambda: self.peer_reporter))
+            children.append(Child("new group checks", lambda: NewGroupChecks(context)))
         if config.preferred_leader not in ("", config.node):
             children.append(Child("preferred leader", lambda: self.preferred_leader))
         if config.stable_address:
@@ -359,6 +374,7 @@ class Broker:
             self.settings_survey.run_soon()
             self.pop_queues.selection.forget()
             context.new_subscriptions.forget()
+            self.peer_reporter.restart()
             context.quotas.release_all()  # Later sends must not overtake the held ones.
             self._reschedule()
         if is_leader:

@@ -164,8 +164,7 @@ class BrokerContext:
         )
         self.registrar = Registrar(
             config=config,
-            topics=state.topics,
-            users=state.users,
+            state=state,
             broker=self,
             dialer=self.dialer,
         )

@@ -22,14 +22,14 @@ class Dialer:
     _reporter: ConnectionReporter = field(factory=ConnectionReporter)
 
     def open_as_server(
-        self, host: str, port: int, *, ip: str | None = None
+        self, host: str, port: int, *, ip: str | None = None, on_request: OnRequest | None = None
     ) -> AbstractAsyncContextManager[Connection]:
         """Open a connection for this broker's own requests, which are sent with full permissions.
 
         `ip` selects one of the host's addresses. The server's certificate must still be valid for
         `host`.
         """
-        return self._open(host, port, None, lambda *_: self._dial(ip or host, port))
+        return self._open(host, port, on_request, lambda *_: self._dial(ip or host, port))
 
     def open_for_clients(self, host: str, port: int) -> AbstractAsyncContextManager[Connection]:
         """Open a connection for forwarded requests, which keep their clients' signatures.

@@ -14,6 +14,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.formats import UNIT_TAGS_CODE
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.peers.reporter import PeerReporter
 from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.state import put_messages
@@ -32,8 +33,11 @@ from dledger_py.broker.state.effects import (
     LiteSubscriptionChanged,
     LossCovered,
     OffsetsReset,
+    PeerChanged,
+    PeersEnabled,
     QueueFreed,
     SettingsChanged,
+    SubscribersAdded,
     TopicsChanged,
     TrimQueues,
     UsersChanged,
@@ -55,6 +59,7 @@ class EffectPerformer:
     redelivery: Redelivery
     lite_clients: LiteClients
     events: Events
+    peers: PeerReporter
 
     def perform(self, committed: Committed, applied: Applied) -> None:
         """Execute the effects of one entry in order. There must be at least one."""
@@ -118,6 +123,9 @@ class EffectPerformer:
                 self.events.report("log.gap_left", broker.config.broker_name, text, offset=offset)
             case GapsEnabled():
                 broker.ledger.track_losses()
+            case PeersEnabled():
+                broker.registrar.changed()
+                self.peers.restart()
             case DropEntries(index):
                 broker.ledger.trim(index)
             case ChunksChanged():
@@ -132,10 +140,17 @@ class EffectPerformer:
                 broker.long_polls.wake_topics(topics)
                 broker.held_pops.polls.wake_topics(topics)
                 broker.registrar.changed(topics)
-                broker.new_subscriptions.topics_changed(topics)
+                self.peers.changed(topics)
+            case PeerChanged(peer, topics):
+                shared = [topic for topic in topics if topic in broker.state.topics]
+                broker.registrar.changed(shared)
+                self.peers.changed(shared, peer=peer)  # It may now need their subscribers.
+            case SubscribersAdded(topics):
+                self.peers.changed(topics)
             case GroupsChanged(groups):
                 for group in groups:
                     self.lite_clients.group_changed(group)
+                    self.peers.changed(broker.state.subscribers.topics_of(group))
                     if group not in broker.state.groups:
                         broker.rates.forget_group(group)
             case UsersChanged():
@@ -144,6 +159,7 @@ class EffectPerformer:
                 broker.settings.refresh()
             case OffsetsReset(group, topic):
                 broker.client_table.forget_pulled(group, topic)
+                self.peers.changed((topic,))
                 broker.long_polls.wake_topics((topic,))
                 broker.held_pops.polls.wake_topics((topic,))
             case LimitReached(limit, owner) if broker.leadership.leads:

@@ -136,6 +136,18 @@ class TopicNotFound(Refused):
         super().__init__(f"topic[{topic}] not exist, apply first please!")
 
 
+class PlacedElsewhere(Refused):
+    """The topic exists only in other broker groups, so it is not created in this one."""
+
+    code = ResponseCode.TOPIC_NOT_EXIST
+
+    def __init__(self, topic: str, broker_name: str, hosts: list[str]) -> None:
+        super().__init__(
+            f"topic {topic!r} is in {', '.join(hosts)}, but not in {broker_name}; to add it "
+            "there, run: dledger admin spreadTopics"
+        )
+
+
 class QueueNotFound(Refused):
     """The topic has no queue with the requested id."""
 

@@ -35,6 +35,7 @@ from dledger_py.broker.delay.recall import RecallHandler
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.broker.pop.acknowledgements import AckHandler
 from dledger_py.broker.pop.lite_clients import LiteClients
 from dledger_py.broker.pop.lite_queues import LiteQueues
@@ -76,6 +77,7 @@ def request_handlers(
     events: Events,
     counter: MessageCounter,
     lag_meter: LagMeter,
+    peer_receiver: PeerReceiver,
 ) -> Routes:
     """Create all handlers, and return their routes by request code."""
     lookups = LookupHandler(broker, KeySearch(broker, key_index))
@@ -126,6 +128,7 @@ def request_handlers(
                 StorageHandler(broker, retention),
                 LostChunkHandler(broker, retention),
                 events,
+                peer_receiver,
             )
         )
     )

@@ -43,6 +43,20 @@ def topic_on_wire(topic: TopicConfig) -> wire_topics.TopicConfig:
     )
 
 
+def topic_from_wire(topic: wire_topics.TopicConfig) -> TopicConfig:
+    """Convert the settings of another broker group's topic to their stored form."""
+    return TopicConfig(
+        name=topic.topic_name,
+        read_queues=topic.read_queue_nums,
+        write_queues=topic.write_queue_nums,
+        perm=topic.perm,
+        filter_type=topic.topic_filter_type,
+        sys_flag=topic.topic_sys_flag,
+        order=topic.order,
+        attributes=tuple(sorted(topic.attributes.items())),
+    )
+
+
 @lru_cache(maxsize=capacity(TOPICS_MAX))
 def _topic_text(topic: TopicConfig) -> Raw:
     """Return a topic's settings as JSON.
@@ -53,10 +67,11 @@ def _topic_text(topic: TopicConfig) -> Raw:
     return Raw(encode_body(topic_on_wire(topic)))
 
 
-def exceeds_frame(topics: Topics) -> bool:
-    """Check whether the encoded table of topics may be too large for one frame."""
+def exceeds_frame(topics: Topics, placement_bytes: int = 0) -> bool:
+    """Check whether the topics, with placements of this size, may be too large for one frame."""
+    names = 2 if placement_bytes else 1
     return len(topics) > PAGE_ENTRIES and TABLE_BYTES_MAX < sum(
-        len(topic.name) + 4 + len(_topic_text(topic)) for topic in topics
+        names * len(topic.name) + 4 + placement_bytes + len(_topic_text(topic)) for topic in topics
     )
 
 

@@ -25,7 +25,8 @@ from dledger_py.namesrv.monitor import NameServerMonitor
 from dledger_py.namesrv.policy_settings import PolicyFile, PolicySettings
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.users import RegisteredUsers, UserRegistrations
-from dledger_py.remoting.router import routes
+from dledger_py.namesrv.write_permissions import WritePermissionHandler
+from dledger_py.remoting.router import Connection, routes
 from dledger_py.remoting.server import AddressUnavailable, Server
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.runtime import descriptors, process
@@ -81,6 +82,7 @@ class NameServer:
             ),
             entries,
             OperatorHandler(self.table),
+            WritePermissionHandler(self.table, self._connection),
             self._settings(),
         ]
         tls = ClientTls.of(self.config.tls)
@@ -117,6 +119,9 @@ class NameServer:
             "scanNotActiveBrokerInterval": config.expiry_scan_ms,
         }
         return PolicySettings(self.table, file, fixed_settings)
+
+    def _connection(self, connection_id: int) -> Connection | None:
+        return self.server.connection_by_id(connection_id)
 
     def _disconnect(self, connection_id: int) -> None:
         self.server.close_by_id(connection_id, "its site was superseded")

@@ -35,8 +35,6 @@ from dledger_py.remoting.commands.routes import (
     TopicRoute,
 )
 from dledger_py.remoting.commands.routing import (
-    AddPermReply,
-    AddWritePerm,
     BrokerHeartbeat,
     DeleteSetting,
     DeleteTopicRoute,
@@ -59,8 +57,6 @@ from dledger_py.remoting.commands.routing import (
     RegisterTopicRoute,
     SettingReply,
     UnregisterBroker,
-    WipePermReply,
-    WipeWritePerm,
 )
 from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.commands.statistics import KeyValueTable
@@ -117,6 +113,7 @@ class RegistrationHandler:
             zone_name=request.zone_name,
             origin=RegistrationOrigin.of(request.ledger_cluster, request.ledger_folders),
             stable_address=request.ledger_stable_address,
+            closed=request.ledger_closed,
             body=decode_registration(body),
         )
         term = registration.version.state_version
@@ -270,8 +267,9 @@ class RouteQueryHandler:
                 f"No topic route info in name server for the topic: {request.topic}",
                 code=ResponseCode.TOPIC_NOT_EXIST,
             )
-        if policy.order_message_enable:
-            order = self.entries.table.get(ORDER_TOPIC_CONFIG, request.topic)
+        if policy.order_message_enable and (
+            order := self.entries.table.get(ORDER_TOPIC_CONFIG, request.topic)
+        ):
             route = evolve(route, order_topic_conf=order)
         if self.write_only_names and _may_be_apache_producer(context):
             route = with_write_only_name(request.topic, route, self.table.can_have_write_only_name)
@@ -423,22 +421,6 @@ class OperatorHandler:
     """Handles admin requests that change routes."""
 
     table: RouteTable
-
-    @handles(WipeWritePerm)
-    def wipe_write_perm(
-        self, request: WipeWritePerm, context: RequestContext
-    ) -> Response[WipePermReply]:
-        count = self.table.wipe_write_perm(request.broker_name)
-        log.info("write_perm.wiped", broker_name=request.broker_name, topics=count)
-        return Response(WipePermReply(wipe_topic_count=count))
-
-    @handles(AddWritePerm)
-    def add_write_perm(
-        self, request: AddWritePerm, context: RequestContext
-    ) -> Response[AddPermReply]:
-        count = self.table.add_write_perm(request.broker_name)
-        log.info("write_perm.added", broker_name=request.broker_name, topics=count)
-        return Response(AddPermReply(add_topic_count=count))
 
     @handles(DeleteTopicRoute)
     def delete_topic(self, request: DeleteTopicRoute, context: RequestContext) -> Response[None]:

@@ -97,6 +97,8 @@ class Registration:
     origin: RegistrationOrigin | None = None
     stable_address: str | None = None
     """The address at which clients reach the broker group, regardless of its current leader."""
+    closed: bool | None = None
+    """Whether the group is closed to producers, or None if it cannot record that."""
     body: RegisterBody = RegisterBody()
 
     @property

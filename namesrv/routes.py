@@ -36,6 +36,7 @@ from typing import Final
 from attrs import define, evolve, field
 
 from dledger_py.limits import ReachedLimits, has_room
+from dledger_py.namesrv.queue_lists import QueueLists
 from dledger_py.namesrv.records import (
     MASTER_ID,
     ConnectionId,
@@ -50,6 +51,7 @@ from dledger_py.namesrv.records import (
 from dledger_py.namesrv.sites import SiteTable
 from dledger_py.namesrv.views import with_acting_master
 from dledger_py.namesrv.write_only_names import SUFFIX
+from dledger_py.remoting.commands.queue_lists import format_queue_list
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 from dledger_py.terms import epoch_of
@@ -98,6 +100,7 @@ class _Group:
     enable_acting_master: bool = False
     zone_name: str | None = None
     leaderless_scans: int = 0
+    closed: bool | None = None
 
     def id_of(self, address: str) -> int | None:
         return next((id_ for id_, assigned in self.addresses.items() if assigned == address), None)
@@ -109,6 +112,7 @@ class _Group:
             broker_addrs=dict(sorted(self.addresses.items())),
             enable_acting_master=self.enable_acting_master,
             zone_name=self.zone_name,
+            closed=self.closed or None,
         )
 
 
@@ -150,6 +154,7 @@ class RouteTable:
     sites: SiteTable = field(factory=SiteTable, init=False)
     _groups: dict[str, _Group] = field(factory=dict, init=False)
     _topics: dict[str, dict[str, QueueData]] = field(factory=dict, init=False)
+    _queue_lists: QueueLists = field(factory=QueueLists, init=False)
     _members: dict[_MemberKey, _Member] = field(factory=dict, init=False)
     _lost: dict[str, dict[str, str]] = field(factory=dict, init=False, eq=False)
     """The members that disappeared without unregistering, as group → address → cluster.
@@ -192,6 +197,8 @@ class RouteTable:
         group.addresses[registration.broker_id] = registration.address
         if registration.broker_id == MASTER_ID:
             group.leaderless_scans = 0
+        if registration.broker_id == MASTER_ID or group.closed is None:
+            group.closed = registration.closed
         if self._provides_topics(group, registration):
             previous = self._members.get(key)
             unchanged = (
@@ -200,6 +207,7 @@ class RouteTable:
                 and previous.version == registration.version
             )
             self._store_topics(group, registration, keep_existing=unchanged)
+            self._queue_lists.store(registration)
         self._members[key] = _Member(
             broker_name=registration.broker_name,
             last_contact_ms=now_ms,
@@ -297,10 +305,13 @@ class RouteTable:
             return None
         if self.policy.support_acting_master and not topic.startswith(SYNC_MEMBER_GROUP_PREFIX):
             brokers = [with_acting_master(broker, queues[broker.broker_name]) for broker in brokers]
+        queue_list = format_queue_list(self._queue_lists.counts(topic, queues)) or None
         return TopicRoute(
             broker_datas=tuple(brokers),
             queue_datas=tuple(queues[name] for name in sorted(queues)),
             filter_server_table=self._filter_servers(brokers),
+            queue_list=queue_list,
+            order_topic_conf=queue_list if self._queue_lists.is_ordered(topic) else None,
         )
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
@@ -338,16 +349,29 @@ class RouteTable:
         return None if group is None else group.broker_data()
 
     def lost_groups(self) -> tuple[BrokerData, ...]:
-        """Return the broker groups whose members have all disappeared without unregistering."""
+        """Return the absent groups that others know, or that vanished without unregistering."""
+        known = self._queue_lists.known_groups()
+        clusters = {name: next(iter(members.values())) for name, members in self._lost.items()}
+        clusters.update((name, group.cluster) for name, group in known.items())
         return tuple(
             BrokerData(
                 broker_name=name,
-                cluster=next(iter(clusters.values())),
-                broker_addrs=dict(enumerate(sorted(clusters), 1)),
+                cluster=cluster,
+                broker_addrs=dict(enumerate(sorted(self._lost.get(name, ())), 1)),
             )
-            for name, clusters in sorted(self._lost.items())
-            if name not in self._groups
+            for name, cluster in sorted(clusters.items())
+            if name not in self._groups and not (name in known and known[name].removed)
         )
+
+    def can_be_closed(self, broker_name: str) -> bool:
+        """Check whether a registered group records in its log that it is closed."""
+        return broker_name in self._groups and self._groups[broker_name].closed is not None
+
+    def leader_connection(self, broker_name: str) -> ConnectionId | None:
+        """Return the connection over which a group's leader has registered."""
+        group = self._groups.get(broker_name)
+        member = group and self._members.get((group.cluster, group.addresses.get(MASTER_ID, "")))
+        return member.connection if member else None
 
     def topics(self) -> tuple[str, ...]:
         return tuple(self._topics)
@@ -407,12 +431,9 @@ class RouteTable:
 
     def delete_topic(self, topic: str, *, cluster: str | None = None) -> None:
         """Remove a topic from all broker groups, or only from those in `cluster`."""
-        if cluster is None:
-            self._topics.pop(topic, None)
-            return
-        names = [group.broker_name for group in self._groups.values() if group.cluster == cluster]
-        for name in names:
-            self._drop_queues(topic, name)
+        for group in self._groups.values():
+            if cluster in (None, group.cluster):
+                self._drop_queues(topic, group.broker_name)
 
     def register_topic(self, topic: str, queues: Iterable[QueueData]) -> None:
         """Add queues to a topic, ignoring the queues of unknown broker groups."""
@@ -588,6 +609,7 @@ class RouteTable:
     def _clean_up_group(self, group: _Group) -> None:
         if not group.addresses:
             del self._groups[group.broker_name]
+            self._queue_lists.drop_group(group.broker_name)
             for topic in [t for t, queues in self._topics.items() if group.broker_name in queues]:
                 self._drop_queues(topic, group.broker_name)
         elif group.enable_acting_master and MASTER_ID not in group.addresses:
@@ -598,6 +620,7 @@ class RouteTable:
         if queues is None:
             return
         queues.pop(broker_name, None)
+        self._queue_lists.drop_topic(topic, broker_name)
         if not queues:
             del self._topics[topic]
 

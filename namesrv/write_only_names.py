@@ -42,8 +42,8 @@ def with_write_only_name(
     """Add an alias for the route's only writable group, if `can_have_name` allows it.
 
     The route is returned unchanged if it has several writable groups, because producers can already
-    retry with another name. It is also unchanged if the topic has an ORDER_TOPIC_CONFIG entry,
-    because producers may then use only the names in that entry.
+    retry with another name. It is also unchanged if it has an `orderTopicConf`, because producers
+    may then use only the names in that list.
     """
     writable = [
         queues

@@ -13,6 +13,7 @@ from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NotSupported, UpgradeIncomplete
+from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.attributes import (
@@ -86,7 +87,24 @@ class TopicHandler:
             order=request.order,
             attribute_changes=self._parse_attributes(request.attributes),
         )
+        if request.ledger_everywhere:
+            return self._create_everywhere(command, context)
         return propose_authorised(broker, [command], context)
+
+    def _create_everywhere(
+        self, put: commands.PutTopic, context: RequestContext
+    ) -> Response[None] | DeferredResponse[Any]:
+        """Create a topic in every broker group of the cluster, unless it exists."""
+        broker = self.broker
+        if put.name in broker.state.topics:
+            return Response()
+        authorise(broker, [put], context)
+        try:
+            config = put.resulting_config(broker.state)
+        except InvalidAttributes as error:
+            raise Refused(str(error)) from error
+        creation = creation_of(broker, config, is_automatic=False)
+        return broker.proposer.propose_and_respond([creation], context)
 
     @handles(CreateTopics)
     def create_all(
@@ -142,7 +160,8 @@ class TopicHandler:
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._reject_system_topic(request.topic)
-        if request.topic not in broker.state.topics:
+        # The time of the deletion keeps another broker group's plan from creating the topic.
+        if request.topic not in broker.state.topics and not broker.state.peers.by_name:
             return Response()
         topics = (*retry_topics.of_topic(broker.state, request.topic), request.topic)
         deletions = [commands.DeleteTopic(stamped_ms=broker.now_ms(), name=name) for name in topics]

@@ -2,7 +2,7 @@
 
 A subscription to a topic without history (see `state.positions`) is proposed immediately.
 Otherwise, the group may be new only to this broker group, so the subscription waits until
-`subscription_sync` has queried the others.
+`new_group_checks` has queried the others.
 """
 
 from collections.abc import Callable, Iterable
@@ -54,7 +54,6 @@ class NewSubscriptions:
     waiting: dict[tuple[str, str], WaitingSubscription] = field(factory=dict, init=False)
     added: trio.Event = field(factory=trio.Event, init=False)
     """Set when a subscription starts to wait."""
-    changed_topics: set[str] = field(factory=set, init=False)
 
     def add_connected(self, groups: Iterable[ConsumerGroup]) -> None:
         """Record the subscriptions that these groups' consumers list in their heartbeats."""
@@ -88,11 +87,6 @@ class NewSubscriptions:
         complete = on_recorded or (lambda _error: None)
         command = Subscribe(stamped_ms=self._now_ms(), rows=rows)
         self._proposer.submit(encode_command(command), lambda _reply: complete(None), complete)
-
-    def topics_changed(self, topics: Iterable[str]) -> None:
-        """Have the other broker groups queried for these topics' subscribers soon."""
-        if self._has_name_servers:
-            self.changed_topics.update(topics)
 
     def forget(self) -> None:
         """Fail the waiting requests after a leader change."""

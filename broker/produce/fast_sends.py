@@ -132,6 +132,7 @@ class FastSends:
     # These parts of the broker context are cached to avoid attribute lookups for each message.
     _settings: LiveSettings = field(init=False)
     _config: BrokerConfig = field(init=False)
+    _is_closed: bool = field(init=False)
     _topic_configs: Topics = field(init=False)
     _batch: PutBatch = field(init=False)
     _disk: DiskMonitor = field(init=False)
@@ -158,6 +159,7 @@ class FastSends:
 
     def _reload_settings(self) -> None:
         self._config = self._settings.config
+        self._is_closed = self.broker.state.closure.is_closed
         self._topics.clear()
         self._rules = _Rules(
             store_host=self._store_host,
@@ -188,6 +190,7 @@ class FastSends:
         if (
             self._settings.config is not self._config
             or self.broker.state.archive.is_over_limit  # `_add_topic` must check every topic.
+            or self.broker.state.closure.is_closed is not self._is_closed
             or self._topic_configs.by_name is not self._rules.configs  # A snapshot replaces it.
         ):
             self._reload_settings()
@@ -253,6 +256,7 @@ class FastSends:
         name = config.name
         if (
             not config.writable
+            or self.broker.state.closure.rejects(config)
             or config.filter_type != "SINGLE_TAG"
             or not names.producers_may_send(name)
             or is_compacted(config)

@@ -21,9 +21,11 @@ from dledger_py.broker.errors import (
     QueueNotFound,
     TopicNotFound,
 )
+from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.produce.resent_dead_letters import is_resent, pop_retry_topic_for
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.peers import PlaceTopic
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.replies import Reason
@@ -38,7 +40,7 @@ from dledger_py.remoting.router import Refused, RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import VERSION_MAX_RECONSUME_TIMES
 
-Creation = EnsureTopics | EnsureGroups
+Creation = EnsureTopics | PlaceTopic | EnsureGroups
 
 
 @frozen
@@ -79,7 +81,7 @@ class TopicChecks:
         if topic is not None:
             return SendTarget(topic, self._writable_queue(topic, request.queue_id))
         topic = self._topic_from_template(request)
-        creation = EnsureTopics(stamped_ms=broker.now_ms(), topics=(topic,))
+        creation = creation_of(broker, topic, is_automatic=True)
         return SendTarget(topic, self._writable_queue(topic, request.queue_id), (creation,))
 
     def is_new(self, topic: str) -> bool:
@@ -91,7 +93,7 @@ class TopicChecks:
 
         If the creation fails, the messages that follow it in the log are rejected.
         """
-        topics = creation.topics if isinstance(creation, EnsureTopics) else ()
+        topics = () if isinstance(creation, EnsureGroups) else creation.topics
         self._pending_topics.update((topic.name, topic) for topic in topics)
 
         def completed(_outcome: object) -> None:
@@ -120,6 +122,11 @@ class TopicChecks:
         if not topic.writable:
             raise NotPermitted(
                 f"topic {topic.name!r} is read-only on broker {self.broker.config.broker_name}"
+            )
+        if self.broker.state.closure.rejects(topic):
+            raise NotPermitted(
+                f"broker group {self.broker.config.broker_name} is closed to producers; to reopen "
+                "it, run: dledger admin addWritePerm"
             )
         if queue_id >= topic.queues:
             raise QueueNotFound(topic.name, queue_id, topic.queues)

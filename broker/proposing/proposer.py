@@ -10,7 +10,7 @@ See also: `pacing` decides when a round starts.
 
 from collections.abc import Callable, Sequence
 from math import inf
-from operator import attrgetter
+from operator import attrgetter, call
 from typing import Any, Final, Protocol
 
 import trio
@@ -30,7 +30,13 @@ from dledger_py.broker.proposing.pacing import Pacer
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
-from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics, PutTopic
+from dledger_py.broker.state.commands.peers import PlaceTopic, RemovePeer, SetClosed
+from dledger_py.broker.state.commands.topics_and_groups import (
+    DeleteTopic,
+    EnsureGroups,
+    EnsureTopics,
+    PutTopic,
+)
 from dledger_py.broker.state.replies import Declined, Reason, Reply
 from dledger_py.ledger import Ledger
 from dledger_py.ledger.errors import Busy, Indefinite, LedgerError, NotLeader
@@ -38,8 +44,14 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.alarm import Alarm
 
-TOPIC_CREATING_COMMANDS: Final = (EnsureGroups, EnsureTopics, PutTopic)
-"""The commands that may create topics. The broker responds only after it has registered the topics
+ROUTE_COMMANDS: Final = (
+    EnsureGroups,
+    EnsureTopics,
+    PlaceTopic,
+    RemovePeer,
+    SetClosed,
+)
+"""The commands that may change routes. The broker responds only after it has registered the change
 with the name servers, because the client's next step is to request the route.
 """
 
@@ -80,6 +92,8 @@ class Proposer:
     """
     verdicts: Batch = field(init=False)
     """The batch of transaction verdicts, which is set in the same way."""
+    when_reported: Callable[[Callable[[], None]], None] = field(default=call, init=False)
+    """Calls a function once the other broker groups know this group's topics."""
     batches: list[Batch] = field(factory=list, init=False)
     """All batches, in the order in which their entries appear in a round."""
     _round: list[Proposal] | None = field(default=None, init=False)
@@ -190,7 +204,10 @@ class Proposer:
         def complete(reply: Reply) -> None:
             if isinstance(reply, Declined):
                 failed(_declined_error(reply))
-            elif isinstance(command, TOPIC_CREATING_COMMANDS):
+            elif isinstance(command, PutTopic | DeleteTopic):
+                # This group may stop next, so the others must be able to list its queues.
+                self._registrar.when_registered(lambda: self.when_reported(lambda: applied(reply)))
+            elif isinstance(command, ROUTE_COMMANDS):
                 self._registrar.when_registered(lambda: applied(reply))
             else:
                 applied(reply)

@@ -21,6 +21,7 @@ Source: docs/development/protocol/name-servers.md.
 """
 
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from typing import Any, Final, Never
 
 import msgspec
@@ -28,7 +29,7 @@ import structlog
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.access.users import User, Users
+from dledger_py.access.users import User
 from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership.leadership import LocalMember
@@ -37,14 +38,23 @@ from dledger_py.broker.registration.name_server_addresses import (
     NameServerName,
     count_servers,
 )
+from dledger_py.broker.registration.placements import placement_bytes, with_placements
 from dledger_py.broker.registration.topic_updates import TopicUpdates
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.state.topics import Topics
+from dledger_py.broker.state.feature_level import PEERS
+from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
-from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.connection import Connection, OnRequest
 from dledger_py.remoting.commands.access import RegisterUsers
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
-from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply, UnregisterBroker
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
+from dledger_py.remoting.commands.routing import (
+    GetClusterInfo,
+    RegisterBroker,
+    RegisterReply,
+    UnregisterBroker,
+)
 from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
@@ -91,10 +101,11 @@ class Registrar:
     """Keeps this member registered with all name servers."""
 
     config: BrokerConfig
-    topics: Topics
-    users: Users
+    state: Tables
     broker: LocalMember
     dialer: Dialer
+    on_request: OnRequest | None = None
+    """Handles the requests that name servers send."""
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
     _active_servers: set[NameServerAddress] = field(
@@ -179,6 +190,16 @@ class Registrar:
             except ClientError as error:
                 failure = error
         raise failure
+
+    async def broker_groups(self) -> dict[str, BrokerData]:
+        """Return the groups with a leader that any reachable name server lists, keyed by name."""
+        groups: dict[str, BrokerData] = {}
+        for connection in tuple(self._connections.values()):
+            with suppress(ClientError, MalformedBody):
+                reply = await connection.call(GetClusterInfo(), timeout_s=REQUEST_TIMEOUT_S)
+                listed = decode_body(ClusterInfo, reply.body).broker_addr_table.values()
+                groups |= {g.broker_name: g for g in listed if LEADER_ID in g.broker_addrs}
+        return groups
 
     def statistics(self) -> RegistrarStatistics:
         current = [
@@ -265,7 +286,7 @@ class Registrar:
         while name_server in name.addresses:
             try:
                 connection_manager = self.dialer.open_as_server(
-                    name.host, name.port, ip=name_server.ip
+                    name.host, name.port, ip=name_server.ip, on_request=self.on_request
                 )
                 async with connection_manager as connection:
                     self._connections[name_server] = connection
@@ -300,12 +321,13 @@ class Registrar:
             # register first.
             await trio.sleep(RETRY_INTERVAL_S)
         sent_users: list[User] | None = None
-        updates = TopicUpdates(self.topics, self.config.register_period_s)
+        updates = TopicUpdates(self.state.topics, self.config.register_period_s)
         self._updates[name_server] = updates
         while not connection.closed:
             changes, changed = self._changes, self._changed
             wait_s: float = self.config.register_period_s
-            if len(self.topics) > 1:  # Name servers reject a first registration with one topic.
+            # Name servers reject a first registration with one topic.
+            if len(self.state.topics) > 1:
                 is_routed = bool(self._is_routed)
                 request, body = (
                     self._registration(updates)
@@ -321,8 +343,8 @@ class Registrar:
                     has_all_topics=bool(reply.ledger_has_all_topics)
                 ):
                     continue
-                if self.dialer.keys is not None and sent_users != list(self.users):
-                    sent_users = list(self.users)
+                if self.dialer.keys is not None and sent_users != list(self.state.users):
+                    sent_users = list(self.state.users)
                     await self._register_users(connection, sent_users)
                 if self._accepted_changes.get(name_server) != changes:
                     log.info(
@@ -330,7 +352,7 @@ class Registrar:
                         name_server=str(name_server),
                         broker_id=getattr(request, "broker_id", None),
                         term=self.broker.view().term,
-                        topics=len(self.topics),
+                        topics=len(self.state.topics),
                     )
                 self._accepted_changes[name_server] = changes
                 self._unreachable_servers.discard(name_server)
@@ -426,9 +448,12 @@ class Registrar:
 
     def _registration(self, updates: TopicUpdates | None = None) -> tuple[RegisterBroker, bytes]:
         """Build the next registration for a connection, or a full one if `updates` is None."""
-        updates = updates or TopicUpdates(self.topics, self.config.register_period_s)
-        view = self.broker.view()
-        body = encode_registration(updates.next_body(view.term, trio.current_time()))
+        updates = updates or TopicUpdates(self.state.topics, self.config.register_period_s)
+        view, state = self.broker.view(), self.state
+        topics = updates.next_body(
+            view.term, trio.current_time(), placement_bytes(state, self.config)
+        )
+        body = encode_registration(with_placements(topics, state, self.config))
         leads = view.role == "leader" and view.ready
         request = RegisterBroker(
             broker_name=self.config.broker_name,
@@ -440,6 +465,7 @@ class Registrar:
             body_crc32=registration_crc(body),
             ledger_cluster=self.config.cluster_id,
             ledger_stable_address=self.config.stable_address or None,
+            ledger_closed=state.closure.is_closed if state.feature_level.has(PEERS) else None,
             ledger_folders=self._folders(),
         )
         return request, body

@@ -46,15 +46,15 @@ class TopicUpdates:
         else:
             self._changed_topics.update(names)
 
-    def next_body(self, term: int, now_s: float) -> RegisterBody:
-        """Return the body of the next registration."""
+    def next_body(self, term: int, now_s: float, placement_bytes: int = 0) -> RegisterBody:
+        """Return the body of the next registration, with room for each topic's placement."""
         changed, self._changed_topics = sorted(self._changed_topics), set()
         is_due = now_s >= self._full_due_s or len(changed) > PAGE_ENTRIES
         self._is_partial = not (is_due or self._unsent)
         if is_due and not self._unsent:
             self._full_due_s = now_s + self.period_s
             topics = self.topics
-            if exceeds_frame(topics):
+            if exceeds_frame(topics, placement_bytes):
                 self._unsent = list(topics.by_name)
                 topics = self._select(self._next_part(), term)
             else:

@@ -113,6 +113,13 @@ class GapsEnabled:
 
 
 @frozen
+class PeersEnabled:
+    """The feature level allows peers, so the leader can start to report to them."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+
+
+@frozen
 class DropEntries:
     """The log entries up to this index can be deleted."""
 
@@ -169,6 +176,14 @@ class SettingsChanged:
 
 
 @frozen
+class SubscribersAdded:
+    """Consumer groups have subscribed to these topics. Report that to the other broker groups."""
+
+    audience: ClassVar[Audience] = Audience.LEADER
+    topics: tuple[str, ...]
+
+
+@frozen
 class OffsetsReset:
     """A consumer group's offsets were reset. Wake the topic's long polls."""
 
@@ -216,6 +231,7 @@ Effect = (
     | GapsChanged
     | LossCovered
     | GapsEnabled
+    | PeersEnabled
     | DropEntries
     | ChunksChanged
     | TopicsChanged
@@ -223,6 +239,7 @@ Effect = (
     | UsersChanged
     | PeerChanged
     | SettingsChanged
+    | SubscribersAdded
     | OffsetsReset
     | DueTimeAdvanced
     | QueueFreed

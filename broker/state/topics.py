@@ -60,6 +60,11 @@ class TopicConfig:
         return bool(self.perm & PERM_WRITE)
 
     @property
+    def listed_queues(self) -> int:
+        """The number of queues that this broker group contributes to the topic's queue list."""
+        return self.write_queues if self.writable else 0
+
+    @property
     def inheritable(self) -> bool:
         """Whether the topic can be a template for automatically created topics."""
         return bool(self.perm & PERM_INHERIT)

@@ -12,6 +12,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     offset_commands,
     policy_commands,
     quota_commands,
+    removal_command,
     retention_commands,
     spread_command,
     state_commands,

@@ -261,7 +261,8 @@ class Client:
         """Create a topic on every broker group, unless it exists, and wait for its route.
 
         *queues* is the number of queues per broker group. *message_type* is a type such as
-        `"PRIORITY"`. An existing topic is not changed.
+        `"PRIORITY"`. An existing topic is not changed. A broker group that is down creates the
+        topic when it returns.
 
         **Raises** ClientError if a broker group did not confirm the creation. The topic may then
         exist on the other broker groups.

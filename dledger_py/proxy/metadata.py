@@ -23,9 +23,10 @@ from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import CreateGroup, GetGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import GetBrokerConfig
-from dledger_py.remoting.commands.routes import QueueData
+from dledger_py.remoting.commands.queue_lists import queue_counts
+from dledger_py.remoting.commands.routes import QueueData, TopicRoute
 from dledger_py.remoting.commands.settings_text import decode_settings
-from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, GetTopic, TopicConfig
+from dledger_py.remoting.commands.topics import PERM_WRITE, GetTopic, TopicConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
@@ -52,6 +53,8 @@ class Topic:
     name: str
     queues: Mapping[str, QueueData]
     """The queues, keyed and sorted by broker group."""
+    listed: Mapping[str, int]
+    """The topic's queue list, as the number of queues in each broker group."""
     exists: bool
     """False if the topic does not exist yet and the first send will create it."""
     message_type: str
@@ -60,6 +63,15 @@ class Topic:
     """A counter that distributes sends over the queues in round-robin order."""
     writable: tuple[tuple[str, int], ...] = field(init=False)
     """The broker group and queue id of each writable queue."""
+
+    key_queues: tuple[tuple[str, int], ...] = field(init=False)
+    """The same for each queue in the list, including those of groups that are down or closed."""
+
+    @key_queues.default
+    def _key_queues(self) -> tuple[tuple[str, int], ...]:
+        return tuple(
+            (broker, queue_id) for broker, count in self.listed.items() for queue_id in range(count)
+        )
 
     @writable.default
     def _writable(self) -> tuple[tuple[str, int], ...]:
@@ -171,19 +183,19 @@ class Metadata:
 
     async def _load_topic(self, name: str) -> Topic:
         cached_topic = self._topics.peek(name)
-        queues = await self._queues(name)
+        queues, listed = await self._queues(name)
         if (
             not queues and cached_topic and cached_topic.exists
         ):  # The name server may have restarted.
-            queues = cached_topic.queues
+            queues, listed = cached_topic.queues, cached_topic.listed
         result = await _first_found(
             self._prefer_groups_with_leader(list(queues)), partial(self._topic_config, name)
         )
         if result:
             broker, config = result
         else:
-            broker, data = await self._initial_queues(name)
-            queues, config = {broker: data}, None
+            broker, queues, listed = await self._initial_queues(name)
+            config = None
         settings = await self._settings.get(broker)
         default_type = (
             "NORMAL"
@@ -193,6 +205,7 @@ class Metadata:
         return Topic(
             name=name,
             queues=queues,
+            listed=listed,
             exists=config is not None,
             message_type=config.attributes.get("message.type", default_type)
             if config
@@ -203,25 +216,35 @@ class Metadata:
             else count(random.randrange(1024)),
         )
 
-    async def _queues(self, topic: str) -> Mapping[str, QueueData]:
-        route = await self._name_servers.route(topic)
-        queues = {data.broker_name: data for data in route.queue_datas} if route else {}
-        return dict(sorted(queues.items()))
+    async def _queues(self, topic: str) -> tuple[Mapping[str, QueueData], Mapping[str, int]]:
+        """Return a topic's `queues` and `listed`."""
+        route = await self._name_servers.route(topic) or TopicRoute()
+        queues = {data.broker_name: data for data in route.queue_datas}
+        return dict(sorted(queues.items())), queue_counts(route)
 
-    async def _initial_queues(self, topic: str) -> tuple[str, QueueData]:
-        """Return the queues that will be created when a new topic receives its first message.
+    async def _initial_queues(
+        self, topic: str
+    ) -> tuple[str, Mapping[str, QueueData], Mapping[str, int]]:
+        """Return a broker group that would create a new topic, and its `queues` and `listed`.
 
-        All the queues are in one broker group, so that each FIFO message group maps to the same
-        queue before and after the topic is created.
+        Each FIFO message group must map to the same queue before and after the topic is created.
+        If the template has no queue list, a topic is created only where it is sent, so all its
+        queues are then in one broker group.
         """
-        templates = (
-            {} if topic.startswith(_GROUP_TOPIC_PREFIXES) else await self._queues(DEFAULT_TOPIC)
-        )
-        for broker, data in templates.items():
-            if data.perm & PERM_WRITE and (await self._settings.get(broker)).creates_topics:
-                queues = min(data.write_queue_nums, DEFAULT_TOPIC_QUEUES)
-                resized_queues = evolve(data, read_queue_nums=queues, write_queue_nums=queues)
-                return broker, evolve(resized_queues, perm=PERM_READ | PERM_WRITE)
+        route = TopicRoute()
+        if not topic.startswith(_GROUP_TOPIC_PREFIXES):
+            route = await self._name_servers.route(DEFAULT_TOPIC) or route
+        listed = {name: min(n, DEFAULT_TOPIC_QUEUES) for name, n in queue_counts(route).items()}
+        queues = {
+            data.broker_name: evolve(data, read_queue_nums=count, write_queue_nums=count)
+            for data in sorted(route.queue_datas, key=lambda data: data.broker_name)
+            if (count := listed.get(data.broker_name))
+        }
+        for broker in self._prefer_groups_with_leader(list(queues)):
+            if (await self._settings.get(broker)).creates_topics:
+                if route.queue_list:
+                    return broker, queues, listed
+                return broker, {broker: queues[broker]}, {broker: listed[broker]}
         raise ProxyError(
             pb.TOPIC_NOT_FOUND,
             f"CODE: 17  DESC: No topic route info in name server for the topic: {topic}",

@@ -333,9 +333,13 @@ class ConnectionTable(ABC):
         for connection in list(self._connections.values()):
             self._close_if_idle(connection)
 
+    def connection_by_id(self, connection_id: int) -> InboundConnection | None:
+        """Return the connection with this id, if it is open."""
+        return next((c for c in self._connections.values() if c.id == connection_id), None)
+
     def close_by_id(self, connection_id: int, reason: str) -> None:
         """Close the connection with this id, if it is open."""
-        for connection in [c for c in self._connections.values() if c.id == connection_id]:
+        if connection := self.connection_by_id(connection_id):
             self.close(connection, reason)
 
     def _close_if_idle(self, connection: InboundConnection) -> None:

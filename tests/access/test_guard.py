@@ -245,10 +245,10 @@ def test_only_a_super_user_can_create_or_change_super_users(broker):
 def test_rejected_or_repeated_change_leaves_users_unchanged(broker, monkeypatch, code, asked, body):
     monkeypatch.setattr(users, "TABLE_BYTES_MAX", 600)
     user(broker, "Allow Pub *")
-    before = broker.machine.state()
+    before = list(broker.machine.users)
     answer = broker.ask(asked, body)
 
-    assert (code, before) == (answer.code, broker.machine.state())
+    assert (code, before) == (answer.code, list(broker.machine.users))
     assert SECRET not in (answer.remark or "")
 
 

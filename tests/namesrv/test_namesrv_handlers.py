@@ -20,6 +20,7 @@ from dledger_py.namesrv.handlers import (
 from dledger_py.namesrv.kv import KvTable
 from dledger_py.namesrv.policy_settings import PolicySettings
 from dledger_py.namesrv.routes import RouteTable
+from dledger_py.namesrv.write_permissions import WritePermissionHandler
 from dledger_py.remoting.commands import routing
 from dledger_py.remoting.router import routes
 from dledger_py.remoting.wire import schema
@@ -94,6 +95,7 @@ class NameServer:
             RouteQueryHandler(self.table, self.entries, lambda: self.now_ms, self.now_ms),
             self.entries,
             OperatorHandler(self.table),
+            WritePermissionHandler(self.table, lambda _id: None),
             PolicySettings(self.table, SimpleNamespace(load=dict, save=lambda changed: None)),
         ]
         self.routes = routes(handlers)

@@ -10,11 +10,12 @@ from dledger_py.broker.state.effects import (
     DropEntries,
     Effect,
     GapsEnabled,
+    PeersEnabled,
     TopicsChanged,
     TrimQueues,
 )
 from dledger_py.broker.state.errors import UnknownLevel
-from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST, TOPIC_GUARDS
+from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST, PEERS, TOPIC_GUARDS
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.retention_rules import rule_sources, without_ignored_rules
 from dledger_py.broker.state.rule_changes import ALL_TOPICS
@@ -93,6 +94,8 @@ class RaiseFeatureLevel:
             effects.append(GapsEnabled())
         if not tables.feature_level.has(TOPIC_GUARDS) and self.level >= TOPIC_GUARDS:
             tables.archive.rule_changes.put(tables.archive.rules_version, ALL_TOPICS)
+        if not tables.feature_level.has(PEERS) and self.level >= PEERS:
+            effects.append(PeersEnabled())
         tables.feature_level.number = self.level
         tables.moves.compact_recalls()
         return Applied(Done(changed=True), effects)

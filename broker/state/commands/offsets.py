@@ -3,9 +3,19 @@
 from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
-from dledger_py.broker.state.effects import LimitReached, OffsetsReset, QueueFreed
+from dledger_py.broker.state.effects import (
+    Effect,
+    LimitReached,
+    OffsetsReset,
+    QueueFreed,
+    SubscribersAdded,
+)
 from dledger_py.broker.state.feature_level import LIFECYCLES
-from dledger_py.broker.state.positions import can_subscribe, undecided_history_end
+from dledger_py.broker.state.positions import (
+    can_subscribe,
+    needs_subscription,
+    undecided_history_end,
+)
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.resets import RESETS_MAX
 from dledger_py.broker.state.retention_rules import record_rule_change
@@ -29,11 +39,13 @@ class Subscribe:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         recorded = tables.subscribers.by_pair
-        count = len(recorded)
+        topics = set()
         for row in self.rows:
             if row[:2] not in recorded and can_subscribe(tables, row.group, row.topic):
                 tables.subscribers.put(row)
-        return Applied(Done(changed=len(recorded) > count))
+                topics.add(row.topic)
+        effects = [SubscribersAdded(tuple(sorted(topics)))] if topics else []
+        return Applied(Done(changed=bool(topics)), effects)
 
 
 @frozen(kw_only=True)
@@ -63,9 +75,11 @@ class CommitOffsets:
     commits: tuple[Commit, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        effects = []
+        effects: list[Effect] = []
         for group, topic, queue_id, offset in self.commits:
             if _accepts_commit(tables, group, topic, queue_id, offset):
+                if tables.peers.by_name and needs_subscription(tables, group, topic):
+                    effects.append(SubscribersAdded((topic,)))  # An offset counts as one.
                 previous = tables.offsets.get(group, topic, queue_id) or 0
                 tables.offsets.put(group, topic, queue_id, offset)
                 # A pop that was sent after this commit may already wait on a lagging follower.

@@ -110,11 +110,16 @@ class PlaceTopic:
     is_automatic: bool
     peers: tuple[str, ...]
 
+    @property
+    def topics(self) -> tuple[TopicConfig, ...]:
+        """The topics to create, as in `EnsureTopics`."""
+        return (self.topic,)
+
     def apply(self, tables: Tables, position: int) -> Applied:
         name, peers = self.topic.name, tables.peers
         if name in tables.topics or (tables.change_times.get(TOPIC, name) or 0) > self.since_ms:
             return Applied(Done(changed=False))
-        creation = EnsureTopics(stamped_ms=self.stamped_ms, topics=(self.topic,))
+        creation = EnsureTopics(stamped_ms=self.stamped_ms, topics=self.topics)
         applied = creation.apply(tables, position)
         planned = tuple(peer.name for peer in peers.members() if peer.name in self.peers)
         if planned and name in tables.topics:

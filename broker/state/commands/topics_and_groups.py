@@ -83,17 +83,15 @@ class PutTopic:
     order: bool = False
     attribute_changes: tuple[Change, ...] = ()
 
-    def apply(self, tables: Tables, position: int) -> Applied:
+    def resulting_config(self, tables: Tables) -> TopicConfig:
+        """Return the topic's settings after this command. **Raises** InvalidAttributes."""
         existing = tables.topics.get(self.name)
-        try:
-            attributes = apply_changes(
-                existing.attributes if existing else None,
-                self.attribute_changes,
-                topic_attributes(tables.feature_level),
-            )
-        except InvalidAttributes as error:
-            return Applied(Declined(reason=Reason.INVALID_ATTRIBUTE, detail=str(error)))
-        config = TopicConfig(
+        attributes = apply_changes(
+            existing.attributes if existing else None,
+            self.attribute_changes,
+            topic_attributes(tables.feature_level),
+        )
+        return TopicConfig(
             name=self.name,
             read_queues=self.read_queues,
             write_queues=self.write_queues,
@@ -103,6 +101,13 @@ class PutTopic:
             order=self.order,
             attributes=attributes,
         )
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        existing = tables.topics.get(self.name)
+        try:
+            config = self.resulting_config(tables)
+        except InvalidAttributes as error:
+            return Applied(Declined(reason=Reason.INVALID_ATTRIBUTE, detail=str(error)))
         declined = _check(tables, (config,), ())
         if declined is not None:
             return declined

@@ -246,8 +246,14 @@ class Producer:
     async def _attempt_oneway(
         self, encoded: EncodedSend, route: TopicRoute, attempts: _Attempts, budget_s: float
     ) -> bool:
-        """Write the message, or return False if one of Apache's groups could not receive it."""
-        queue = self._choose(encoded, route, attempts.broker_to_avoid)
+        """Write the message, or return False if another attempt may succeed."""
+        try:
+            queue = self._choose(encoded, route, attempts.broker_to_avoid)
+        except NoRoute as error:
+            if encoded.key is None or not route.unwritable_brokers:
+                raise
+            attempts.record(str(error), uncertain=False)
+            return False
         if self._pool.has_met_apache:
             queue = self._avoid_obstacles(encoded, route, attempts, queue)
         group = route.groups[queue.broker]
@@ -469,7 +475,7 @@ class Producer:
     def _choose(
         self, encoded: EncodedSend, route: TopicRoute, broker_to_avoid: str | None
     ) -> Queue:
-        queues = route.write_queues
+        queues = route.write_queues if encoded.key is None else route.key_queues
         if encoded.queue_id is not None:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
         if not queues:
@@ -478,7 +484,10 @@ class Producer:
                 raise NoRoute(encoded.topic, "the topic has no writable queues")
             raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:
-            return queue_choice.by_key(queues, encoded.key)
+            queue = queue_choice.by_key(queues, encoded.key)
+            if queue.broker in route.unwritable_brokers:
+                raise NoRoute(encoded.topic, queue_choice.why_unwritable(route, queue))
+            return queue
         if len(queues) == 1:
             return queues[0]
         round_robin = self._round_robins.get(encoded.topic)

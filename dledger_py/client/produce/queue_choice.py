@@ -1,8 +1,8 @@
 """Selects the queue for each message. This module does no I/O.
 
 Messages without a message group are distributed round-robin, and retries prefer a different broker
-group. If a message has a message group (FIFO key), its queue depends only on the key and the list
-of queues. Retries use the same queue, because order matters more than latency.
+group. If a message has a message group (FIFO key), its queue depends only on the key and the
+topic's queue list. It waits for that queue, because order matters more than latency.
 """
 
 from collections.abc import Sequence
@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from attrs import define
 
 from dledger_py.client.queues import Queue
+from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.wire.message import tags_code
 
 
@@ -20,6 +21,15 @@ def by_key(queues: Sequence[Queue], key: str) -> Queue:
     keys to other queues, so order is not preserved across such a change.
     """
     return queues[abs(tags_code(key)) % len(queues)]
+
+
+def why_unwritable(route: TopicRoute, queue: Queue) -> str:
+    """Explain why a message group's queue cannot be used."""
+    state = "is closed to producers" if queue.broker in route.groups else "is not running"
+    return (
+        f"the message group's queue is in broker group {queue.broker!r}, which {state}, and "
+        "another queue would break its order"
+    )
 
 
 @define

@@ -4,21 +4,20 @@ import logging
 from typing import Final, Literal, get_args
 
 import anyio
+from attrs import evolve
 
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
 
 logger = logging.getLogger(__name__)
 
 MessageType = Literal["NORMAL", "FIFO", "DELAY", "TRANSACTION", "PRIORITY", "LITE"]
-
-QUEUES_MAX: Final = 65_536
-"""The brokers' limit on the queues of one topic."""
 
 READ_AND_WRITE: Final = 6
 
@@ -54,7 +53,11 @@ async def create_topic(
             try:
                 for group in await services.routes.broker_groups():
                     if group.broker_name not in created_on:
-                        await _create_on(services, group, request)
+                        # The first group also plans the topic for those that are down.
+                        everywhere = None if created_on else True
+                        await _create_on(
+                            services, group, evolve(request, ledger_everywhere=everywhere)
+                        )
                         created_on.add(group.broker_name)
                 await services.routes.get(topic)
                 return

@@ -7,10 +7,11 @@ usually finishes long before the next route refresh. Apache's groups differ (see
 
 from collections.abc import Mapping
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.client.queues import Queue
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import TopicRoute as RouteBody
 
 READABLE = 4
@@ -52,6 +53,10 @@ class TopicRoute:
     groups: Mapping[str, BrokerGroup]
     write_queues: tuple[Queue, ...]
     read_queues: tuple[Queue, ...]
+    key_queues: tuple[Queue, ...] = ()
+    """The topic's queue list, over which message groups are distributed."""
+    unwritable_brokers: frozenset[str] = frozenset()
+    """The broker groups in `key_queues` that are down or closed."""
     inherited: bool = False
     """Whether the topic does not exist yet, in which case the route comes from the template."""
 
@@ -78,31 +83,41 @@ def parse_route(topic: str, body: bytes) -> TopicRoute:
         if broker.broker_addrs
     }
     queue_entries = [queues for queues in route_body.queue_datas if queues.broker_name in groups]
+    queue_entries.sort(key=lambda queues: queues.broker_name)
+    writable = {q.broker_name: q.write_queue_nums for q in queue_entries if q.perm & WRITABLE}
+    readable = {q.broker_name: q.read_queue_nums for q in queue_entries if q.perm & READABLE}
+    listed = queue_counts(route_body)
     return TopicRoute(
         topic=topic,
         groups=groups,
-        write_queues=_queues(
-            topic, [(q.broker_name, q.write_queue_nums) for q in queue_entries if q.perm & WRITABLE]
-        ),
-        read_queues=_queues(
-            topic, [(q.broker_name, q.read_queue_nums) for q in queue_entries if q.perm & READABLE]
-        ),
+        write_queues=_queues(topic, writable),
+        read_queues=_queues(topic, readable),
+        key_queues=_queues(topic, listed),
+        unwritable_brokers=frozenset(listed.keys() - writable.keys()),
     )
 
 
 def inherit(topic: str, template: TopicRoute) -> TopicRoute:
     """Derive the route that *topic* will have once it has been created from *template*."""
-    counts = {
-        name: min(DEFAULT_TOPIC_QUEUES, sum(queue.broker == name for queue in template.read_queues))
-        for name in template.groups
-    }
-    queues = _queues(topic, list(counts.items()))
-    return TopicRoute(
-        topic=topic, groups=template.groups, write_queues=queues, read_queues=(), inherited=True
+
+    def first_queues(queues: tuple[Queue, ...]) -> tuple[Queue, ...]:
+        return tuple(
+            Queue(topic, queue.broker, queue.queue_id)
+            for queue in queues
+            if queue.queue_id < DEFAULT_TOPIC_QUEUES
+        )
+
+    return evolve(
+        template,
+        topic=topic,
+        write_queues=first_queues(template.write_queues),
+        read_queues=(),
+        key_queues=first_queues(template.key_queues),
+        inherited=True,
     )
 
 
-def _queues(topic: str, counts: list[tuple[str, int]]) -> tuple[Queue, ...]:
+def _queues(topic: str, counts: Mapping[str, int]) -> tuple[Queue, ...]:
     return tuple(
-        Queue(topic, broker, number) for broker, count in sorted(counts) for number in range(count)
+        Queue(topic, broker, number) for broker, count in counts.items() for number in range(count)
     )

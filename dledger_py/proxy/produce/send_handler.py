@@ -5,7 +5,8 @@ Invariants:
   or fails individually.
 - Messages in the same message group or lite topic are stored in order. If one of them fails, the
   later ones in the same request are not stored.
-- A message group or lite topic maps to the same queue as in RocketMQ's proxy.
+- A message group or lite topic maps to the same queue as in RocketMQ's proxy. If that queue's
+  broker group is down, the send waits for it until the call's deadline.
 
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
 """
@@ -33,6 +34,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, common_status, to_proxy_error
 from dledger_py.remoting.commands.send import RecallMessage
+from dledger_py.remoting.commands.topics import PERM_WRITE
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
@@ -211,7 +213,13 @@ class SendMessageHandler:
         if not queues:
             raise ProxyError(pb.FORBIDDEN, "no writable queue")
         if order_key:
-            return queues[_queue_number(order_key, len(queues))]
+            broker, queue_id = topic.key_queues[_queue_number(order_key, len(topic.key_queues))]
+            if broker in topic.queues and not topic.queues[broker].perm & PERM_WRITE:
+                raise ProxyError(
+                    pb.FORBIDDEN,
+                    f"the message group's broker group {broker} is closed to producers",
+                )
+            return broker, queue_id
         counter, has_leader = next(topic.round_robin_counter), self.proxy.brokers.has_leader
         if len(topic.queues) > 1 and not all(map(has_leader, topic.queues)):
             queues = tuple(queue for queue in queues if has_leader(queue[0])) or queues

@@ -7,10 +7,11 @@ Source: RegisterBrokerBody.
 """
 
 import zlib
+from collections.abc import Mapping
 from struct import Struct as Layout
 from typing import Final
 
-from attrs import frozen
+from attrs import Factory, frozen
 
 from dledger_py.remoting.commands.json_bodies import (
     MalformedBody,
@@ -29,6 +30,26 @@ _TOPIC_FIELDS: Final = ("topicName", "readQueueNums", "writeQueueNums", "perm", 
 
 
 @frozen(kw_only=True)
+class KnownGroup:
+    """Another broker group, as the registering group's log records it."""
+
+    cluster: str
+    version: int
+    """Of two groups' records, the one with the higher version is newer."""
+    removed: bool = False
+
+
+@frozen(kw_only=True)
+class TopicPlacement:
+    """A topic's queue list, as the registering group's log records it."""
+
+    queues: Mapping[str, int] = Factory(dict)
+    """The number of write queues in each broker group, including the registering one."""
+    planned: tuple[str, ...] = ()
+    """The groups in `queues` that have yet to create the topic."""
+
+
+@frozen(kw_only=True)
 class RegisterBody:
     """The topics that a broker serves."""
 
@@ -38,6 +59,10 @@ class RegisterBody:
     """If set, the registration is partial and covers only these topics. A topic that is listed here
     but missing from the table has been deleted. This is an extension to RocketMQ's protocol.
     """
+    known_groups: Mapping[str, KnownGroup] | None = None
+    """The other broker groups. Only groups at feature level 8 or higher send this extension."""
+    placements: Mapping[str, TopicPlacement] | None = None
+    """The placements of those topics in the table whose queue lists differ from their routes."""
 
 
 def encode_registration(body: RegisterBody) -> bytes:

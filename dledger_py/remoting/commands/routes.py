@@ -69,9 +69,10 @@ class ClusterInfo:
     broker_addr_table: Mapping[str, BrokerData] = Factory(dict)
     cluster_addr_table: Mapping[str, tuple[str, ...]] = Factory(dict)
     lost_groups: Mapping[str, BrokerData] | None = None
-    """The broker groups whose last member disappeared without unregistering. Each entry lists the
-    members' addresses. The members are numbered sequentially instead of by broker id. This field is
-    an extension to RocketMQ's protocol, and is omitted if there are no such groups.
+    """The broker groups that are not registered, although another group knows them or their last
+    member disappeared without unregistering. Each entry lists the addresses of the members that
+    disappeared, numbered sequentially instead of by broker id. This field is an extension to
+    RocketMQ's protocol, and is omitted if there are no such groups.
     """
     standby_groups: Mapping[str, BrokerData] | None = None
     """The registered members that are not in any route, in the same form as `lost_groups`."""

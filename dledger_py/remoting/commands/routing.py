@@ -188,6 +188,7 @@ class RegisterBroker(Request[RegisterReply]):
     ledger_cluster: str | None = None
     ledger_folders: str = ""  # comma-separated hexadecimal numbers
     ledger_stable_address: str | None = None
+    ledger_closed: bool | None = None  # omitted if the group cannot record that it is closed
 
 
 @frozen(kw_only=True)

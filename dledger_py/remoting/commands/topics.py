@@ -72,6 +72,7 @@ class CreateTopic(Request[None]):
     order: bool = False
     attributes: str = ""  # "+key=value,-key"
     force: bool = False
+    ledger_everywhere: bool | None = None  # Extension: create it in all groups, unless it exists.
 
 
 @frozen(kw_only=True)

@@ -144,6 +144,8 @@ class RequestCode(IntEnum):
     EXPORT_MESSAGES = 59037  # extension: from admin tools to brokers
     WATCH_CONNECTION = 59040  # extension: from brokers to followers and proxies
     REPORT_CONNECTION = 59041  # extension: from followers and proxies to brokers
+    REPORT_TOPICS = 59100  # extension: between broker groups
+    REMOVE_BROKER_GROUP = 59101  # extension: from admin tools to brokers
     GET_MEMBER_FILES = 59110  # extension: between the members of a broker group
     CHANGE_GROUP_SETTINGS = 59111  # extension: between the members of a broker group
     POP_MESSAGE = 200050

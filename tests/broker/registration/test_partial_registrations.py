@@ -13,6 +13,7 @@ from dledger_py.broker import wire_records
 from dledger_py.broker.admin import groups as group_handler
 from dledger_py.broker.registration import registrar, topic_updates
 from dledger_py.broker.registration.topic_updates import TopicUpdates
+from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.topics import TopicConfig, Topics
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.groups import GetAllGroups
@@ -80,7 +81,13 @@ async def test_only_deleted_topics_lose_their_routes_where_registrations_delete_
         assert before | {"kept", "last"} == set(await admin.topic_list())
 
 
-async def test_a_topic_change_still_restores_a_wiped_write_permission():
+@pytest.fixture
+def earlier_level(monkeypatch):
+    """Keep the broker group at a level at which only the name server's memory records a wipe."""
+    monkeypatch.setattr(registrar, "PEERS", HIGHEST + 1)
+
+
+async def test_a_topic_change_restores_a_permission_that_the_log_cannot_record(earlier_level):
     async with open_cluster() as cluster:
         admin = Admin(cluster.address, PATIENCE_S)
         await admin.update_topic("old")
@@ -91,7 +98,9 @@ async def test_a_topic_change_still_restores_a_wiped_write_permission():
             assert [6] == [queues.perm for queues in (await admin.topic_route(topic)).queue_datas]
 
 
-async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(monkeypatch):
+async def test_a_table_that_is_larger_than_a_frame_is_registered_in_parts(
+    monkeypatch, earlier_level
+):
     monkeypatch.setattr(wire_records, "TABLE_BYTES_MAX", 0)
     for module in (topic_updates, wire_records):
         monkeypatch.setattr(module, "PAGE_ENTRIES", 3)

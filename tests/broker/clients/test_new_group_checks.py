@@ -7,10 +7,10 @@ import pytest
 import trio
 from attrs import define, field
 
-from dledger_py.broker.clients.subscription_sync import PATIENCE_S, PERIOD_S, SubscriptionSync
+from dledger_py.broker.clients.new_group_checks import PATIENCE_S, NewGroupChecks
 from dledger_py.broker.state.feature_level import ARCHIVE
+from dledger_py.broker.state.peers import Peer, PeerTopic
 from dledger_py.client.errors import Unreachable
-from dledger_py.remoting.commands.groups import DeleteGroup
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from dledger_py.remoting.commands.pop import FROM_LAST
@@ -100,20 +100,10 @@ async def cluster(tmp_path, nursery, monkeypatch):
     monkeypatch.setattr(context, "registrar", registrar)
     context.new_subscriptions._has_name_servers = True
     cluster.other.create_topic(TOPIC, "")
-    nursery.start_soon(SubscriptionSync(context).work)
+    nursery.start_soon(NewGroupChecks(context).work)
     await cluster.advance(2.5)
     cluster.here.create_topic(TOPIC, "")
     return cluster
-
-
-async def test_an_offline_group_is_subscribed_soon_after_the_topic_is_added(
-    cluster, autojump_clock
-):
-    cluster.other.beat(GROUP, TOPIC)
-    await cluster.advance(2)
-
-    assert [GROUP] == cluster.here.machine.subscribed_groups(TOPIC)
-    assert GROUP in cluster.here.machine.groups
 
 
 async def test_a_group_that_only_another_broker_group_knows_starts_where_it_subscribed(
@@ -160,12 +150,21 @@ async def test_a_group_skips_nothing_unless_it_is_known_to_be_new(
     assert (5 if recovers else 0) == await cluster.start()
 
 
-async def test_a_lost_broker_group_that_has_responded_before_delays_nobody(cluster, autojump_clock):
-    await cluster.advance(2)
-    cluster.faults = {"lost"}
+@pytest.mark.parametrize("fault", ["no leader", "lost"])
+@pytest.mark.parametrize(
+    ("topics", "start"),
+    [({}, 5), ({TOPIC: PeerTopic(1, True)}, 5), ({TOPIC: PeerTopic(1, False)}, None)],
+    ids=["never had the topic", "reported its subscribers", "did not report them"],
+)
+async def test_an_absent_peer_raises_doubt_only_if_it_may_know_the_group(
+    cluster, autojump_clock, fault, topics, start
+):
+    cluster.here.machine.peers.by_name[OTHER] = Peer(OTHER, "DefaultCluster")
+    cluster.here.machine.peers.topics[OTHER] = topics
+    cluster.faults = {fault}
     cluster.fill()
 
-    assert 5 == await cluster.start()
+    assert start == await cluster.start()
 
 
 async def test_a_group_that_an_older_release_knows_skips_nothing(cluster, autojump_clock):
@@ -174,22 +173,3 @@ async def test_a_group_that_an_older_release_knows_skips_nothing(cluster, autoju
     cluster.fill()
 
     assert 0 == await cluster.start()
-
-
-async def test_a_deleted_group_is_not_copied_again(cluster, autojump_clock):
-    await cluster.advance(2)
-    cluster.other.beat(GROUP, TOPIC)
-    await cluster.advance(PERIOD_S + 2)
-    assert [GROUP] == cluster.here.machine.subscribed_groups(TOPIC)
-    cluster.here.answer(DeleteGroup(group_name=GROUP, clean_offset=True))
-    await cluster.advance(PERIOD_S + 2)
-
-    assert [] == cluster.here.machine.subscribed_groups(TOPIC)
-
-
-async def test_an_offline_group_of_an_older_release_holds_messages(cluster, autojump_clock):
-    cluster.other.machine.feature_level.number = ARCHIVE
-    cluster.other.beat(GROUP, TOPIC)
-    await cluster.advance(2)
-
-    assert [GROUP] == cluster.here.machine.subscribed_groups(TOPIC)

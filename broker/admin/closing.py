@@ -1,0 +1,53 @@
+"""Closes the broker group to producers, or reopens it, when a name server passes on the request.
+
+Tools send `wipeWritePerm` and `addWritePerm` to the name servers, which check the permission. The
+request then arrives on the connection over which the leader has registered.
+
+See also: `state.closure` describes the effect.
+"""
+
+import structlog
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.state.commands.peers import SetClosed
+from dledger_py.broker.state.replies import Done, Reply
+from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.commands.routing import (
+    AddPermReply,
+    AddWritePerm,
+    WipePermReply,
+    WipeWritePerm,
+)
+from dledger_py.remoting.router import refusal
+from dledger_py.remoting.wire import schema
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.frame import Frame
+
+log = structlog.get_logger()
+
+
+def serve_name_server(broker: BrokerContext, connection: Connection, frame: Frame) -> None:
+    """Handle a request from a name server, and respond once the name servers have the result."""
+    if frame.code not in (WipeWritePerm.code, AddWritePerm.code):
+        connection.respond_nowait(frame, ResponseCode.REQUEST_CODE_NOT_SUPPORTED)
+        return
+    is_closed = frame.code == WipeWritePerm.code
+
+    def on_applied(reply: Reply) -> None:
+        if reply == Done(changed=True):
+            log.info("write_perm.changed", group=broker.config.broker_name, closed=is_closed)
+        count = len(broker.state.topics)
+        header = (
+            WipePermReply(wipe_topic_count=count)
+            if is_closed
+            else AddPermReply(add_topic_count=count)
+        )
+        connection.respond_nowait(frame, fields=schema.encode(header))
+
+    def on_failed(error: Exception) -> None:
+        response = refusal(error)
+        connection.respond_nowait(frame, response.code, remark=response.remark)
+
+    command = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
+    broker.proposer.propose(command, on_applied, on_failed)
+    broker.flush()

@@ -1,0 +1,1 @@
+"""The exchange with the other broker groups: their topics, subscriptions and definitions."""

@@ -1,0 +1,62 @@
+"""Adds what the log records about placement to a registration. This module does no I/O.
+
+See also: `namesrv.queue_lists` combines the placements of all broker groups.
+"""
+
+from attrs import evolve
+
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.state import names
+from dledger_py.broker.state.feature_level import PEERS
+from dledger_py.broker.state.tables import Tables
+from dledger_py.broker.state.topics import PERM_WRITE, TopicConfig
+from dledger_py.broker.wire_records import topic_on_wire
+from dledger_py.remoting.commands.registrations import KnownGroup, RegisterBody, TopicPlacement
+
+
+def is_shared(config: BrokerConfig, topic: str) -> bool:
+    """Check whether a topic has a queue list. The template has the list of a new topic."""
+    is_system = names.is_system_topic(topic, cluster=config.cluster_name, broker=config.broker_name)
+    return topic == names.TEMPLATE_TOPIC or not (is_system or names.is_retry_topic(topic))
+
+
+def with_placements(body: RegisterBody, state: Tables, config: BrokerConfig) -> RegisterBody:
+    """Add the peers and the topics' placements. Make the topics of a closed group read-only."""
+    if not state.feature_level.has(PEERS):
+        return body
+    table, placements = body.topic_config_serialize_wrapper, {}
+    topics = [state.topics.by_name[name] for name in table.topic_config_table]
+    if state.peers.topics or state.closure.is_closed:
+        for topic in topics:
+            if is_shared(config, topic.name) and (placement := _placement(state, config, topic)):
+                placements[topic.name] = placement
+    if state.closure.is_closed:
+        read_only = (evolve(topic, perm=topic.perm & ~PERM_WRITE) for topic in topics)
+        table = evolve(
+            table, topic_config_table={topic.name: topic_on_wire(topic) for topic in read_only}
+        )
+    known_groups = {
+        peer.name: KnownGroup(cluster=peer.cluster, version=peer.version, removed=peer.is_removed)
+        for peer in state.peers.by_name.values()
+    }
+    return evolve(
+        body, topic_config_serialize_wrapper=table, known_groups=known_groups, placements=placements
+    )
+
+
+def placement_bytes(state: Tables, config: BrokerConfig) -> int:
+    """Return an upper bound on the size of one topic's placement, excluding the topic's name."""
+    if not (state.peers.topics or state.closure.is_closed):
+        return 0
+    return 30 + sum(2 * len(name) + 12 for name in (config.broker_name, *state.peers.by_name))
+
+
+def _placement(state: Tables, config: BrokerConfig, topic: TopicConfig) -> TopicPlacement | None:
+    """Return a topic's placement, or None if its route says as much."""
+    queues = {name: row.write_queues for name, row in state.peers.hosts(topic.name).items()}
+    plan = state.peers.plans.get(topic.name)
+    planned = tuple(name for name in plan.peers if name not in queues) if plan else ()
+    if not (queues or planned or state.closure.is_closed):
+        return None
+    queues.update(dict.fromkeys((config.broker_name, *planned), topic.listed_queues))
+    return TopicPlacement(queues=queues, planned=planned)

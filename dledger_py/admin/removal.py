@@ -1,0 +1,65 @@
+"""Removes a broker group that will not return from the other groups' records."""
+
+from dledger_py.admin import resizing
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.all_groups import GroupEndpoint, change_all
+from dledger_py.admin.key_moves import KeyMove
+from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requester import map_concurrently
+from dledger_py.client.errors import Refused
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
+from dledger_py.remoting.commands.peers import RemoveBrokerGroup
+from dledger_py.remoting.wire.codes import ResponseCode
+
+
+async def preview(admin: Admin, names: frozenset[str], *, is_repeated: bool) -> tuple[KeyMove, ...]:
+    """Return the effect of removing these broker groups on the keys of each topic.
+
+    **Raises** Refused if one of them is running, or if another group is down. Unless the removal
+    *is_repeated*, a name that is not listed as absent raises UnknownName.
+    """
+    info = await admin.cluster_routes()
+    absent = set(info.lost_groups or ())
+    if running := sorted(names & info.broker_addr_table.keys()):
+        raise Refused(f"broker group {running[0]!r} is running; stop all its members first")
+    if (unknown := sorted(names - absent)) and not is_repeated:
+        raise UnknownName(
+            f"broker group {unknown[0]!r} is not listed as absent; to finish an interrupted "
+            "removal, add --force"
+        )
+    if others := sorted(absent - names):
+        raise Refused(
+            f"{', '.join(others)} would miss the removal; start it first, or remove it too"
+        )
+
+    async def effect(topic: str) -> KeyMove | None:
+        return await resizing.preview(admin, topic, dict.fromkeys(names))
+
+    topics = sorted(set(await admin.topic_list()) - {DEFAULT_TOPIC})
+    return tuple(filter(None, await map_concurrently(topics, effect)))
+
+
+async def remove(admin: Admin, names: frozenset[str]) -> tuple[str, ...]:
+    """Remove these broker groups, and return the groups that have recorded it.
+
+    **Raises** PartlyChanged if only some groups have confirmed it.
+    """
+    registered = (await admin.cluster_routes()).broker_addr_table
+    groups = [
+        GroupEndpoint(
+            admin, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
+        )
+        for name, group in sorted(registered.items())
+    ]
+
+    async def record(group: GroupEndpoint) -> bool:
+        code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers keep no such record.
+        requests = [RemoveBrokerGroup(broker_name=name) for name in sorted(names)]
+        results = [await group.try_request(code, request) for request in requests]
+        return all(results)
+
+    if not (
+        recorded := [name for name, done in (await change_all(groups, record)).items() if done]
+    ):
+        raise Refused("no running broker group can record the removal")
+    return tuple(recorded)

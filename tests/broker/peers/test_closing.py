@@ -1,0 +1,66 @@
+"""Tests that `wipeWritePerm` lasts until `addWritePerm`."""
+
+import pytest
+
+from dledger_py.client.errors import ResponseError
+from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.wire.codes import ResponseCode
+from tests.broker.peers.cluster import A, B, open_cluster
+from tests.broker.running_brokers import dial, send
+
+pytestmark = pytest.mark.slow
+
+
+async def test_a_closed_group_stays_closed_until_it_is_reopened(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("old")
+        await cluster.create_topic("read-only", perm=4)
+        assert await cluster.admin.wipe_write_perm(B) > 2
+        assert [A] == cluster.writable("old")
+
+        await cluster.ask(B, CreateGroup(), encode_body(GroupConfig(group_name="new")))
+        await cluster.create_topic("later")
+        await cluster.stop(B)
+        await cluster.start(B)
+        await cluster.restart_name_server()
+        assert [[A]] * 3 == [cluster.writable(topic) for topic in ("old", "later", "TBW102")]
+        groups = (await cluster.admin.cluster_routes()).broker_addr_table
+        assert {A: None, B: True} == {name: group.closed for name, group in groups.items()}
+
+        await cluster.admin.add_write_perm(B)
+        assert [[A, B]] * 2 == [cluster.writable(topic) for topic in ("old", "later")]
+        assert [] == cluster.writable("read-only")
+
+
+async def test_a_closed_group_rejects_only_sends_that_ignore_the_route(tmp_path):
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.create_topic("plain")
+        await cluster.create_topic("ordered", order=True)
+        async with dial(await cluster.groups[A].wait_leader()) as producer:
+            await send(producer, "ordered")  # The fast path now has the topic in its cache.
+            await cluster.admin.wipe_write_perm(A)
+
+            await send(producer, "plain")
+            with pytest.raises(ResponseError, match="broker-a is closed to producers") as caught:
+                await send(producer, "ordered")
+            assert caught.value.code == ResponseCode.NO_PERMISSION
+
+            await cluster.admin.add_write_perm(A)
+            await send(producer, "ordered")
+
+
+async def test_a_group_that_is_down_cannot_be_closed(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.stop(B)
+
+        with pytest.raises(ResponseError, match="has no leader that could record the change"):
+            await cluster.admin.wipe_write_perm(B)
+
+
+async def test_a_send_that_creates_a_topic_avoids_a_closed_group(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.admin.wipe_write_perm(B)
+        client = await cluster.client()
+
+        assert {A} == {(await client.send(f"t{n}", b"x")).broker for n in range(8)}

@@ -1,0 +1,75 @@
+"""Tests that a topic gets the same broker groups, however it is created and whatever is running."""
+
+import pytest
+
+from dledger_py.client.errors import ResponseError
+from dledger_py.remoting.commands.topics import DeleteTopic
+from tests.broker.peers.cluster import A, B, C, open_cluster
+from tests.broker.running_brokers import dial, send
+
+pytestmark = pytest.mark.slow
+
+
+async def create(cluster, how):
+    client = await cluster.client()
+    await (client.send("orders", b"x") if how == "send" else client.create_topic("orders"))
+
+
+@pytest.mark.parametrize("how", ["send", "create_topic"])
+async def test_a_new_topic_stays_writable_while_one_group_is_down(tmp_path, how):
+    async with open_cluster(tmp_path) as cluster:
+        await create(cluster, how)
+        assert {A: 4, B: 4} == cluster.queue_list("orders")
+        await cluster.settle()
+
+        for stopped, other in ((A, B), (B, A)):
+            await cluster.stop(stopped)
+            assert other == (await (await cluster.client()).send("orders", b"x")).broker
+            await cluster.start(stopped)
+
+
+@pytest.mark.parametrize("how", ["send", "create_topic"])
+async def test_a_group_that_was_down_creates_the_topic_when_it_returns(tmp_path, how):
+    async with open_cluster(tmp_path, A, B, C) as cluster:
+        await cluster.stop(C)
+        await create(cluster, how)
+        await cluster.settle()
+        assert {A: 4, B: 4, C: 4} == cluster.queue_list("orders")
+
+        await cluster.stop(A)
+        await cluster.start(C)
+        assert [B, C] == cluster.writable("orders")
+        assert {A: 4, B: 4, C: 4} == cluster.queue_list("orders")
+
+
+async def test_a_plan_does_not_revive_a_deleted_topic(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.stop(B)
+        await create(cluster, "send")
+        await cluster.stop(A)
+        await cluster.start(B)
+        await cluster.ask(B, DeleteTopic(topic="orders"))
+        await cluster.start(A)
+
+        assert {A: 4} == cluster.queue_list("orders")
+
+
+async def test_a_send_does_not_add_queues_to_a_topic_of_another_group(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", B)
+        await cluster.stop(B)
+
+        async with dial(await cluster.groups[A].wait_leader()) as producer:
+            with pytest.raises(ResponseError, match="is in broker-b, but not in broker-a"):
+                await send(producer, "orders")
+
+
+@pytest.mark.parametrize("settings", [{"auto_create_topics": False}, {"cluster_name": "Other"}])
+async def test_a_send_creates_no_topic_where_that_is_not_wanted(tmp_path, settings):
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.add(B, **settings)
+        async with dial(await cluster.groups[A].wait_leader()) as producer:
+            await send(producer, "orders")
+        await cluster.settle()
+
+        assert [A] == list(cluster.queue_list("orders"))

@@ -1,0 +1,201 @@
+"""Tests that a key keeps its queue, whichever broker groups and name servers are running."""
+
+import pytest
+
+from dledger_py.admin import removal
+from dledger_py.broker.peers import reports
+from dledger_py.client import Queue, SendRefused
+from dledger_py.client.errors import ClientError
+from dledger_py.remoting.commands.peers import RemoveBrokerGroup
+from dledger_py.remoting.commands.routing import DeleteTopicRoute
+from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.wire.codes import ResponseCode
+from tests.broker.peers.cluster import A, B, C, open_cluster
+
+pytestmark = pytest.mark.slow
+
+KEYS = [f"key-{number}" for number in range(12)]
+
+
+async def queue_of(client, key):
+    receipt = await client.send("orders", b"x", group=key)
+    return Queue("orders", receipt.broker, receipt.queue_id)
+
+
+async def queues_of_keys(cluster):
+    """Send a message for each key with a new client. A refused key has no queue."""
+    client, queues = await cluster.client(), {}
+    for key in KEYS:
+        try:
+            queues[key] = await queue_of(client, key)
+        except SendRefused as error:
+            if "another queue would break its order" not in str(error):
+                raise
+    return queues
+
+
+@pytest.fixture
+def one_attempt(monkeypatch):
+    """Make a send fail after its first attempt, instead of waiting for its timeout."""
+
+    async def give_up(producer, topic, route, attempts, deadline):
+        raise SendRefused(topic, "", attempts.reason, retryable=True)
+
+    monkeypatch.setattr("dledger_py.client.produce.producer.Producer._pause", give_up)
+
+
+@pytest.mark.parametrize("absent", [A, B])
+async def test_no_key_moves_while_a_broker_group_is_down(tmp_path, one_attempt, absent):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        before = await queues_of_keys(cluster)
+        await cluster.stop(absent)
+        await cluster.restart_name_server()
+
+        remaining = {key: queue for key, queue in before.items() if queue.broker != absent}
+        assert 0 < len(remaining) < len(KEYS)
+        assert remaining == await queues_of_keys(cluster)
+        assert absent != (await (await cluster.client()).send("orders", b"no key")).broker
+
+
+async def test_a_send_waits_for_the_broker_group_of_its_key(tmp_path, nursery):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        before = await queues_of_keys(cluster)
+        await cluster.stop(B)
+        client = await cluster.client()
+        await client.send("orders", b"This caches a route without the group.")
+        nursery.start_soon(cluster.start, B)
+
+        assert before == {key: await queue_of(client, key) for key in KEYS}
+
+
+async def test_no_key_moves_while_a_broker_group_is_closed(tmp_path, one_attempt):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        before = await queues_of_keys(cluster)
+        await cluster.admin.wipe_write_perm(B)
+
+        remaining = {key: queue for key, queue in before.items() if queue.broker == A}
+        assert remaining == await queues_of_keys(cluster)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_ordered"),
+    [
+        ({}, False),
+        ({"order": True}, True),
+        ({"attributes": "+message.type=FIFO"}, True),
+        ({"attributes": "+message.type=LITE"}, True),
+        ({"attributes": "+cleanup.policy=COMPACTION"}, True),
+    ],
+)
+async def test_apache_clients_get_the_list_of_an_ordered_topic(tmp_path, fields, is_ordered):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", B, queues=2, **fields)
+        assert cluster.route("orders").order_topic_conf is None, "one group's keys cannot move"
+        await cluster.create_topic("orders", A, queues=3, **fields)
+        await cluster.stop(B)
+
+        expected = "broker-a:3;broker-b:2" if is_ordered else None
+        assert expected == cluster.route("orders").order_topic_conf
+
+
+async def test_a_group_in_which_the_topic_is_read_only_has_no_keys(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        await cluster.create_topic("orders", B, perm=4)
+        await cluster.stop(B)
+
+        assert {A: 4} == cluster.queue_list("orders")
+
+
+async def test_the_newest_record_of_an_absent_group_decides(tmp_path):
+    async with open_cluster(tmp_path, A, B, C) as cluster:
+        for topic in ("grown", "deleted"):
+            await cluster.create_topic(topic)
+        await cluster.stop(A)
+        await cluster.create_topic("grown", C, queues=6)
+        await cluster.ask(C, DeleteTopic(topic="deleted"))
+        await cluster.stop(C)
+        await cluster.start(A)
+
+        assert {A: 4, B: 4, C: 6} == cluster.queue_list("grown")
+        assert {A: 4, B: 4} == cluster.queue_list("deleted")
+
+
+async def test_a_group_that_was_down_learns_of_every_change(tmp_path, monkeypatch):
+    monkeypatch.setattr(reports, "ROWS_MAX", 2)
+    topics = [f"t{number}" for number in range(7)]
+    async with open_cluster(tmp_path) as cluster:
+        for topic in topics[1:]:
+            await cluster.create_topic(topic, B)
+        await cluster.stop(A)
+        await cluster.create_topic(topics[0], B)
+        for topic in topics[2::2]:
+            await cluster.ask(B, DeleteTopic(topic=topic))
+        await cluster.start(A)
+
+        assert {"TBW102", "t0", "t1", "t3", "t5"} == set(cluster.leader(A).state.peers.topics[B])
+
+
+async def test_a_new_leader_continues_the_reports(tmp_path):
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.add(B, size=3)
+        await cluster.create_topic("orders")
+        old = await cluster.groups[B].wait_leader()
+        follower, _ = await cluster.groups[B].wait_followers()
+        await old.broker.context.leadership.hand_over(follower.node)
+        await cluster.settle()
+        await cluster.create_topic("orders", B, queues=5)
+        await cluster.stop(B)
+
+        assert {A: 4, B: 5} == cluster.queue_list("orders")
+
+
+async def test_a_topic_that_is_deleted_from_one_group_leaves_the_list(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        await cluster.ask(B, DeleteTopic(topic="orders"))
+        await cluster.admin.ask_name_server(DeleteTopicRoute(topic="orders"))
+        await cluster.create_topic("orders", A, queues=5)
+
+        assert {A: 5} == cluster.queue_list("orders")
+
+
+async def test_a_removed_group_leaves_every_list_until_it_returns(tmp_path):
+    def lost():
+        return [group.broker_name for group in cluster.name_server.table.lost_groups()]
+
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        removal, code = RemoveBrokerGroup(broker_name=B), ResponseCode.ILLEGAL_OPERATION
+        assert "is running" in (await cluster.ask(A, removal, accept=(code,))).remark
+        await cluster.stop(B)
+        await cluster.restart_name_server()
+        assert [B] == lost()
+
+        await cluster.ask(A, removal)
+        assert ({A: 4}, []) == (cluster.queue_list("orders"), lost())
+
+        await cluster.start(B)
+        await cluster.stop(B)
+        assert {A: 4, B: 4} == cluster.queue_list("orders")
+
+
+async def test_a_removal_shows_its_effect_and_needs_all_other_groups(tmp_path):
+    async def preview(*names):
+        return await removal.preview(cluster.admin, frozenset(names), is_repeated=False)
+
+    async with open_cluster(tmp_path, A, B, C) as cluster:
+        await cluster.create_topic("orders")
+        await cluster.stop(B)
+        await cluster.stop(C)
+        for name, error in ((A, "is running"), ("typo", "not listed"), (B, "c would miss")):
+            with pytest.raises(ClientError, match=error):
+                await preview(name)
+
+        moves = {move.topic: (move.before, move.after) for move in await preview(B, C)}
+        assert {"orders": ({A: 4, B: 4, C: 4}, {A: 4})} == moves
+        assert (A,) == await removal.remove(cluster.admin, frozenset((B, C)))
+        assert {A: 4} == cluster.queue_list("orders")

@@ -1,0 +1,61 @@
+"""Tests that a consumer group is subscribed wherever its topic is, even while it is offline."""
+
+import pytest
+
+from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.offsets import QueryConsumerOffset, UpdateConsumerOffset
+from tests.broker.peers.cluster import A, B, open_cluster
+from tests.polling import wait_until
+
+pytestmark = pytest.mark.slow
+
+QUEUE = {"consumer_group": "workers", "topic": "jobs", "queue_id": 0}
+QUERY, COMMIT = QueryConsumerOffset(**QUEUE), UpdateConsumerOffset(**QUEUE, commit_offset=0)
+
+
+def subscribers(cluster, name):
+    state = cluster.leader(name).state
+    return [group for group in state.subscribers.groups_of("jobs") if group in state.groups]
+
+
+async def subscribe(cluster, name, request=QUERY):
+    await cluster.ask(name, CreateGroup(), encode_body(GroupConfig(group_name="workers")))
+    await cluster.settle()
+    await cluster.ask(name, request)
+
+
+@pytest.mark.parametrize("request_", [QUERY, COMMIT], ids=["subscription", "offset"])
+async def test_a_new_subscription_is_reported(tmp_path, request_):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs")
+        await subscribe(cluster, A, request_)
+
+        assert ["workers"] == await wait_until(lambda: subscribers(cluster, B))
+
+
+async def test_a_broker_group_that_gets_the_topic_gets_its_subscriptions(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs", A)
+        await subscribe(cluster, A)
+        await cluster.settle()
+        assert "%RETRY%workers" not in cluster.leader(B).state.topics
+
+        await cluster.create_topic("jobs", B)
+        await cluster.settle()
+
+        assert ["workers"] == subscribers(cluster, B)
+
+
+async def test_a_group_that_missed_a_deletion_does_not_revive_the_consumer_group(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("jobs")
+        await subscribe(cluster, A)
+        await cluster.settle()
+        await cluster.stop(A)
+        await cluster.ask(B, DeleteGroup(group_name="workers", clean_offset=True))
+        await cluster.stop(B)
+        await cluster.start(B)
+        await cluster.start(A)
+
+        assert "workers" not in cluster.leader(B).state.groups
