@@ -71,6 +71,27 @@ class RegistrationOrigin:
         """Check whether both origins have the same data directories at different addresses."""
         return not self.directory_ids.isdisjoint(other.directory_ids) and not self._overlaps(other)
 
+    def describe_conflict(self, name: str, address: str, other: "RegistrationOrigin") -> str:
+        """Explain why this group cannot use a broker name that the member at `address` has."""
+        if self.cluster != other.cluster:
+            detail = f"The other group has cluster_id {other.cluster!r} instead of {self.cluster!r}"
+        elif self.is_copy(other):
+            detail = (
+                "Both groups have the same data directories at different addresses, so one is a "
+                "copy (if this group was moved, stop the members that are still running at the "
+                "old addresses)"
+            )
+        else:
+            detail = (
+                "The two groups were created separately (to merge them, give all members the same "
+                "member list, and give this broker an empty data directory)"
+            )
+        return (
+            f"broker name {name!r} is taken by {address}, a member of another group. {detail}. "
+            "Give one of the two groups a different broker_name or different name servers, or "
+            "stop the other group if this one should replace it"
+        )
+
     def _overlaps(self, other: "RegistrationOrigin") -> bool:
         if self.location_hashes and other.location_hashes:
             return not self.location_hashes.isdisjoint(other.location_hashes)

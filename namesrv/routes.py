@@ -471,7 +471,7 @@ class RouteTable:
                     self.unregister(
                         cluster=registration.cluster, broker_name=name, address=own_address
                     )
-                raise RegistrationRefused(_name_conflict_message(name, address, origin, other))
+                raise RegistrationRefused(origin.describe_conflict(name, address, other))
         if not origin.directory_ids:
             self._check_replaces_no_member(registration, others)
 
@@ -663,29 +663,6 @@ class RouteTable:
                 if member is not None and member.filter_servers:
                     servers[address] = member.filter_servers
         return servers
-
-
-def _name_conflict_message(
-    name: str, address: str, origin: RegistrationOrigin, other: RegistrationOrigin
-) -> str:
-    if origin.cluster != other.cluster:
-        detail = f"The other group has cluster_id {other.cluster!r} instead of {origin.cluster!r}"
-    elif origin.is_copy(other):
-        detail = (
-            "Both groups have the same data directories at different addresses, so one is a "
-            "copy (if this group was moved, stop the members that are still running at the old "
-            "addresses)"
-        )
-    else:
-        detail = (
-            "The two groups were created separately (to merge them, give all members the same "
-            "member list, and give this broker an empty data directory)"
-        )
-    return (
-        f"broker name {name!r} is taken by {address}, a member of another group. {detail}. Give "
-        "one of the two groups a different broker_name or different name servers, or stop the "
-        "other group if this one should replace it"
-    )
 
 
 def _queue_data(broker_name: str, config: TopicConfig) -> QueueData:

@@ -37,7 +37,6 @@ from dledger_py.client.errors import (
     ClientError,
     Indefinite,
     NoRoute,
-    QuotaExceeded,
     SendRefused,
     SendUncertain,
     TlsFailed,
@@ -52,6 +51,7 @@ from dledger_py.client.produce.apache_features import (
     UnsupportedFeature,
     depends_on_release,
 )
+from dledger_py.client.produce.attempts import Attempts
 from dledger_py.client.produce.encoded_send import EncodedSend
 from dledger_py.client.produce.signed_sends import SendSigner
 from dledger_py.client.queues import Queue
@@ -95,56 +95,6 @@ class _Obstacle(IntEnum):
     LACKS_FEATURE = 3
 
 
-class _Attempts:
-    """The results of a send's attempts so far.
-
-    Class attributes provide the initial values, because most sends never change them.
-    """
-
-    failures = 0
-    denials = 0
-    uncertain = False
-    throttled = False
-    """Whether a quota rejected the latest attempt."""
-    only_unknown_topic = True
-    reason = "the timeout expired before the first attempt"
-    broker_to_avoid: str | None = None
-    uncertain_groups: tuple[BrokerGroup, ...] = ()
-    """The broker group of each attempt with an unknown outcome."""
-    unresponsive_groups: tuple[BrokerGroup, ...] = ()
-    """The broker groups that may still be working on an attempt."""
-    unsuitable_brokers: frozenset[str] = frozenset()
-    """The names of the broker groups that lack a feature which the message needs."""
-
-    def record(self, reason: str, *, uncertain: bool, unknown_topic: bool = False) -> None:
-        self.failures += 1
-        self.uncertain |= uncertain
-        self.only_unknown_topic &= unknown_topic
-        self.reason = reason
-        self.throttled = False
-
-    def record_auth_error(
-        self, encoded: EncodedSend, error: ClientError, attempts_max: int
-    ) -> None:
-        """Record an access or TLS error, and fail the send after *attempts_max* such errors.
-
-        After such an error, a retry can succeed only on a different server.
-        """
-        self.record(str(error), uncertain=False)
-        self.denials += 1
-        if self.denials >= attempts_max:
-            raise self.final_error(encoded, retryable=False) from error
-
-    def final_error(self, encoded: EncodedSend, *, retryable: bool, hint: str = "") -> ClientError:
-        if self.uncertain:
-            return SendUncertain(encoded.topic, encoded.unique_id, self.reason)
-        if self.throttled:
-            return QuotaExceeded(encoded.topic, encoded.unique_id, self.reason)
-        return SendRefused(
-            encoded.topic, encoded.unique_id, self.reason, retryable=retryable, hint=hint
-        )
-
-
 class Sender(Protocol):
     """The interface of `Producer` and its wrappers."""
 
@@ -184,7 +134,7 @@ class Producer:
         """Retry until the message is stored or permanently rejected, or the timeout expires."""
         deadline = self._now() + timeout_s
         remaining_s = timeout_s
-        attempts = _Attempts()
+        attempts = Attempts()
         while True:
             budget_s = retry.attempt_timeout_s(remaining_s)
             if budget_s is None:
@@ -208,7 +158,7 @@ class Producer:
     async def send_oneway(self, encoded: EncodedSend, timeout_s: float) -> None:
         """Send a one-way message, which has no response."""
         deadline = self._now() + timeout_s
-        attempts = _Attempts()
+        attempts = Attempts()
         with anyio.move_on_after(timeout_s):
             while True:
                 route = await self._routes.get(encoded.topic, publish=True)
@@ -223,7 +173,7 @@ class Producer:
     # --- one attempt -----------------------------------------------------------------------------
 
     async def _find_route(
-        self, encoded: EncodedSend, attempts: _Attempts, remaining_s: float
+        self, encoded: EncodedSend, attempts: Attempts, remaining_s: float
     ) -> TopicRoute | None:
         try:
             with anyio.fail_after(remaining_s):
@@ -244,7 +194,7 @@ class Producer:
         return None
 
     async def _attempt_oneway(
-        self, encoded: EncodedSend, route: TopicRoute, attempts: _Attempts, budget_s: float
+        self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, budget_s: float
     ) -> bool:
         """Write the message, or return False if another attempt may succeed."""
         try:
@@ -282,7 +232,7 @@ class Producer:
         self,
         encoded: EncodedSend,
         route: TopicRoute,
-        attempts: _Attempts,
+        attempts: Attempts,
         budget_s: float,
         deadline: float,
     ) -> tuple[Frame, Queue] | None:
@@ -336,7 +286,7 @@ class Producer:
         self,
         encoded: EncodedSend,
         group: BrokerGroup,
-        attempts: _Attempts,
+        attempts: Attempts,
         budget_s: float,
         *,
         must_identify: bool,
@@ -396,7 +346,7 @@ class Producer:
         self,
         encoded: EncodedSend,
         route: TopicRoute,
-        attempts: _Attempts,
+        attempts: Attempts,
         group: BrokerGroup,
         address: str,
         error: ClientError,
@@ -411,7 +361,7 @@ class Producer:
         if isinstance(error, Indefinite):
             attempts.uncertain_groups += (group,)
 
-    def _avoid_group(self, group: BrokerGroup, attempts: _Attempts) -> None:
+    def _avoid_group(self, group: BrokerGroup, attempts: Attempts) -> None:
         attempts.broker_to_avoid = group.name
         if group.leader is not None:
             self._avoid_until[group.leader] = self._now() + AVOID_DURATION_S
@@ -420,7 +370,7 @@ class Producer:
         self,
         encoded: EncodedSend,
         route: TopicRoute,
-        attempts: _Attempts,
+        attempts: Attempts,
         group: BrokerGroup,
         error: UnsupportedFeature,
     ) -> None:
@@ -439,7 +389,7 @@ class Producer:
         encoded: EncodedSend,
         frame: Frame,
         decision: RetryDecision,
-        attempts: _Attempts,
+        attempts: Attempts,
         route: TopicRoute,
         queue: Queue,
         address: str,
@@ -498,7 +448,7 @@ class Producer:
         return round_robin.choose(queues, broker_to_avoid)
 
     def _avoid_obstacles(
-        self, encoded: EncodedSend, route: TopicRoute, attempts: _Attempts, queue: Queue
+        self, encoded: EncodedSend, route: TopicRoute, attempts: Attempts, queue: Queue
     ) -> Queue:
         """Return *queue*, or the next queue in a broker group that is more likely to succeed."""
         if encoded.key is not None:
@@ -512,7 +462,7 @@ class Producer:
                 queue, least = other, obstacle
         return queue
 
-    def _obstacle(self, group: BrokerGroup, attempts: _Attempts) -> _Obstacle:
+    def _obstacle(self, group: BrokerGroup, attempts: Attempts) -> _Obstacle:
         if group.name in attempts.unsuitable_brokers:
             return _Obstacle.LACKS_FEATURE
         if group.leader is None:
@@ -557,7 +507,7 @@ class Producer:
 
     # --- between attempts ------------------------------------------------------------------------
 
-    def _check_resend(self, encoded: EncodedSend, attempts: _Attempts) -> None:
+    def _check_resend(self, encoded: EncodedSend, attempts: Attempts) -> None:
         """Fail the send if another attempt could store too many copies on Apache's brokers."""
         pool = self._pool
         copies = sum(masters.is_apache(pool, group) for group in attempts.uncertain_groups)
@@ -567,7 +517,7 @@ class Producer:
             raise attempts.final_error(encoded, retryable=True)
 
     def _check_unknown_topic_timeout(
-        self, encoded: EncodedSend, attempts: _Attempts, elapsed_s: float
+        self, encoded: EncodedSend, attempts: Attempts, elapsed_s: float
     ) -> None:
         if attempts.only_unknown_topic and elapsed_s >= retry.UNKNOWN_TOPIC_TIMEOUT_S:
             raise attempts.final_error(
@@ -578,7 +528,7 @@ class Producer:
             )
 
     async def _pause(
-        self, topic: str, route: TopicRoute | None, attempts: _Attempts, deadline: float
+        self, topic: str, route: TopicRoute | None, attempts: Attempts, deadline: float
     ) -> None:
         """Refresh the route and back off. The first retry is immediate."""
         remaining_s = deadline - self._now()
@@ -592,7 +542,7 @@ class Producer:
                 await anyio.sleep(pause_s)
 
     async def _pause_for_quota(
-        self, encoded: EncodedSend, attempts: _Attempts, deadline: float
+        self, encoded: EncodedSend, attempts: Attempts, deadline: float
     ) -> None:
         """Back off, or fail the send if another attempt might time out."""
         spare_s = deadline - self._now() - retry.THROTTLED_ATTEMPT_S
