@@ -12,6 +12,7 @@ from typing import Final
 
 from attrs import define
 
+from dledger_py.access.permissions import SUB, on_group, on_topic
 from dledger_py.broker.consume.rewinds import is_outdated_commit
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
@@ -87,7 +88,7 @@ class OffsetHandler:
         if not self.broker.leadership.leads:
             return self.broker.leadership.relay(context)
         check_has_queue_offsets(self.broker.state, request.consumer_group, request.topic)
-        deferred = context.deferred()
+        is_consumer, deferred = self._is_from_consumer(request, context), context.deferred()
 
         def respond(error: Exception | None) -> None:
             if error is None:
@@ -95,15 +96,24 @@ class OffsetHandler:
             else:
                 deferred.refuse(error)
 
-        # Tools set `setZeroIfNotFound` to false, or name a group that does not exist.
-        is_consumer = request.set_zero_if_not_found is not False and (
-            request.consumer_group in self.broker.state.groups
-            and request.topic in self.broker.state.topics
-        )
         subscriptions = self.broker.new_subscriptions
         if not (is_consumer and subscriptions.add(request.consumer_group, request.topic, respond)):
             respond(None)
         return deferred
+
+    def _is_from_consumer(self, request: QueryConsumerOffset, context: RequestContext) -> bool:
+        """Check whether a query may subscribe its group, as the consumer's heartbeat would.
+
+        Tools set `setZeroIfNotFound` to false, name a group that does not exist, or lack Sub.
+        """
+        broker, group, topic = self.broker, request.consumer_group, request.topic
+        if request.set_zero_if_not_found is False:
+            return False
+        if group not in broker.state.groups or topic not in broker.state.topics:
+            return False
+        requester = broker.guard.restricted_requester(context) if broker.guard.enforces else None
+        needed = on_topic(topic, SUB), on_group(group, SUB)
+        return requester is None or all(map(requester.has_permission, needed))
 
     def _start_offset(self, request: QueryConsumerOffset) -> Response[OffsetReply]:
         state = self.broker.state

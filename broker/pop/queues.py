@@ -9,7 +9,7 @@ from typing import Final
 import structlog
 from attrs import define, field
 
-from dledger_py.broker.clients.group_creation import ensure_group
+from dledger_py.broker.clients.group_creation import ensure_group, exists_or_can_be_created
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
@@ -20,6 +20,7 @@ from dledger_py.broker.consume_checks import (
 )
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
+    GroupNotFound,
     InvalidParameter,
 )
 from dledger_py.broker.pop.invisible_time import check_invisible_time
@@ -120,6 +121,8 @@ class PopQueues:
     ) -> None:
         """Validate the topic, queue, consumer group and message count of a request.
 
+        A pop creates its consumer group if necessary. The other requests only read.
+
         **Raises** `Refused` if any of them is not valid for a pop.
         """
         check_message_count(max_msg_nums)
@@ -132,8 +135,10 @@ class PopQueues:
             raise InvalidParameter(
                 f"cannot pop this topic: retry topic name {retry_topic!r:.60}… would be too long"
             )
-        if group is None:
+        if group is None and isinstance(request, PopMessage):
             ensure_group(self.broker, request.consumer_group)
+        elif not exists_or_can_be_created(self.broker, request.consumer_group):
+            raise GroupNotFound(request.consumer_group)
 
     def knows(self, request: PopMessage) -> bool:
         """Check whether this member knows the topic, the consumer group and its subscription."""

@@ -549,9 +549,12 @@ It is generated with `python -m dledger_py.access.permissions`.
 
 If a row lists several permissions separated by semicolons, the request needs all of them. Access
 to a retry topic is checked against its consumer group. Sending to a retry topic requires Sub on
-that group. There are three further rules:
+that group. There are four further rules:
 
 - Whenever Get allows reading messages, an explicit denial of Sub overrides it.
+- Get and List never change anything. QUERY_CONSUMER_OFFSET
+  [subscribes](topics-and-groups.md#who-reads-a-topic) the group only with Sub on the topic and the
+  group.
 - Binding a group to a parent topic with `lite.bind.topic` also requires Sub or Get on that topic.
 - Delete on the topic is sufficient for DELETE_TOPIC_IN_NAMESRV if the request names the user's
   cluster.

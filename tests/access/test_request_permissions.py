@@ -3,9 +3,13 @@
 import json
 from contextlib import suppress
 
+import pytest
+
 from dledger_py.access.guard import AccessDenied
 from dledger_py.access.permissions import RULES, required_permissions
 from dledger_py.broker.store.key_search import KeySearch, SearchResult
+from dledger_py.remoting.commands.groups import CreateGroup
+from dledger_py.remoting.commands.pop import Notification, PeekMessage
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import RequestCode as Code
 from dledger_py.remoting.wire.frame import Frame
@@ -19,6 +23,7 @@ ON_CLUSTER = {"Get on the cluster", "Update on the cluster"}
 LAST = {Code.DELETE_TOPIC_IN_BROKER, Code.DELETE_SUBSCRIPTIONGROUP}
 
 GROUP, QUEUE = {"groupName": "hr"}, {"topic": "orders", "brokerName": "broker-a", "queueId": 0}
+PLACE = {"consumer_group": "new", "topic": "orders", "queue_id": 0}
 BODY = GROUP | {
     "topic": "orders",
     "consumerGroup": "hr",
@@ -85,3 +90,48 @@ async def test_no_handler_requires_more_than_the_rule_of_its_request(tmp_path, m
     assert [] == denied
     # The other requests fail after the checks, for example because no client is connected.
     assert len(succeeded) > len(variants) / 2
+
+
+@pytest.mark.parametrize("group", ["idle", "missing"])
+async def test_no_request_changes_the_state_for_a_user_who_may_only_look(
+    tmp_path, monkeypatch, group
+):
+    async def find_nothing(*_arguments):
+        return SearchResult(records=(), complete=True)
+
+    monkeypatch.setattr(KeySearch, "_find", find_nothing)
+    broker = payroll.guarded_broker(tmp_path)
+    broker.ask(CreateGroup(), json.dumps({"groupName": "idle"}).encode())
+    position = payroll.send(broker, "orders")
+    body = json.dumps(BODY).replace('"hr"', f'"{group}"').encode()
+    by, before, changing = user(broker, "Allow Get,List *"), broker.machine.state_digest(), []
+    for variant in request_variants():
+        rule = RULES.get(variant.code)
+        if variant.code not in broker.routes.by_code or not rule or str(rule[0]) in ON_CLUSTER:
+            continue
+        fields = {
+            name: group if value == "hr" else value
+            for name, value in fields_for(variant, position).items()
+            if name != "setZeroIfNotFound"
+        }
+        frame = Frame(code=variant.code, fields=by.credentials.signed(fields, body), body=body)
+        if waiting := broker.routes.respond(by, frame):
+            with suppress(Refused, Malformed):
+                await waiting
+        broker.end_iteration()
+        if before != (before := broker.machine.state_digest()):
+            changing.append(variant.code)
+
+    assert [] == changing
+    assert 5 < sum(answer.code == 0 for answer in by.answers)
+
+
+@pytest.mark.parametrize(
+    "request_", [PeekMessage(**PLACE, max_msg_nums=1), Notification(**PLACE, poll_time=0)]
+)
+def test_looking_at_a_queue_does_not_create_the_group(tmp_path, request_):
+    broker = payroll.guarded_broker(tmp_path)
+    payroll.send(broker, "orders")
+
+    assert 0 == broker.ask(request_).code
+    assert "new" not in broker.machine.groups

@@ -12,8 +12,10 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK
 from dledger_py.remoting.commands.access import GetUserTable, UpdateUser, UserInfo
+from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from tests.broker.running_brokers import dial
 from tests.polling import PATIENCE_S
+from tests.proxy.consumers import queue
 from tests.proxy.harness import message, open_site, publishing, signed, subscribing
 
 
@@ -125,3 +127,29 @@ def test_follower_keeps_a_forwarded_address_only_if_the_cluster_key_confirms_it(
         fields = proxied_fields({}, client="client:1", keys=signer)
         fields = forwarded_fields(fields, member="n1", client="peer:2", keys=keys)
         assert source == verified_client_address(fields, keys)
+
+
+@pytest.mark.slow
+async def test_only_a_consumer_subscribes_by_querying_an_offset_through_a_follower(tmp_path):
+    async with open_site(tmp_path, 3, secured=True) as site:
+        await site.create_topic()
+        await site.create_group("shop")
+        await site.add_user("viewer", "Allow Get,List *")
+        await site.add_user("half", "Allow Get *", "Allow Get,Sub Topic:orders")
+        await site.add_user("owner", "Allow Sub Topic:orders", "Allow Sub Group:shop")
+        state, follower = (await site.broker()).state, (await site.group.wait_followers())[0]
+        query = QueryConsumerOffset(consumer_group="shop", topic="orders", queue_id=0)
+        grpc_query = rpc.GetOffsetRequest(group={"name": "shop"}, message_queue=queue())
+        found = {}
+        for name in ("viewer", "half", "owner"):
+            status = (await site.client(name, user=name).call(grpc_query)).status.code
+            after_proxy = state.subscribed_groups("orders")
+            async with dial(follower, credentials=Credentials(name, f"secret of {name}")) as tool:
+                await tool.call(query, timeout_s=PATIENCE_S)
+            found[name] = status, after_proxy, state.subscribed_groups("orders")
+
+    assert {
+        "viewer": (pb.UNAUTHORIZED, [], []),
+        "half": (pb.UNAUTHORIZED, [], []),
+        "owner": (pb.OFFSET_NOT_FOUND, [], ["shop"]),
+    } == found
