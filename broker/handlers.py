@@ -21,6 +21,7 @@ from dledger_py.broker.admin.resets import ResetHandler
 from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.admin.settings import SettingsHandler
 from dledger_py.broker.admin.topics import TopicHandler
+from dledger_py.broker.admin.unsubscribing import UnsubscribeHandler
 from dledger_py.broker.admin.unsupported import with_unsupported_routes
 from dledger_py.broker.admin.users import UserHandler
 from dledger_py.broker.admin.whole_group import with_group_wide_routes
@@ -111,6 +112,7 @@ def request_handlers(
                 lookups,
                 TopicHandler(broker),
                 GroupHandler(broker),
+                UnsubscribeHandler(broker),
                 UserHandler(broker),
                 QuotaHandler(broker),
                 StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),

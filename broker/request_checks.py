@@ -7,6 +7,7 @@ from dledger_py.access.forwarding import BORN_HOST
 from dledger_py.broker.errors import InvalidParameter, QueueNotFound, TopicNotFound
 from dledger_py.broker.state import names
 from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.positions import was_unsubscribed
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.router import RequestContext
@@ -60,6 +61,15 @@ def destination_of(record: Record) -> str:
     if names.producers_may_send(record.topic):
         return record.topic
     return props.find(record.properties, props.REAL_TOPIC) or record.topic
+
+
+def check_not_unsubscribed(state: ReplicatedState, group: str, topic: str) -> None:
+    """Check that a commit would not be ignored. **Raises** InvalidParameter otherwise."""
+    if was_unsubscribed(state, group, topic):
+        raise InvalidParameter(
+            f"consumer group {group!r} was unsubscribed from topic {topic!r}; to subscribe it "
+            "again, start a consumer or reset its offsets"
+        )
 
 
 def check_has_queue_offsets(state: Tables, group: str, topic: str) -> None:

@@ -24,7 +24,7 @@ from dledger_py.broker.request_checks import check_has_queue_offsets, known_queu
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.remoting.commands.heartbeats import MessageModel, SubscriptionData
+from dledger_py.remoting.commands.heartbeats import SubscriptionData
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
@@ -113,8 +113,8 @@ class QueueStatisticsHandler:
             table[self._queue(topic, queue_id)] = progress
             if queue_id == 0:
                 tps += broker.rates.delivered_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
-        left_topics = self._left_topics(group, {queue.topic for queue in table})
-        stats = ConsumeStats(offset_table=table, consume_tps=tps, left_topics=left_topics or None)
+        idle_topics = self._idle_topics(group, {queue.topic for queue in table})
+        stats = ConsumeStats(offset_table=table, consume_tps=tps, idle_topics=idle_topics or None)
         return Response(body=encode_body(stats))
 
     @handles(GetAllOffsets)
@@ -309,18 +309,15 @@ class QueueStatisticsHandler:
         parent = self.broker.state.groups.options(group).lite_parent
         return parent if parent in self.broker.state.topics else None
 
-    def _left_topics(self, group: str, topics: Collection[str]) -> tuple[str, ...]:
-        """Return those of the topics that the group reads, but its running consumers do not."""
-        online_group = self.broker.client_table.consumer_group(group)
-        if online_group is None or not online_group.subscriptions:
-            return ()
-        is_broadcasting = online_group.message_model is MessageModel.BROADCASTING
+    def _idle_topics(self, group: str, topics: Collection[str]) -> tuple[str, ...]:
+        """Return those of the topics that the group holds, although no consumer consumes them."""
+        state, online_group = self.broker.state, self.broker.client_table.consumer_group(group)
         return tuple(
             topic
-            for topic in sorted(self.broker.state.subscribed_topics(group))
+            for topic in sorted(state.subscribed_topics(group) if group in state.groups else ())
             if topic in topics
             and not names.is_retry_topic(topic)
-            and (is_broadcasting or topic not in online_group.subscriptions)
+            and not (online_group and online_group.consumes(topic))
         )
 
     async def _lite_stats(self, group: str, parent: str) -> ConsumeStats:

@@ -30,7 +30,12 @@ from dledger_py.broker.errors import (
     UpgradeIncomplete,
 )
 from dledger_py.broker.original_topics import is_retry_topic_of
-from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
+from dledger_py.broker.request_checks import (
+    check_has_queue_offsets,
+    check_not_unsubscribed,
+    known_queue,
+    known_topic,
+)
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.feature_level import LITE_TOPICS
 from dledger_py.broker.state.names import LITE_INDEX
@@ -149,6 +154,7 @@ class ResetHandler:
                 for topic in dict.fromkeys(topic for _group, topic, _queue, _offset in copies):
                     if not is_retry_topic_of(topic, request.src_group):
                         broker.guard.require(context, on_topic(topic, UPDATE))
+                    check_not_unsubscribed(broker.state, request.dest_group, topic)
             except Refused as error:
                 deferred.refuse(error)
                 return

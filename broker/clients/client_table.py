@@ -167,6 +167,12 @@ class ConsumerGroup:
         """The approximate memory used by the subscriptions, in bytes."""
         return self._bytes + self.consumer_subscriptions.size
 
+    def consumes(self, topic: str) -> bool:
+        """Check whether any consumer that shares the group's offsets lists a topic."""
+        return self.message_model is MessageModel.CLUSTERING and (
+            topic in self.subscriptions or self.consumer_subscriptions.includes(topic)
+        )
+
     def subscribes_to(self, topic: str) -> bool:
         """Check whether the heartbeats make the group a reader of a topic (see `state.readers`)."""
         return (

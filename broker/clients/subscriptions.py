@@ -102,6 +102,10 @@ class Subscriptions:
             topic_filters.get(topic) == expression for topic_filters in self._consumers.values()
         )
 
+    def includes(self, topic: str) -> bool:
+        """Check whether any consumer subscribes to `topic`."""
+        return any(topic in topic_filters for topic_filters in self._consumers.values())
+
     def should_report(self, now_ms: int) -> bool:
         """Check whether a difference has lasted long enough to be reported.
 

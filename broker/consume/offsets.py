@@ -16,7 +16,11 @@ from dledger_py.access.permissions import SUB, on_group, on_topic
 from dledger_py.broker.consume.rewinds import is_outdated_commit
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, NoLeader, OffsetNotFound
-from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue
+from dledger_py.broker.request_checks import (
+    check_has_queue_offsets,
+    check_not_unsubscribed,
+    known_queue,
+)
 from dledger_py.broker.state.positions import history_end
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, ConsumeType
@@ -60,6 +64,8 @@ class OffsetHandler:
         key = (request.consumer_group, request.topic, request.queue_id)
         # Apache's consumers commit one-way, and their tools wait for the response.
         by_consumer = context.frame.is_one_way or bool(request.by_consumer)
+        if not by_consumer:
+            check_not_unsubscribed(broker.state, request.consumer_group, request.topic)
         if is_outdated_commit(broker, context, key, by_consumer=by_consumer):
             return Response()
         if context.frame.is_one_way:

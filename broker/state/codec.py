@@ -42,6 +42,7 @@ from dledger_py.broker.state.commands.offsets import (
     ResetOffsets,
     StartQueue,
     Subscribe,
+    Unsubscribe,
 )
 from dledger_py.broker.state.commands.peers import (
     EndPlans,
@@ -153,6 +154,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     58: SetClosed,
     60: ChangeSettings,
     61: RecordMemberFiles,
+    62: Unsubscribe,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -99,6 +99,9 @@ CHANGE_TIMES: Final = 8
 SETTINGS: Final = 8
 """Changes to the group's settings are in the log (see `recorded_settings`)."""
 
+UNSUBSCRIBING: Final = 8
+"""An operator can unsubscribe a consumer group from one topic."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

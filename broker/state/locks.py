@@ -94,6 +94,10 @@ class Locks:
         self._drop(group, released_queues)
         return bool(released_queues)
 
+    def drop(self, group: str, topic: str) -> None:
+        """Remove a group's locks on one topic."""
+        self._drop(group, [queue for queue in self._groups.get(group, ()) if queue[0] == topic])
+
     def drop_topic(self, topic: str) -> None:
         """Remove every group's locks on a deleted topic."""
         for group, _topic, queue_id in self._keys.keys_with(1, topic):

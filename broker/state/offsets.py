@@ -71,6 +71,11 @@ class Offsets:
         if queues.pop(queue_id, None) is not None and not queues:
             self._forget(group, topic)
 
+    def drop(self, group: str, topic: str) -> None:
+        """Remove a group's offsets in one topic."""
+        if self.of_topic(group, topic):
+            self._forget(group, topic)
+
     def drop_topic(self, topic: str) -> None:
         """Remove every group's offsets for a deleted topic."""
         for group in self.groups_of(topic):

@@ -10,6 +10,7 @@ See also: docs/decisions/subscriptions.md explains the reasons.
 from typing import Final
 
 from dledger_py.broker.state import names
+from dledger_py.broker.state.change_times import SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.feature_level import SUBSCRIPTIONS
 from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.tables import Tables
@@ -82,6 +83,12 @@ def needs_subscription(tables: Tables, group: str, topic: str) -> bool:
         and not tables.offsets.of_topic(group, topic)
         and can_subscribe(tables, group, topic)
     )
+
+
+def was_unsubscribed(tables: Tables, group: str, topic: str) -> bool:
+    """Check whether an operator has unsubscribed a group that has not subscribed again since."""
+    unsubscribed_ms = tables.change_times.get(SUBSCRIPTION, subscription_name(group, topic))
+    return unsubscribed_ms is not None and needs_subscription(tables, group, topic)
 
 
 def subscription_times(tables: Tables, topic: str) -> dict[str, int] | None:

@@ -73,6 +73,10 @@ class Resets:
         self._drop(group, [(topic, queue_id)])
         return True
 
+    def drop(self, group: str, topic: str) -> None:
+        """Remove a group's resets in one topic."""
+        self._drop(group, [queue for queue in self._groups.get(group, ()) if queue[0] == topic])
+
     def drop_topic(self, topic: str) -> None:
         """Remove the resets of a deleted topic from every group."""
         for group, _topic, queue_id in self._keys.keys_with(1, topic):

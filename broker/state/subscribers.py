@@ -1,8 +1,8 @@
 """Records which consumer groups have subscribed to which topics.
 
 Invariants: A subscription does not depend on its topic, so it also covers a topic that is created
-or re-created later. It is deleted together with the group's offsets. A group that has an offset in
-a topic counts as subscribed even if it is not in this table.
+or re-created later. It is deleted together with the group's offsets, or by an operator. A group
+that has an offset in a topic counts as subscribed even if it is not in this table.
 
 See also: `positions` derives a group's position in each queue from this table.
 """
@@ -50,6 +50,10 @@ class Subscribers:
     def topics_of(self, group: str) -> list[str]:
         """Return the topics to which the group has subscribed. They need not exist."""
         return [topic for _group, topic in self.by_pair.keys_with(0, group)]
+
+    def drop(self, group: str, topic: str) -> None:
+        """Remove one subscription, if it exists."""
+        self.by_pair.pop((group, topic), None)
 
     def drop_topic(self, topic: str) -> None:
         """Remove every subscription to a topic."""

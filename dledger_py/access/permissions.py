@@ -385,6 +385,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: (_GroupSettings(_group_config),),
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: (_GroupSettings(_group_configs),),
     Code.DELETE_SUBSCRIPTIONGROUP: (_group(DELETE, "groupName"),),
+    Code.UNSUBSCRIBE_GROUP: (_GroupSettings(_group(DELETE)),),
     Code.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: (_all_groups,),
     Code.SET_MESSAGE_REQUEST_MODE: (_GroupSettings(_request_mode),),
     Code.GET_CONSUMER_CONNECTION_LIST: (_group(GET),),

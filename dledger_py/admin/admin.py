@@ -49,6 +49,7 @@ from dledger_py.admin.requester import (
     preferred_address,
 )
 from dledger_py.admin.sites import SiteAdmin
+from dledger_py.admin.subscriptions import SubscriptionAdmin
 from dledger_py.client.errors import (
     AccessDenied,
     NoRoute,
@@ -86,7 +87,7 @@ ValueT = TypeVar("ValueT")
 
 
 @frozen
-class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
+class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
     """Inspects and changes a cluster.
 
     *name_servers* contains the name server addresses, either as a sequence or as a string such as
@@ -340,6 +341,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin):
             consume_tps=sum(stats.consume_tps for stats in responses),
             online=len(online),
             model=connections[0].message_model.name if online else "",
+            idle_topics=tuple(sorted({name for s in responses for name in s.idle_topics or ()})),
         )
 
     # -- queries -----------------------------------------------------------------------------------

@@ -322,6 +322,8 @@ class GroupProgress:
     """The number of connected consumers."""
     model: str = ""
     """The message model, `CLUSTERING` or `BROADCASTING`, or empty if no consumer is connected."""
+    idle_topics: tuple[str, ...] = ()
+    """The topics that the group holds, although its consumers have stopped or left them."""
 
     @property
     def lag(self) -> int:

@@ -247,6 +247,33 @@ def delete_group(
         raise not_found(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
 
 
+@admin.command("unsubscribeGroup")
+@common_options
+@GROUP
+@click.option("-t", "--topic", required=True, help="Topic name.")
+@click.option("-c", "--clusterName", "cluster", help="Cluster name, if there are several.")
+@click.option("--dry-run", is_flag=True, help="Only count the messages that would be released.")
+def unsubscribe_group(
+    name_servers: str, as_json: bool, group: str, topic: str, cluster: str | None, dry_run: bool
+) -> None:
+    """Unsubscribe a consumer group from one topic.
+
+    The group loses its offsets and pop retries in the topic, and retention stops waiting for it.
+    Its running consumers must not subscribe to the topic.
+    """
+    count = run_admin(
+        name_servers,
+        lambda admin: admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run),
+    )
+    if count is None:
+        raise not_found(f"consumer group {group!r} is not subscribed to topic {topic!r}")
+    if as_json:
+        print_json({"group": group, "topic": topic, "releasedMessages": count, "dryRun": dry_run})
+        return
+    verb, noun = "would unsubscribe" if dry_run else "unsubscribed", "message" + "s" * (count != 1)
+    say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")
+
+
 @admin.command("getConsumerConfig")
 @common_options
 @GROUP
@@ -346,6 +373,18 @@ def consumer_progress(
         _print_groups(results)
     else:
         _print_progress(*results[0])
+    for entry, _counts in results:
+        if entry.online or topic:  # Stopped consumers are too common to mention for every topic.
+            _hint_at_unsubscribing(entry)
+
+
+def _hint_at_unsubscribing(progress: "GroupProgress") -> None:
+    """Say how to release the topics that a group holds without consuming them."""
+    for topic in progress.idle_topics:
+        hint(
+            f"{progress.group} holds the messages of {topic}, but no running consumer subscribes "
+            f"to it; to release them, run unsubscribeGroup -g {progress.group} -t {topic}"
+        )
 
 
 def _print_groups(results: "list[tuple[GroupProgress, MessageCounts | None]]") -> None:
@@ -523,6 +562,7 @@ def _progress(progress: "GroupProgress") -> dict[str, Any]:
         "consumeTps": progress.consume_tps,
         "diffTotal": progress.lag,
         "inflightTotal": progress.inflight,
+        "idleTopics": list(progress.idle_topics),
         "queues": [as_document(queue, QUEUE_LAG_FIELDS) for queue in progress.queues],
     } | ({"priorities": priorities} if priorities else {})
 

@@ -16,7 +16,7 @@ TOPICS: Final = (
 )
 GROUPS: Final = (
     *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),
-    *("updateSubGroup", "deleteSubGroup"),
+    *("updateSubGroup", "deleteSubGroup", "unsubscribeGroup"),
     *("resetOffsetByTime", "skipAccumulatedMessage", "cloneGroupOffset"),
     *("deadLetters", "resendDeadLetters"),
 )

@@ -7,7 +7,7 @@ import trio
 from attrs import frozen
 from click.testing import CliRunner
 
-from dledger_py.admin import Admin
+from dledger_py.admin import Admin, groups
 from dledger_py.cli.main import cli
 from dledger_py.client import Message, NoRoute, connect
 from dledger_py.worker import Reject, Worker
@@ -199,6 +199,18 @@ async def resend(scene, visitor):
 @in_console
 async def reset_in_console(scene, visitor):
     is_saved(await visitor.submit(f"/group/reset?group={scene.group}&topic={scene.topic}&to=end"))
+
+
+async def unsubscribe(scene):
+    await groups.reset(scene.admin, scene.group, scene.topic, at_ms=0)
+    await commands("admin unsubscribeGroup -g {g} -t {t}", shows="unsubscribed")(scene)
+
+
+@in_console
+async def unsubscribe_in_console(scene, visitor):
+    path = f"/group/unsubscribe?group={scene.group}&topic={scene.topic}"
+    assert "loses its offsets" in (await visitor.get(path)).text
+    is_saved(await visitor.submit(path))
 
 
 @in_console

@@ -47,6 +47,7 @@ TASKS = {
         "Reading dead": commands("admin deadLetters -g {g}", shows="hello"),
         "Resending": commands("admin resendDeadLetters -g {g} --all", shows="1 sent"),
         "Deleting": tasks.delete_topic,
+        "Unsubscribing": tasks.unsubscribe,
         "Sending message traces": tasks.trace,
         "Monitoring": commands(
             "health", "admin topicList", "admin consumerProgress", "admin topicStatus -t {t}"
@@ -79,6 +80,7 @@ TASKS = {
         "Resending dead": tasks.resend,
         "Resending the dead letters of a lite": tasks.resend,
         "Resetting": tasks.reset_in_console,
+        "Unsubscribing": tasks.unsubscribe_in_console,
         "Changing the leader": tasks.change_members,
     },
 }

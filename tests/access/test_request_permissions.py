@@ -20,7 +20,7 @@ from tests.access.users import user
 from tests.broker.harness import CLUSTER, STORE_HOST
 
 ON_CLUSTER = {"Get on the cluster", "Update on the cluster"}
-LAST = {Code.DELETE_TOPIC_IN_BROKER, Code.DELETE_SUBSCRIPTIONGROUP}
+LAST = {Code.UNSUBSCRIBE_GROUP, Code.DELETE_TOPIC_IN_BROKER, Code.DELETE_SUBSCRIPTIONGROUP}
 
 GROUP, QUEUE = {"groupName": "hr"}, {"topic": "orders", "brokerName": "broker-a", "queueId": 0}
 PLACE = {"consumer_group": "new", "topic": "orders", "queue_id": 0}

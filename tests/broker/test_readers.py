@@ -92,7 +92,7 @@ async def opinions(broker) -> dict[str, bool]:
         "lag": (GROUP, TOPIC, 3) in [(lag.group, lag.topic, lag.ready) for lag in survey.lags],
         "groups of the topic": GROUP in groups.group_list,
     }
-    if GROUP not in broker.machine.groups:  # These requests also show what a deletion has left.
+    if GROUP not in broker.machine.groups:  # These requests also show what a deletion has idle.
         return found
     topics = await query(broker, QueryGroupTopics(group=GROUP), TopicList)
     progress = await query(broker, GetConsumeStats(consumer_group=GROUP), ConsumeStats)
@@ -130,14 +130,20 @@ async def test_every_feature_agrees_on_whether_a_group_reads_a_topic(broker, his
 
 @pytest.mark.parametrize("fields", [{}, {"topic": TOPIC}])
 @pytest.mark.parametrize(
-    ("history", "left"),
-    [(stops, None), (moves_to_another_topic, (TOPIC,)), (starts_to_broadcast, (TOPIC,))],
+    ("history", "idle"),
+    [
+        (stops, (TOPIC,)),
+        (moves_to_another_topic, (TOPIC,)),
+        (starts_to_broadcast, (TOPIC,)),
+        (lambda broker: broker.beat(GROUP, TOPIC), None),
+        (is_deleted_without_its_offsets, None),
+    ],
 )
-async def test_the_progress_names_the_topics_that_the_consumers_have_left(
-    broker, history, left, fields
+async def test_the_progress_names_the_topics_that_no_consumer_consumes(
+    broker, history, idle, fields
 ):
     history(broker)
     progress = await query(broker, GetConsumeStats(consumer_group=GROUP, **fields), ConsumeStats)
 
     assert TOPIC in {queue.topic for queue in progress.offset_table}
-    assert left == progress.left_topics
+    assert idle == progress.idle_topics

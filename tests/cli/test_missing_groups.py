@@ -66,6 +66,8 @@ SPANNING = {
     "admin updateSubGroup -g new": "{address_a}",
     "admin deleteSubGroup -g spare": "{address_a}",
     "admin deleteSubGroup -g hidden": "",
+    "admin unsubscribeGroup -g billing -t Both --dry-run": "would unsubscribe",
+    "admin unsubscribeGroup -g hidden -t OnlyB": "",
     "admin cloneGroupOffset -s billing -d audit -t Both": "copied",
     "admin resetOffsetByTime -g audit -t Both -s 0": "broker-a",
     "admin skipAccumulatedMessage -g audit -t Both": "broker-a",

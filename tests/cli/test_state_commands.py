@@ -205,3 +205,23 @@ def test_the_progress_of_a_misspelt_topic_names_the_similar_topic(run):
     assert [] == json.loads(run("admin consumerProgress -t Invioces --json").out)
     assert "topic 'Zzz' does not exist\n" in run("admin consumerProgress -t Zzz").err
     assert "" == run("admin consumerProgress -t Invoices").err
+
+
+@pytest.mark.slow
+def test_a_topic_that_the_consumers_have_left_is_shown_until_it_is_released(run, client):
+    run("admin updateTopic -t Old")
+    run("admin updateTopic -t New")
+    with client.pop_consumer("movers", "Old"):
+        assert "still subscribe" in run("admin unsubscribeGroup -g movers -t Old", code=1).err
+    for _ in range(3):
+        client.send("Old", b"x")
+
+    with client.pop_consumer("movers", "New"):
+        listing = run("admin consumerProgress -t Old")
+        assert "movers 1 CLUSTERING 0.00 3" in " ".join(listing.out.split())
+        assert "run unsubscribeGroup -g movers -t Old" in listing.err
+        for options in ("--dry-run", ""):
+            output = run(f"admin unsubscribeGroup -g movers -t Old {options}").out
+            assert "movers from Old, releasing 3 unconsumed messages" in output
+        assert "movers" not in run("admin consumerProgress -t Old").out
+        assert "not subscribed" in run("admin unsubscribeGroup -g movers -t Old", code=1).err

@@ -35,6 +35,7 @@ SPANNING = {
     "/group/lite-client?group=chat&client=nobody": "",
     "/group/lite-lag?group=chat": "",
     "/group/reset?group=billing&topic=Both&to=oldest": "broker-a",
+    "/group/unsubscribe?group=billing&topic=Both": "loses its offsets",
     "/group/resend?topic=%25DLQ%25billing&broker=broker-a&queue=0&offset=0": "",
     "/messages?q=key": "OnlyA",
     "/messages?q=other": "In the broker groups that responded",

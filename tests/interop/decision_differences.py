@@ -25,6 +25,7 @@ CODES_WITHOUT_RULE = {
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: {("Group:{group}", "Create Update")},
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: {("Group:{group}", "Create Update")},
     Code.SET_MESSAGE_REQUEST_MODE: {("Group:{group}", "Update")},
+    Code.UNSUBSCRIBE_GROUP: {("Group:{group}", "Delete")},
     Code.GET_ALL_TOPIC_CONFIG: {("Topic:*", "List")},
     Code.GET_TOPICS_BY_CLUSTER: {("Topic:*", "List")},
     Code.GET_ALL_SUBSCRIPTIONGROUP_CONFIG: {("Group:*", "List")},

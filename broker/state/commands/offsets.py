@@ -1,8 +1,9 @@
-"""Commands that record the subscriptions of consumer groups, and commit and reset offsets."""
+"""Commands that subscribe and unsubscribe consumer groups, and commit and reset offsets."""
 
 from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
+from dledger_py.broker.state.change_times import SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.effects import (
     Effect,
     LimitReached,
@@ -15,6 +16,7 @@ from dledger_py.broker.state.positions import (
     can_subscribe,
     needs_subscription,
     undecided_history_end,
+    was_unsubscribed,
 )
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.resets import RESETS_MAX
@@ -46,6 +48,32 @@ class Subscribe:
                 topics.add(row.topic)
         effects = [SubscribersAdded(tuple(sorted(topics)))] if topics else []
         return Applied(Done(changed=bool(topics)), effects)
+
+
+@frozen(kw_only=True)
+class Unsubscribe:
+    """Delete a group's subscription to one topic, and its position there. This requires level 8.
+
+    The time is recorded even if the group has not subscribed. It keeps late commits, and copies
+    from other broker groups, from restoring the subscription.
+    """
+
+    stamped_ms: int
+    group: str
+    topic: str
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        group, topic = self.group, self.topic
+        was_subscribed = group in tables.subscribed_groups(topic)
+        tables.record_change(SUBSCRIPTION, subscription_name(group, topic), self.stamped_ms)
+        tables.subscribers.drop(group, topic)
+        tables.offsets.drop(group, topic)
+        tables.locks.drop(group, topic)
+        tables.resets.drop(group, topic)
+        for group_queue in tables.pops.queues_of_group(group):
+            if group_queue[1] == topic:
+                tables.pops.drop(group_queue)
+        return Applied(Done(changed=was_subscribed), [OffsetsReset(group, topic)])
 
 
 @frozen(kw_only=True)
@@ -98,6 +126,8 @@ def _accepts_commit(tables: Tables, group: str, topic: str, queue_id: int, offse
     # name. Accept a commit for a removed queue, because the queue reappears unchanged if the
     # topic's queue count is increased again.
     if topic not in tables.topics or not 0 <= queue_id < topic_settings.QUEUES_MAX:
+        return False
+    if not tables.offsets.of_topic(group, topic) and was_unsubscribed(tables, group, topic):
         return False
     if tables.resets.count:
         reset = tables.resets.get(group, topic, queue_id)

@@ -83,6 +83,24 @@ class DeleteGroup(Request[None]):
 
 
 @frozen(kw_only=True)
+class UnsubscribePreview(Reply):
+    """The response to `UnsubscribeGroup` with `check_only`."""
+
+    is_subscribed: bool = False
+    unconsumed_messages: int = 0
+
+
+@frozen(kw_only=True)
+class UnsubscribeGroup(Request[UnsubscribePreview]):
+    """Unsubscribe a consumer group from one topic, or only check what that would do. Code 59120."""
+
+    code = RequestCode.UNSUBSCRIBE_GROUP
+    consumer_group: str
+    topic: str
+    check_only: bool = False
+
+
+@frozen(kw_only=True)
 class GroupTableReply(Reply):
     """The response to `GetAllGroups`.
 

@@ -81,8 +81,8 @@ class ConsumeStats:
 
     offset_table: Mapping[MessageQueue, QueueProgress] = Factory(dict)
     consume_tps: float = 0.0
-    left_topics: tuple[str, ...] | None = None
-    """Extension: the topics that the group still reads, although its running consumers do not."""
+    idle_topics: tuple[str, ...] | None = None
+    """Extension: the topics that the group holds, although none of its consumers consumes them."""
 
 
 @frozen(kw_only=True)

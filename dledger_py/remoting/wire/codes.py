@@ -148,6 +148,7 @@ class RequestCode(IntEnum):
     REMOVE_BROKER_GROUP = 59101  # extension: from admin tools to brokers
     GET_MEMBER_FILES = 59110  # extension: between the members of a broker group
     CHANGE_GROUP_SETTINGS = 59111  # extension: between the members of a broker group
+    UNSUBSCRIBE_GROUP = 59120  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -31,6 +31,7 @@ from dledger_py.broker.state.commands.offsets import (
     ResetOffsets,
     StartQueue,
     Subscribe,
+    Unsubscribe,
 )
 from dledger_py.broker.state.commands.peers import (
     EndPlans,
@@ -421,6 +422,7 @@ EXAMPLES: dict[str, Command] = {
         stamped_ms=1_700_000_000_000,
         rows=(SubscriberRow("shop", "refunds", 1_699_999_999_000, ((0, 5), (2, 9))),),
     ),
+    "62-unsubscribe": Unsubscribe(stamped_ms=1_700_000_000_000, group="shop", topic="bills"),
     "47-start-queue": StartQueue(
         stamped_ms=1_700_000_000_000, group="shop", topic="bills", queue_id=2, offset=7
     ),
@@ -679,6 +681,7 @@ _subscribing = st.one_of(
             )
         ),
     ),
+    st.builds(Unsubscribe, stamped_ms=_times, group=_groups, topic=_names),
     st.builds(
         StartQueue,
         stamped_ms=_times,

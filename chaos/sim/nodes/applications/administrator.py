@@ -26,7 +26,7 @@ from dledger_py.admin.groups import END_OF_QUEUE_MS
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import ClientError, Refused, ResponseError
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UpdateUser, UserInfo
-from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup
+from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, UnsubscribeGroup
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.quotas import GetQuotas, QuotaList, SetQuota
 from dledger_py.remoting.commands.resets import ResetOffsets
@@ -190,9 +190,13 @@ class Administrator:
 
     async def _recreate_group(self) -> None:
         group = self.random.choice(self.groups)
-        deletion = DeleteGroup(group_name=group.name, clean_offset=self.random.random() < 0.5)
+        chance = self.random.random()
+        deletion = DeleteGroup(group_name=group.name, clean_offset=chance < 0.5)
+        removal = UnsubscribeGroup(consumer_group=group.name, topic=group.topic.name)
         async with self._deciding(Action.DELETE_GROUP, group.name):
-            await self._request(deletion)
+            # Unsubscribing is refused while the group's consumers are connected.
+            if chance >= 0.3 or not await self._request(removal, may_refuse=True):
+                await self._request(deletion)
             await self._define_group(group)
         self.context.exercised.add(Feature.GROUP_DELETIONS)
 
