@@ -59,7 +59,6 @@ from dledger_py.remoting.commands.operations import (
     GetConsumerConnections,
     GetConsumeStats,
     GetTopicStats,
-    QueryTopicGroups,
 )
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.routing import (
@@ -72,7 +71,6 @@ from dledger_py.remoting.commands.routing import (
 from dledger_py.remoting.commands.statistics import (
     ConsumerConnections,
     ConsumeStats,
-    GroupList,
     TopicStats,
 )
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic, GetTopic, TopicConfig
@@ -363,16 +361,9 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
 
     async def _groups_of_topic(self, topic: str) -> tuple[str, ...]:
         try:
-            hosts = await self.topic_hosts(topic)
+            return await self.topic_readers(topic)
         except (NoRoute, GroupsMissing):  # It was deleted, or its groups have been reported.
             return ()
-        names: set[str] = set()
-        for group in hosts:
-            reply = await self.ask(preferred_address(group), QueryTopicGroups(topic=topic))
-            names.update(
-                decode_response(GroupList, reply.body, preferred_address(group)).group_list
-            )
-        return tuple(sorted(names))
 
     async def _consumers(self, address: str, group: str) -> ConsumerConnections:
         try:

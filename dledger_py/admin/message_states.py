@@ -7,6 +7,7 @@ finds these records by their common unique id, and reports the one that matters 
 
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -38,9 +39,7 @@ from dledger_py.remoting.commands.message_states import (
     RecordStates,
     StateCounts,
 )
-from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.queries import ANY_TOPIC
-from dledger_py.remoting.commands.statistics import GroupList
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 
@@ -224,7 +223,8 @@ async def _locate(
     common = [record for record in records if not _is_copy(record)]
     groups = {_owner(record) for record in records if _is_copy(record)}
     if common:
-        groups |= await _groups_of_topic(admin, topic)
+        with suppress(NoRoute, GroupsMissing):  # The search has reported the missing groups.
+            groups.update(await admin.topic_readers(topic))
 
     async def query(group: str) -> GroupState | None:
         own = [record for record in records if not _is_copy(record) or _owner(record) == group]
@@ -241,18 +241,6 @@ async def _locate(
     states = await map_concurrently(sorted(groups), query)
     message = next((record for record in common if record.queue.topic == topic), records[0])
     return LocatedMessage(message=message, topic=topic, groups=tuple(filter(None, states)))
-
-
-async def _groups_of_topic(admin: Admin, topic: str) -> set[str]:
-    async def query(address: str) -> Sequence[str]:
-        reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        return decode_response(GroupList, reply.body, address).group_list
-
-    try:
-        addresses = map(preferred_address, await admin.topic_hosts(topic))
-        return {name for names in await map_concurrently(list(addresses), query) for name in names}
-    except (NoRoute, GroupsMissing):  # The search has reported the missing groups.
-        return set()
 
 
 async def _group_state(

@@ -34,9 +34,9 @@ from dledger_py.remoting.commands.assignments import (
 )
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.operations import GetTopicStats, QueryTopicGroups
+from dledger_py.remoting.commands.operations import GetTopicStats
 from dledger_py.remoting.commands.routes import BrokerData
-from dledger_py.remoting.commands.statistics import GroupList, TopicStats
+from dledger_py.remoting.commands.statistics import TopicStats
 from dledger_py.remoting.commands.topics import PERM_WRITE
 from dledger_py.remoting.wire.codes import ResponseCode
 
@@ -159,10 +159,7 @@ async def _targets(
 async def _details(admin: Admin, topic: str) -> tuple[set[str], int]:
     """Return a topic's consumer groups, and `PERM_WRITE` if any broker group grants that."""
     route = await admin.topic_route(topic)
-    readers: set[str] = set()
-    for address in map(preferred_address, await admin.topic_hosts(topic)):
-        reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        readers.update(decode_response(GroupList, reply.body, address).group_list)
+    readers = set(await admin.topic_readers(topic))
     is_writable = any(queues.perm & PERM_WRITE for queues in route.queue_datas)
     return readers, PERM_WRITE * is_writable
 

@@ -1,14 +1,35 @@
-"""Unsubscribes a consumer group from one topic."""
+"""Lists the consumer groups that read a topic, and unsubscribes them from it."""
 
 from attrs import evolve, frozen
 
-from dledger_py.admin.requester import Requester, map_concurrently
+from dledger_py.admin.requester import (
+    Requester,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
 from dledger_py.remoting.commands.groups import UnsubscribeGroup
+from dledger_py.remoting.commands.operations import QueryTopicGroups
+from dledger_py.remoting.commands.statistics import GroupList
 
 
 @frozen
 class SubscriptionAdmin(Requester):
-    """Ends the subscriptions of consumer groups."""
+    """Shows and ends the subscriptions of consumer groups."""
+
+    async def topic_readers(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
+        """Return the consumer groups that read a topic or are consuming it, sorted by name.
+
+        **Raises** NoRoute if the topic does not exist.
+        """
+
+        async def query(address: str) -> tuple[str, ...]:
+            reply = await self.ask(address, QueryTopicGroups(topic=topic))
+            return decode_response(GroupList, reply.body, address).group_list
+
+        hosts = [host for host in await self.topic_hosts(topic) if cluster in (None, host.cluster)]
+        lists = await map_concurrently(map(preferred_address, hosts), query)
+        return tuple(sorted(set().union(*lists)))
 
     async def unsubscribe(
         self, group: str, topic: str, *, cluster: str | None = None, dry_run: bool = False

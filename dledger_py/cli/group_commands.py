@@ -1,6 +1,7 @@
 """The `dledger admin` commands for consumer groups and producers."""
 
 import json
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -327,21 +328,21 @@ def consumer_progress(
 
     async def fetch_progress(admin: "Admin") -> "tuple[GroupProgress, ...]":
         from dledger_py.admin import UnknownName, groups
+        from dledger_py.client.errors import NoRoute
 
         if group is not None:
             return (await admin.consumer_progress(group, topic=topic, cluster=cluster),)
+        try:
+            names = await (
+                admin.topic_readers(topic, cluster=cluster) if topic else groups.names(admin)
+            )
+        except NoRoute:
+            return ()
         results = []
-        for name in await groups.names(admin):
-            try:
-                progress = await admin.consumer_progress(name, cluster=cluster)
-                if topic is not None:
-                    # Brokers report a lag in a requested topic even if the group never read it.
-                    if all(queue.topic != topic for queue in progress.queues):
-                        continue
-                    progress = await admin.consumer_progress(name, topic=topic, cluster=cluster)
-                results.append(progress)
-            except UnknownName:  # The group has consumed nothing, or only its retry topic remains.
-                continue
+        for name in names:
+            # The group may have consumed nothing, or only its retry topic may remain.
+            with suppress(UnknownName):
+                results.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
         return tuple(results)
 
     async def request(admin: "Admin") -> "list[tuple[GroupProgress, MessageCounts | None]]":

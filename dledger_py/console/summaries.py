@@ -18,16 +18,14 @@ from dledger_py.admin import (
 from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.missing_groups import GroupsMissing, partial_results
-from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requester import map_concurrently, preferred_address
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.console.formats import reason
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
 from dledger_py.remoting.commands.lite_admin import ParentTopicInfo
 from dledger_py.remoting.commands.message_groups import BlockedGroups
 from dledger_py.remoting.commands.message_states import MessageCounts, StateCounts
-from dledger_py.remoting.commands.operations import QueryTopicGroups
 from dledger_py.remoting.commands.quotas import QuotaStatus
-from dledger_py.remoting.commands.statistics import GroupList
 from dledger_py.remoting.commands.system_groups import is_system_group
 from dledger_py.remoting.wire.codes import ResponseCode
 
@@ -145,14 +143,6 @@ async def group_names(admin: Admin) -> dict[str, list[str]]:
     for name in sorted(names, key=str.lower):
         kinds["system" if is_system_group(name) else "application"].append(name)
     return kinds
-
-
-async def groups_of_topic(admin: Admin, topic: str) -> list[str]:
-    names: set[str] = set()
-    for address in map(preferred_address, await admin.topic_hosts(topic)):
-        reply = await admin.ask(address, QueryTopicGroups(topic=topic))
-        names.update(decode_response(GroupList, reply.body, address).group_list)
-    return sorted(names)
 
 
 async def topic_summary(admin: Admin, topic: str) -> TopicSummary:

@@ -141,6 +141,9 @@ def test_the_progress_of_a_topic_lists_only_the_groups_that_read_it(run):
     run("admin updateTopic -t Visits")
     run("admin updateSubGroup -g visits")
     run("admin skipAccumulatedMessage -g visits -t Visits")
+    run("admin updateSubGroup -g deleted")
+    run("admin skipAccumulatedMessage -g deleted -t Visits")
+    run("admin deleteSubGroup -g deleted")
 
     rows = run("admin consumerProgress -t Visits").out.splitlines()[1:]
     assert ["visits"] == [row.split()[0] for row in rows]

@@ -112,7 +112,7 @@ async def preview_deletion(ctx: PageRequest) -> Response:
     reader, stored = ctx.viewer.reader, await _existing_topic(ctx)
     name = stored.name
     summary = await summaries.topic_summary(reader, name)
-    groups = await summaries.groups_of_topic(reader, name)
+    groups = await reader.topic_readers(name)
     noun = "dead letter" if name.startswith(DEAD_LETTER_PREFIX) else "message"
     addresses = [stored.addresses[broker] for broker in stored.by_broker]
     storages = await retention.preview_deletion(reader, addresses, name)

@@ -29,7 +29,7 @@ async def listing(ctx: PageRequest) -> Response:
 async def topic(ctx: PageRequest) -> Response:
     reader, name = ctx.viewer.reader, ctx.text("name")
     summary = await summaries.topic_summary(reader, name)
-    groups = ctx.slice(await summaries.groups_of_topic(reader, name), "groups")
+    groups = ctx.slice(await reader.topic_readers(name), "groups")
     stored = await stored_settings.of_topic(reader, name)
     # Removed queues keep their messages, but brokers do not let anyone read them.
     read_counts = {
