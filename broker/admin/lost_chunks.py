@@ -14,12 +14,11 @@ import trio
 from attrs import define, evolve, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.broker.admin.whole_group import combine_responses
+from dledger_py.broker.admin.whole_group import combine_responses, relay_to_leader
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.examination import Examination, examine
-from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
+from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state import names, needs
@@ -68,7 +67,7 @@ class LostChunkHandler:
     async def give_up(self, request: GiveUpChunk, context: RequestContext) -> Response[Any]:
         """Replace a chunk with its intact messages, and report the loss of the others."""
         if not self.broker.leadership.leads:
-            return await self._relay(context)
+            return await relay_to_leader(self.broker, context, EXAMINATION_TIMEOUT_S)
         if not self.broker.state.feature_level.has(LOST_CHUNKS):
             raise UpgradeIncomplete("giving up a chunk", LOST_CHUNKS)
         async with self._examining:
@@ -85,16 +84,6 @@ class LostChunkHandler:
                 remainder = await self._store_remainder(examination)
                 await self._commit(examination.chunk, remainder, loss)
         return Response(body=encode_body(loss))
-
-    async def _relay(self, context: RequestContext) -> Response[Any]:
-        """Forward the request with a longer timeout than that of other writes."""
-        leader, leadership = self.broker.view().leader, self.broker.leadership
-        if leader is None or FORWARDED_BY in context.frame.fields:
-            raise NoLeader
-        frame = await leadership.relay_to_member(leader, context, EXAMINATION_TIMEOUT_S)
-        if frame is None:
-            raise OutcomeUnknown
-        return relayed_response(frame)
 
     async def _own_list(self) -> Response[None]:
         chunk_ids = self.broker.archive.health.unreadable(LISTED_MAX)

@@ -22,6 +22,7 @@ from attrs import evolve
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.clients.client_calls import relayed_response
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import NoLeader, OutcomeUnknown
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.pop import PollingInfoReply
 from dledger_py.remoting.commands.statistics import ConsumeStats, StatisticReply, Sum
@@ -142,6 +143,19 @@ async def _leader_response(broker: BrokerContext, context: RequestContext) -> Re
     timeout_s = SEARCH_TIMEOUT_S if context.frame.code in SEARCH_CODES else MEMBER_TIMEOUT_S
     frame = await broker.leadership.relay_to_member(leader, context, timeout_s)
     return None if frame is None else relayed_response(frame)
+
+
+async def relay_to_leader(
+    broker: BrokerContext, context: RequestContext, timeout_s: float
+) -> Response[Any]:
+    """Forward a request whose handler is asynchronous, and which only the leader may serve."""
+    leader = broker.view().leader
+    if leader is None or FORWARDED_BY in context.frame.fields:
+        raise NoLeader
+    frame = await broker.leadership.relay_to_member(leader, context, timeout_s)
+    if frame is None:
+        raise OutcomeUnknown
+    return relayed_response(frame)
 
 
 async def combine_responses(
