@@ -22,6 +22,7 @@ from dledger_py.broker.state.commands.archive import (
     ExpireMessages,
     RecordChunk,
 )
+from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers
 from dledger_py.broker.state.commands.delays import (
     MOVE_TAG,
     MoveMessages,
@@ -155,6 +156,8 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     60: ChangeSettings,
     61: RecordMemberFiles,
     62: Unsubscribe,
+    64: AdoptDefinitions,
+    65: ReplaceUsers,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -102,6 +102,9 @@ SETTINGS: Final = 8
 UNSUBSCRIBING: Final = 8
 """An operator can unsubscribe a consumer group from one topic."""
 
+ADOPTION: Final = 8
+"""A new group obtains the users and consumer groups of older ones, and users can be copied."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -8,6 +8,7 @@
     LOG_LOSSES      [whether a gap is due, lowest new offset, gaps in the positions]
     CLOSURE         [whether the broker group is closed to producers]
     SETTINGS        [changes to the settings, the members' files]
+    ADOPTION        [time at which the broker group was founded, whether it has yet to adopt]
     all others      the sorted rows of one table; a large table uses several sections
 
 Invariants: A section kind is never reused, and the format of its rows never changes. A new table
@@ -95,6 +96,7 @@ class SectionKind(IntEnum):
     PLANS = 40
     CLOSURE = 41
     SETTINGS = 42
+    ADOPTION = 44
 
 
 @frozen(kw_only=True)
@@ -428,6 +430,11 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         tuple[tuple[Change, ...], tuple[MemberFiles, ...]],
         lambda tables: tables.settings.rows(),
         lambda tables, rows: tables.settings.restore(*rows),
+    ),
+    SectionKind.ADOPTION: _single_value_section(
+        tuple[int | None, bool],
+        lambda tables: tables.adoption.row(),
+        lambda tables, row: tables.adoption.restore(row),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

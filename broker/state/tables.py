@@ -15,6 +15,7 @@ from dledger_py.access.users import User, Users
 from dledger_py.broker.state import groups as group_settings
 from dledger_py.broker.state import names, pop_rows
 from dledger_py.broker.state import topics as topic_settings
+from dledger_py.broker.state.adoption import Adoption
 from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.change_times import NAME_LENGTH_MAX, ChangeTimes
@@ -83,6 +84,7 @@ class Tables:
     peers: Peers = field(factory=Peers)
     closure: Closure = field(factory=Closure)
     settings: RecordedSettings = field(factory=RecordedSettings)
+    adoption: Adoption = field(factory=Adoption)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -231,6 +233,7 @@ class Tables:
             *self.peers.state(),
             *filter(None, self.settings.rows()),
             *(["closed"] if self.closure.is_closed else []),
+            *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),
         ]
 
     def state_digest(self) -> bytes:

@@ -15,7 +15,15 @@ from dledger_py.broker.state.effects import (
     TrimQueues,
 )
 from dledger_py.broker.state.errors import UnknownLevel
-from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, GAPS, HIGHEST, PEERS, TOPIC_GUARDS
+from dledger_py.broker.state.feature_level import (
+    ADOPTION,
+    ARCHIVE,
+    FIRST,
+    GAPS,
+    HIGHEST,
+    PEERS,
+    TOPIC_GUARDS,
+)
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.retention_rules import rule_sources, without_ignored_rules
 from dledger_py.broker.state.rule_changes import ALL_TOPICS
@@ -96,6 +104,8 @@ class RaiseFeatureLevel:
             tables.archive.rule_changes.put(tables.archive.rules_version, ALL_TOPICS)
         if not tables.feature_level.has(PEERS) and self.level >= PEERS:
             effects.append(PeersEnabled())
+        if tables.feature_level.number == FIRST and self.level >= ADOPTION:
+            tables.adoption.founded_ms, tables.adoption.is_pending = self.stamped_ms, True
         tables.feature_level.number = self.level
         tables.moves.compact_recalls()
         return Applied(Done(changed=True), effects)

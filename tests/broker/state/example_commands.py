@@ -16,6 +16,7 @@ from dledger_py.broker.state.commands.archive import (
     ExpireMessages,
     RecordChunk,
 )
+from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers, UserCopy
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
@@ -120,6 +121,13 @@ GROUP = GroupConfig(
     retry_policy='{"type":"EXPONENTIAL"}',
     broker_id=1,
     attributes=(("a", "b"),),
+)
+
+_RULE = policies.PolicyRule(
+    policy_type="Custom", resource="Topic:a", actions=("Pub",), sources=(), allows=True
+)
+_USER_COPY = UserCopy(
+    User(name="copied", encrypted_secret="AAAA", entries=(_RULE,)), (("send", 10, 0),)
 )
 
 EXAMPLES: dict[str, Command] = {
@@ -355,6 +363,18 @@ EXAMPLES: dict[str, Command] = {
         peers=("broker-b",),
     ),
     "57-end-plans": EndPlans(stamped_ms=1_700_000_010_003, peer="broker-b", topics=("placed",)),
+    "64-adopt-definitions": AdoptDefinitions(
+        stamped_ms=1_700_000_011_000,
+        users=(_USER_COPY,),
+        groups=(GroupConfig(name="adopted", retry_max_times=3),),
+        times=(("user", "copied", 1_700_000_000_000), ("group", "gone", 1_700_000_000_001)),
+        is_last=True,
+    ),
+    "65-replace-users": ReplaceUsers(
+        stamped_ms=1_700_000_011_001,
+        known_times=(("copied", None), ("gone", 1_700_000_000_001)),
+        users=(_USER_COPY,),
+    ),
     "58-set-closed": SetClosed(stamped_ms=1_700_000_010_004, is_closed=True),
     "60-change-settings": ChangeSettings(
         stamped_ms=1_700_000_011_000, changes=(("retention_hours", 500), ("mixed_topics", None))
@@ -763,8 +783,30 @@ _configuring = st.one_of(
     ),
 )
 
+_user_copies = st.lists(st.just(_USER_COPY), max_size=1).map(tuple)
+_copying = st.one_of(
+    st.builds(
+        AdoptDefinitions,
+        stamped_ms=_times,
+        users=_user_copies,
+        groups=st.lists(_configs, max_size=2).map(tuple),
+        times=st.lists(
+            st.tuples(st.sampled_from(["user", "group"]), _groups | st.just("copied"), _times),
+            max_size=2,
+        ).map(tuple),
+        is_last=st.booleans(),
+    ),
+    st.builds(
+        ReplaceUsers,
+        stamped_ms=_times,
+        known_times=st.tuples(st.tuples(st.just("copied"), st.none() | _times)),
+        users=_user_copies,
+    ),
+)
+
 commands: st.SearchStrategy[Command] = st.one_of(
     _configuring,
+    _copying,
     _peering,
     _archiving,
     _subscribing,

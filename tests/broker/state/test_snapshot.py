@@ -353,6 +353,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "peers",
                 "closure",
                 "settings",
+                "adoption",
                 "feature_level",
                 "users",
                 "lite_topics",
