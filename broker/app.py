@@ -29,6 +29,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ check back           * asks producers for the state of open transactions
     ├─ feature level        * raises the group's feature level once all members support it
     ├─ subscription sync    * copies subscriptions from the other broker groups
+    ├─ adoption             * obtains users and consumer groups from the older broker groups
     ├─ preferred leader     * transfers leadership to the preferred member
     ├─ client sharing       copies the other members' clients, if the group has a stable address
     ├─ lost pulls           restarts consumers that have reconnected to a stable address
@@ -86,6 +87,7 @@ from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.settings_survey import SettingsSurvey
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
 from dledger_py.broker.monitoring.monitor import BrokerMonitor
+from dledger_py.broker.peers.adoption import Adopter
 from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.broker.peers.reporter import PeerReporter
 from dledger_py.broker.pop.future_pops import FuturePops
@@ -156,6 +158,7 @@ class Broker:
         self.check_back = components.check_back(context)
         self.settings_survey = SettingsSurvey(context)
         self.feature_levels = FeatureLevelUpgrader(context, self.settings_survey.run_soon)
+        self.adopter = Adopter(context)
         self.preferred_leader = PreferredLeader(context, self.clock_monitor)
         self.pop_queues = PopQueues(context, components.pop_selection(context))
         self.lite_clients = LiteClients(context)
@@ -191,6 +194,7 @@ class Broker:
                 counter=self.monitor.counter,
                 lag_meter=self.lag_meter,
                 peer_receiver=self.peer_receiver,
+                adopter=self.adopter,
             )
         )
         self._client_listener = ClientListener(context, on_ready or _no_op)
@@ -246,6 +250,7 @@ class Broker:
             children.append(Child("peer receiver", lambda: self.peer_receiver))
             children.append(Child("peer reporter", lambda: self.peer_reporter))
             children.append(Child("new group checks", lambda: NewGroupChecks(context)))
+            children.append(Child("adoption", lambda: self.adopter))
         if config.preferred_leader not in ("", config.node):
             children.append(Child("preferred leader", lambda: self.preferred_leader))
         if config.stable_address:

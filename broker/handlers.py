@@ -6,6 +6,7 @@ rejected with an explanation.
 
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
+from dledger_py.broker.admin.definitions import DefinitionHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.lite_topics import LiteAdminHandler
 from dledger_py.broker.admin.lookups import LookupHandler
@@ -36,6 +37,8 @@ from dledger_py.broker.delay.recall import RecallHandler
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.peers.adoption import Adopter
+from dledger_py.broker.peers.catalogue import Catalogue
 from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.broker.pop.acknowledgements import AckHandler
 from dledger_py.broker.pop.lite_clients import LiteClients
@@ -79,6 +82,7 @@ def request_handlers(
     counter: MessageCounter,
     lag_meter: LagMeter,
     peer_receiver: PeerReceiver,
+    adopter: Adopter,
 ) -> Routes:
     """Create all handlers, and return their routes by request code."""
     lookups = LookupHandler(broker, KeySearch(broker, key_index))
@@ -115,6 +119,7 @@ def request_handlers(
                 UnsubscribeHandler(broker),
                 UserHandler(broker),
                 QuotaHandler(broker),
+                DefinitionHandler(broker, adopter, Catalogue(broker)),
                 StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),

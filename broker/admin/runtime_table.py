@@ -19,6 +19,7 @@ from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
 from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
+from dledger_py.remoting.commands.definitions import SUPPORT_KEY
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
@@ -62,6 +63,7 @@ class RuntimeTable:
             "brokerVersionDesc": VERSION_TEXT,
             "brokerVersion": str(OUR_VERSION),
             "dledgerVersion": __version__,
+            SUPPORT_KEY: "true",
             "hasGrpcClients": str(has_grpc_clients).lower(),
             "brokerActive": "true",
             "bootTimestamp": str(self._started_ms),

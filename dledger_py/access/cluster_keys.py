@@ -78,13 +78,32 @@ class ClusterKeys:
 
     def decrypt(self, user: str, encrypted_secret: str) -> bytes | None:
         """Decrypt a user's secret, or return None if it was encrypted with an unknown key."""
+        opened = self._open(user, encrypted_secret)
+        return opened[1] if opened else None
+
+    def secret_fingerprint(self, user: str, encrypted_secret: str) -> str:
+        """Return a value that is equal for all ciphertexts of one user's secret under one key.
+
+        It does not depend on the order of the keys, which varies during a rotation. Without the
+        key, it cannot be used to test a guess.
+        """
+        opened = self._open(user, encrypted_secret)
+        if opened is None:
+            return encrypted_secret
+        key, secret = opened
+        own_key = hmac.digest(key, b"fingerprints", "sha256")
+        return hmac.digest(own_key, user.encode() + b"\0" + secret, "sha256").hex()
+
+    def _open(self, user: str, encrypted_secret: str) -> tuple[bytes, bytes] | None:
+        """Return the key that encrypted a secret, and the secret."""
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
         raw = b64decode(encrypted_secret)
-        for key in self._derive_keys(b"secrets"):
+        nonce, ciphertext = raw[:_NONCE_BYTES], raw[_NONCE_BYTES:]
+        for key, cipher_key in zip(self._keys, self._derive_keys(b"secrets"), strict=True):
             try:
-                return AESGCM(key).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], user.encode())
+                return key, AESGCM(cipher_key).decrypt(nonce, ciphertext, user.encode())
             except InvalidTag:
                 continue
         return None

@@ -181,6 +181,12 @@ def _evaluate_group(
     voters = voting_members(reports)
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
     active = [member for member in members if member.belongs_in_routes]
+    findings = (*evaluate_group(reports, routes), *settings_findings(members))
+    if leader is None and any(member.rejection for member in members):
+        text = f"{name} rejects credentials that other broker groups accept; its state is unknown"
+        findings = (
+            Finding(severity=Severity.UNAVAILABLE, about="group", text=text, broker_name=name),
+        )
     return GroupHealth(
         cluster=members[0].cluster,
         broker_name=name,
@@ -188,7 +194,7 @@ def _evaluate_group(
         term=None if leader is None else leader.term,
         voters=len(voters),
         voters_ready=len(ready_voters),
-        findings=(*evaluate_group(reports, routes), *settings_findings(members)),
+        findings=findings,
         standby=evaluate_standby(members),
         active_members=tuple(member.node for member in active),
         active_site=next((member.site for member in active if member.site), ""),

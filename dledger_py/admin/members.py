@@ -13,6 +13,7 @@ from attrs import evolve, frozen
 from dledger_py.admin import stable_addresses
 from dledger_py.admin.access import AccessAdmin
 from dledger_py.admin.addresses import expand_names
+from dledger_py.admin.definition_health import definition_findings
 from dledger_py.admin.events import merged_events
 from dledger_py.admin.health import Health, evaluate_health
 from dledger_py.admin.membership import (
@@ -128,9 +129,11 @@ class MemberAdmin(AccessAdmin):
             for state in name_servers:
                 if isinstance(state.error, AUTH_ERRORS):
                     raise state.error
-        members_to_check = members if try_stable_addresses else ()
+        members_to_check = [m for m in members if try_stable_addresses and m.rejection is None]
         stable = await self.stable_address_states(name_servers, members_to_check)
-        return evaluate_health(name_servers, members, expected=groups, stable=stable)
+        report = evaluate_health(name_servers, members, expected=groups, stable=stable)
+        notes = await definition_findings(self, members)
+        return evolve(report, findings=(*report.findings, *notes))
 
     async def stable_address_states(
         self, name_servers: Sequence[NameServerState], members: Sequence[MemberState]
@@ -361,6 +364,15 @@ class MemberAdmin(AccessAdmin):
         )
         # One of the others may have a newer log, such as that of a promoted site.
         members = identify_members((*registered_members, *others))
+        for member in members:
+            # A new broker group has no users yet, which must not hide the rest of its cluster.
+            if member.rejection is not None and not any(
+                other.cluster == member.cluster
+                and other.broker_name != member.broker_name
+                and other.failure is None
+                for other in members
+            ):
+                raise member.rejection
         return tuple(sorted(members, key=lambda member: member.broker_name))
 
     async def _query_member(self, member: MemberState) -> MemberState:
@@ -369,8 +381,8 @@ class MemberAdmin(AccessAdmin):
             return evolve(member, failure="its address is not known")
         try:
             return evolve(member, runtime=(await self._broker_state(member.address)).table)
-        except AccessDenied:  # This error says nothing about the member's health.
-            raise
+        except AccessDenied as error:
+            return evolve(member, failure=str(error), rejection=error)
         except ClientError as error:
             return evolve(member, failure=str(error))
 

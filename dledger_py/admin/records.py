@@ -88,6 +88,8 @@ class MemberState:
     """The member's status in the log: `voter`, `learner`, `standby`, `joining` or `leaving`."""
     site: str = ""
     """The name of the member's site, or empty if it is unknown."""
+    rejection: ClientError | None = None
+    """The error, if the member rejected credentials that another broker group accepts."""
 
     @property
     def site_state(self) -> str:

@@ -13,6 +13,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     policy_commands,
     quota_commands,
     removal_command,
+    repair_command,
     retention_commands,
     spread_command,
     state_commands,

@@ -7,7 +7,7 @@ import click
 
 CLUSTER: Final = (
     *("clusterList", "raftStatus", "brokerStatus", "getBrokerConfig", "updateBrokerConfig"),
-    *("wipeWritePerm", "addWritePerm", "removeBrokerGroup"),
+    *("wipeWritePerm", "addWritePerm", "removeBrokerGroup", "repairDefinitions"),
 )
 MEMBERS: Final = ("transferLeader", "addMember", "removeMember", "replaceMember")
 TOPICS: Final = (

@@ -149,6 +149,9 @@ class RequestCode(IntEnum):
     GET_MEMBER_FILES = 59110  # extension: between the members of a broker group
     CHANGE_GROUP_SETTINGS = 59111  # extension: between the members of a broker group
     UNSUBSCRIBE_GROUP = 59120  # extension: from admin tools to brokers
+    GET_DEFINITION_SUMMARY = 59130  # extension: from admin tools and brokers to brokers
+    GET_DEFINITIONS = 59131  # extension: from admin tools and brokers to brokers
+    COPY_USERS = 59132  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
