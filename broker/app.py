@@ -198,6 +198,12 @@ class Broker:
             )
         )
         self._client_listener = ClientListener(context, on_ready or _no_op)
+        self.archive_garbage = GarbageCollector(context)
+        self._install_callbacks()
+        self.supervisor = self._tree(standalone=peer_acceptor is None)
+
+    def _install_callbacks(self) -> None:
+        context = self.context
         context.settings.on_change(self._settings_changed)
         context.ledger.on_role_change(self._ledger_role_changed)
         context.ledger.on_members_change(self._members_changed)
@@ -206,11 +212,9 @@ class Broker:
         context.ledger.after_turn(context.flush)
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
-        self.archive_garbage = GarbageCollector(context)
         context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context).serve)
         context.ledger.guard_membership(ArchiveGuard(context))
         context.ledger.guard_standby(self.standby_chunks)
-        self.supervisor = self._tree(standalone=peer_acceptor is None)
 
     def _is_state_awaited(self) -> bool:
         return self.context.long_polls.busy or self.context.leadership.is_relaying
