@@ -224,7 +224,7 @@ def _combine_progress(bodies: Sequence[bytes]) -> bytes:
         pull_offsets = [row.pull_offset for row in rows if row.pull_offset > row.consumer_offset]
         table[queue] = evolve(progress, pull_offset=max([progress.consumer_offset, *pull_offsets]))
     consume_tps = sum(report.consume_tps for report in reports)
-    return encode_body(ConsumeStats(offset_table=table, consume_tps=consume_tps))
+    return encode_body(evolve(reports[0], offset_table=table, consume_tps=consume_tps))
 
 
 def _combine_counts(bodies: Sequence[bytes]) -> bytes:

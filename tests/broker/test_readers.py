@@ -2,6 +2,7 @@
 
 import pytest
 
+from dledger_py.broker.admin.whole_group import _combine_progress
 from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.readers import readers_of, topics_read_by
@@ -147,3 +148,10 @@ async def test_the_progress_names_the_topics_that_no_consumer_consumes(
 
     assert TOPIC in {queue.topic for queue in progress.offset_table}
     assert idle == progress.idle_topics
+
+
+def test_the_idle_topics_survive_when_the_members_responses_are_combined():
+    reports = ConsumeStats(idle_topics=(TOPIC,)), ConsumeStats()
+    combined = _combine_progress([encode_body(report) for report in reports])
+
+    assert (TOPIC,) == decode_body(ConsumeStats, combined).idle_topics
