@@ -22,7 +22,7 @@ from dledger_py.namesrv.records import (
 )
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.sites import Standby
-from dledger_py.namesrv.views import in_zone
+from dledger_py.namesrv.views import in_zone, with_listed_queues
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.registrations import decode_registration, registration_crc
@@ -63,6 +63,7 @@ from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
+from dledger_py.runtime.addresses import join_address
 
 log = structlog.get_logger()
 
@@ -267,6 +268,8 @@ class RouteQueryHandler:
                 f"No topic route info in name server for the topic: {request.topic}",
                 code=ResponseCode.TOPIC_NOT_EXIST,
             )
+        if route.order_topic_conf and context.language == LanguageCode.GO.name:
+            route = with_listed_queues(route, join_address(*context.connection.local))
         if policy.order_message_enable and (
             order := self.entries.table.get(ORDER_TOPIC_CONFIG, request.topic)
         ):

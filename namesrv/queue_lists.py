@@ -9,14 +9,14 @@ topic's host with the newest version of that group decides.
 See also: `remoting.commands.queue_lists` defines the list.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.namesrv.records import Registration
-from dledger_py.remoting.commands.queue_lists import is_ordered
+from dledger_py.remoting.commands.queue_lists import format_queue_list, is_ordered
 from dledger_py.remoting.commands.registrations import KnownGroup, TopicPlacement
-from dledger_py.remoting.commands.routes import QueueData
+from dledger_py.remoting.commands.routes import QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_WRITE
 
 
@@ -64,33 +64,40 @@ class QueueLists:
         records = (item for known in self._by_group.values() for item in known.groups.items())
         return dict(sorted(records, key=lambda item: item[1].version))
 
-    def is_ordered(self, topic: str) -> bool:
-        return any(topic in knowledge.ordered for knowledge in self._by_group.values())
+    def added_to(self, topic: str, route: TopicRoute) -> TopicRoute:
+        """Add the queue list to a route, unless the topic's hosts know no other broker group."""
+        registered = {data.broker_name: data for data in route.queue_datas}
+        hosts = [self._by_group[name] for name in registered if name in self._by_group]
+        if not any(host.groups for host in hosts):
+            return route
+        placements = [host.placements[topic] for host in hosts if topic in host.placements]
+        counts = {name: self._own_count(topic, data) for name, data in registered.items()}
+        for name in {name for entry in placements for name in entry.queues} - counts.keys():
+            if (count := self._count_of_absent(topic, name, hosts)) is not None:
+                counts[name] = count
+        with_keys = {name: count for name, count in counts.items() if count}
+        needs_conf = len(with_keys) > 1 and any(topic in host.ordered for host in hosts)
+        return evolve(
+            route,
+            queue_list=format_queue_list(counts),
+            order_topic_conf=format_queue_list(with_keys) if needs_conf else None,
+        )
 
-    def counts(self, topic: str, registered: Mapping[str, QueueData]) -> dict[str, int]:
-        """Return a topic's queue list, or an empty one if no other broker group has the topic."""
-        hosts = {name: self._by_group[name] for name in registered if name in self._by_group}
-        placements = [host.placements[topic] for host in hosts.values() if topic in host.placements]
-        if not placements:
-            return {}
-        absent = {name for placement in placements for name in placement.queues} - registered.keys()
-        counts = {name: self._count_of_absent(topic, name, hosts) for name in absent}
-        for name, data in registered.items():
-            # A closed group's route is read-only, but its keys stay.
-            own = hosts[name].placements.get(topic) if name in hosts else None
-            in_route = data.write_queue_nums if data.perm & PERM_WRITE else 0
-            counts[name] = own.queues.get(name, 0) if own else in_route
-        return {name: count for name, count in counts.items() if count}
+    def _own_count(self, topic: str, data: QueueData) -> int:
+        """Return a registered group's entry. A closed group is read-only, but keeps its keys."""
+        knowledge = self._by_group.get(data.broker_name)
+        if knowledge and (placement := knowledge.placements.get(topic)):
+            return placement.queues.get(data.broker_name, 0)
+        return data.write_queue_nums if data.perm & PERM_WRITE else 0
 
-    def _count_of_absent(self, topic: str, name: str, hosts: Mapping[str, _Knowledge]) -> int:
+    def _count_of_absent(self, topic: str, name: str, hosts: Sequence[_Knowledge]) -> int | None:
+        """Return an absent group's entry, or None if it has been removed or lacks the topic."""
         if name not in (known := self.known_groups()) or known[name].removed:
-            return 0
-        newest = (-1, 0)
-        for host in hosts.values():
-            placement = host.placements.get(topic, TopicPlacement())
-            count = placement.queues.get(name, 0)
-            if name in placement.planned:
-                return count
-            if name in host.groups:
-                newest = max(newest, (host.groups[name].version, count))
-        return newest[1]
+            return None
+        for host in hosts:
+            if (placement := host.placements.get(topic)) and name in placement.planned:
+                return placement.queues.get(name)
+        newest = max(
+            hosts, key=lambda host: host.groups[name].version if name in host.groups else 0
+        )
+        return newest.placements.get(topic, TopicPlacement()).queues.get(name)

@@ -51,7 +51,6 @@ from dledger_py.namesrv.records import (
 from dledger_py.namesrv.sites import SiteTable
 from dledger_py.namesrv.views import with_acting_master
 from dledger_py.namesrv.write_only_names import SUFFIX
-from dledger_py.remoting.commands.queue_lists import format_queue_list
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_READ, PERM_WRITE, DataVersion, TopicConfig
 from dledger_py.terms import epoch_of
@@ -305,14 +304,12 @@ class RouteTable:
             return None
         if self.policy.support_acting_master and not topic.startswith(SYNC_MEMBER_GROUP_PREFIX):
             brokers = [with_acting_master(broker, queues[broker.broker_name]) for broker in brokers]
-        queue_list = format_queue_list(self._queue_lists.counts(topic, queues)) or None
-        return TopicRoute(
+        route = TopicRoute(
             broker_datas=tuple(brokers),
             queue_datas=tuple(queues[name] for name in sorted(queues)),
             filter_server_table=self._filter_servers(brokers),
-            queue_list=queue_list,
-            order_topic_conf=queue_list if self._queue_lists.is_ordered(topic) else None,
         )
+        return self._queue_lists.added_to(topic, route)
 
     def can_have_write_only_name(self, broker_name: str) -> bool:
         """Check whether the write-only alias is unused and the followers can forward sends."""

@@ -1,8 +1,9 @@
-"""Adapts routes for clients in a zone and for groups without a master. This module does no I/O."""
+"""Adapts routes for zones, for groups without a master and for Go. This module does no I/O."""
 
 from attrs import evolve
 
 from dledger_py.namesrv.records import MASTER_ID
+from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, QueueData, TopicRoute
 from dledger_py.remoting.commands.topics import PERM_WRITE
 
@@ -36,6 +37,29 @@ def in_zone(route: TopicRoute, zone: str) -> TopicRoute:
             for address, servers in route.filter_server_table.items()
             if address not in excluded_addresses
         },
+    )
+
+
+def with_listed_queues(route: TopicRoute, own_address: str) -> TopicRoute:
+    """Make every group in the queue list appear writable, with a master.
+
+    Apache's Go client never reads `orderTopicConf` (`TopicRouteData.decode`), and distributes keys
+    over the groups that appear so. A closed group rejects the sends, and a follower forwards them.
+    An absent group gets `own_address`, because the name server rejects them too.
+    """
+    brokers = {broker.broker_name: broker for broker in route.broker_datas}
+    queues = {data.broker_name: data for data in route.queue_datas}
+    for name, count in queue_counts(route).items():
+        broker = brokers.get(name, BrokerData(broker_name=name))
+        (_, first), *others = sorted(broker.broker_addrs.items()) or [(MASTER_ID, own_address)]
+        brokers[name] = evolve(broker, broker_addrs={MASTER_ID: first, **dict(others)})
+        unread = QueueData(broker_name=name, read_queue_nums=0, write_queue_nums=count, perm=0)
+        data = queues.get(name, unread)
+        queues[name] = evolve(data, perm=data.perm | PERM_WRITE)
+    return evolve(
+        route,
+        broker_datas=tuple(brokers[name] for name in sorted(brokers)),
+        queue_datas=tuple(queues[name] for name in sorted(queues)),
     )
 
 

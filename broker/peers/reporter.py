@@ -39,6 +39,10 @@ LONGEST_LOOKUP_PAUSE_S: Final = 30.0
 
 REPORT_TIMEOUT_S: Final = 10.0  # The receiver may have to search its queues for many subscriptions.
 
+PROBE_TIMEOUT_S: Final = 3.0
+PROBE_INTERVAL_S: Final = 10.0
+"""How often an idle link checks that the peer is alive, and has not lost or changed its record."""
+
 
 @define(eq=False)
 class _Link:
@@ -160,19 +164,21 @@ class PeerReporter(SupervisedTask):
             self._wake.set()
 
     async def _send_reports(self, peer: str, link: _Link, connection: Connection) -> None:
-        """Send reports until the peer declines one."""
+        """Send reports until the peer's record is not the one that this link has left."""
         broker = self.broker
         sequence = await self._report(connection, 0)
         link.is_established = True
         while True:
-            if not link.reports.is_due:
+            while not link.reports.is_due:
                 link.caught_up.set()
                 link.changed = trio.Event()
-                await link.changed.wait()
+                with trio.move_on_after(PROBE_INTERVAL_S):
+                    await link.changed.wait()
+                if not link.reports.is_due and await self._report(connection, 0) != sequence:
+                    return
             await broker.ledger.read_barrier()
             report, sequence = link.reports.next_report(broker.now_ms()), sequence + 1
-            if await self._report(connection, sequence, encode_body(report)) != sequence:
-                return
+            await self._report(connection, sequence, encode_body(report))
             if planned := tuple(plan.config.topic_name for plan in report.planned):
                 command = EndPlans(stamped_ms=broker.now_ms(), peer=peer, topics=planned)
                 await broker.proposer.commit(command)
@@ -182,7 +188,8 @@ class PeerReporter(SupervisedTask):
         request = ReportTopics(
             cluster_name=config.cluster_name, broker_name=config.broker_name, sequence=sequence
         )
-        return (await connection.call(request, body, timeout_s=REPORT_TIMEOUT_S)).header.sequence
+        timeout_s = REPORT_TIMEOUT_S if body else PROBE_TIMEOUT_S
+        return (await connection.call(request, body, timeout_s=timeout_s)).header.sequence
 
 
 async def _cancel_when_closed(connection: Connection, nursery: trio.Nursery) -> None:

@@ -51,7 +51,7 @@ from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetFeatureLevel
-from dledger_py.remoting.commands.queue_lists import queue_counts
+from dledger_py.remoting.commands.queue_lists import listed_hosts, queue_counts
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -135,7 +135,7 @@ def writable(groups: Sequence[BrokerData]) -> list[BrokerData]:
 def _possible_hosts(route: TopicRoute, absent: Iterable[str]) -> set[str]:
     """Return the groups that may have a topic. Only a queue list rules out an absent group."""
     routed = {group.broker_name for group in route.broker_datas}
-    return routed.union(queue_counts(route), () if route.queue_list else absent)
+    return routed.union(queue_counts(route), listed_hosts(route) or absent)
 
 
 def _reporting(groups: Sequence[BrokerData], missing: Mapping[str, str]) -> Sequence[BrokerData]:

@@ -430,7 +430,7 @@ class Producer:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
         if not queues:
             queue_id = encoded.queue_id
-            if queue_id is None:
+            if queue_id is None or not route.write_queues:
                 raise NoRoute(encoded.topic, "the topic has no writable queues")
             raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:

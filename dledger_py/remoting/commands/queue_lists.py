@@ -23,7 +23,7 @@ def queue_counts(route: TopicRoute) -> dict[str, int]:
     If the name server sent no valid list, it consists of the route's writable queues.
     """
     for text in filter(None, (route.order_topic_conf, route.queue_list)):
-        if counts := _parse(text):
+        if counts := {name: count for name, count in _parse(text).items() if count}:
             return counts
     return dict(
         sorted(
@@ -32,6 +32,11 @@ def queue_counts(route: TopicRoute) -> dict[str, int]:
             if queues.perm & PERM_WRITE and queues.write_queue_nums
         )
     )
+
+
+def listed_hosts(route: TopicRoute) -> set[str] | None:
+    """Return all broker groups that have a route's topic, or None if that is unknown."""
+    return set(_parse(route.queue_list)) if route.queue_list else None
 
 
 def format_queue_list(counts: Mapping[str, int]) -> str:
@@ -53,13 +58,12 @@ def declares_order(order: bool, attributes: Mapping[str, str]) -> bool:
     )
 
 
-def _parse(text: str) -> dict[str, int] | None:
-    """Parse a list, or return None if it is malformed. Operators can write one by hand."""
+def _parse(text: str) -> dict[str, int]:
+    """Parse a list. Operators can write one by hand, and a malformed one counts as empty."""
     counts = {}
     for part in filter(None, text.split(";")):
         name, _, digits = part.partition(":")
         if not (digits.isdecimal() and len(digits) < 10 and int(digits) <= QUEUES_MAX):
-            return None
-        if int(digits):
-            counts[name] = int(digits)
+            return {}
+        counts[name] = int(digits)
     return counts

@@ -57,8 +57,8 @@ class TopicRoute:
     order_topic_conf: str | None = None
     queue_list: str | None = None
     """The queues over which keys are distributed, in the form of `order_topic_conf`, which Apache's
-    clients would also obey for messages without keys. This field is an extension to RocketMQ's
-    protocol. See `queue_lists`.
+    clients would also obey for messages without keys. A group in which the topic is read-only has 0
+    queues. This field is an extension to RocketMQ's protocol. See `queue_lists`.
     """
 
 

@@ -2,8 +2,9 @@
 
 import pytest
 
-from dledger_py.admin import removal
-from dledger_py.broker.peers import reports
+from dledger_py.admin import GroupsMissing, removal
+from dledger_py.broker.peers import reporter, reports
+from dledger_py.broker.state.commands.peers import RemovePeer
 from dledger_py.client import Queue, SendRefused
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
@@ -11,6 +12,7 @@ from dledger_py.remoting.commands.routing import DeleteTopicRoute
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.peers.cluster import A, B, C, open_cluster
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -108,6 +110,26 @@ async def test_a_group_in_which_the_topic_is_read_only_has_no_keys(tmp_path):
         await cluster.stop(B)
 
         assert {A: 4} == cluster.queue_list("orders")
+        with pytest.raises(GroupsMissing, match=B):  # It may still have a backlog.
+            await cluster.admin.topic_status("orders")
+
+
+async def test_an_absent_group_does_not_concern_a_topic_that_it_never_had(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", A)
+        await cluster.stop(B)
+
+        assert 4 == len(await cluster.admin.topic_status("orders"))
+
+
+async def test_an_idle_link_notices_that_the_peer_has_lost_its_record(tmp_path, monkeypatch):
+    monkeypatch.setattr(reporter, "PROBE_INTERVAL_S", 0.05)
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", B)
+        await cluster.settle()
+        await cluster.leader(A).proposer.commit(RemovePeer(stamped_ms=1, name=B))
+
+        assert await wait_until(lambda: cluster.leader(A).state.peers.hosts("orders"))
 
 
 async def test_the_newest_record_of_an_absent_group_decides(tmp_path):
