@@ -62,6 +62,8 @@ class GroupHealth:
     """The members that are not standby, superseded or waiting to be added."""
     active_site: str = ""
     """The site of the active members, or empty if it is unknown."""
+    closed: bool = False
+    """Whether an operator has closed the broker group to producers."""
 
     @property
     def is_seen_from_outside(self) -> bool:
@@ -164,6 +166,7 @@ def evaluate_health(
                 )
             )
     findings += [finding for group in groups for finding in group.findings]
+    findings += [_closed_note(group.broker_name) for group in groups if group.closed]
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),
@@ -198,6 +201,7 @@ def _evaluate_group(
         standby=evaluate_standby(members),
         active_members=tuple(member.node for member in active),
         active_site=next((member.site for member in active if member.site), ""),
+        closed=members[0].closed,
     )
 
 
@@ -297,6 +301,16 @@ def _name_server_finding(name_server: NameServerState, others_respond: bool) -> 
         about="name server",
         text=f"name server {reason}",
         address=name_server.address,
+    )
+
+
+def _closed_note(name: str) -> Finding:
+    return Finding(
+        severity=Severity.NOTE,
+        about="group",
+        text=f"{name} is closed to producers; to reopen it, run dledger admin addWritePerm "
+        f"-b {name}",
+        broker_name=name,
     )
 
 

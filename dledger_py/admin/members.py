@@ -373,7 +373,11 @@ class MemberAdmin(AccessAdmin):
                 for other in members
             ):
                 raise member.rejection
-        return tuple(sorted(members, key=lambda member: member.broker_name))
+        closed = {group.broker_name for group in routed if group.closed}
+        return tuple(
+            evolve(member, closed=member.broker_name in closed)
+            for member in sorted(members, key=lambda member: member.broker_name)
+        )
 
     async def _query_member(self, member: MemberState) -> MemberState:
         """Return the member with its statistics, or with the reason why they are unavailable."""

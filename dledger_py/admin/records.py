@@ -90,6 +90,8 @@ class MemberState:
     """The name of the member's site, or empty if it is unknown."""
     rejection: ClientError | None = None
     """The error, if the member rejected credentials that another broker group accepts."""
+    closed: bool = False
+    """Whether an operator has closed the member's broker group to producers."""
 
     @property
     def site_state(self) -> str:

@@ -15,6 +15,7 @@ from attrs import define, evolve, field
 
 from dledger_py.admin import ordering
 from dledger_py.admin.admin import Admin, new_topic_config
+from dledger_py.admin.config_tables import read_topics
 from dledger_py.admin.definition_files import TOPIC, Settings
 from dledger_py.admin.definitions import INTERNAL_TOPIC_PREFIXES, Change, Plan
 from dledger_py.admin.key_moves import Backlog, KeyMove
@@ -26,8 +27,8 @@ from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.remoting.commands.gaps import Gaps
 from dledger_py.remoting.commands.json_bodies import plain
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats, QueryTopicGroups
-from dledger_py.remoting.commands.queue_lists import queue_counts
-from dledger_py.remoting.commands.routes import TopicRoute
+from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
+from dledger_py.remoting.commands.routes import BrokerData, TopicRoute
 from dledger_py.remoting.commands.statistics import (
     ConsumeStats,
     GroupList,
@@ -112,6 +113,18 @@ async def preview_removal(
 ) -> tuple[KeyMove, ...]:
     """Return the effect of deleting a topic from the brokers at these addresses."""
     return await _preview_by_address(admin, {topic: dict.fromkeys(addresses)})
+
+
+async def shared_ordered_topics(admin: Admin, group: BrokerData) -> list[str]:
+    """Return the topics that are declared ordered, and have keys in this and other groups."""
+    configs = await read_topics(admin, preferred_address(group))
+    topics = sorted(topic for topic, config in configs.items() if is_ordered(config))
+    lists = map(queue_counts, await map_concurrently(topics, admin.topic_route))
+    return [
+        topic
+        for topic, queues in zip(topics, lists, strict=True)
+        if group.broker_name in queues and len(queues) > 1
+    ]
 
 
 async def _preview_updates(

@@ -14,7 +14,7 @@ from dledger_py.cli.admin_group import (
 )
 from dledger_py.cli.confirmation import DRY_RUN, FORCE, confirm_changes
 from dledger_py.cli.exits import fail
-from dledger_py.cli.output import columns, print_json, print_table, say
+from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.topic_commands import hosts_among
 from dledger_py.values.quantities import ROCKETMQ_SETTINGS
 
@@ -165,12 +165,40 @@ def update_topic_perm(
 @common_options
 @click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
 def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
-    """Stop routing sends to a broker group.
+    """Close a broker group to producers.
 
-    The change stays in effect on the name servers until you run addWritePerm.
+    The group stays closed until you run addWritePerm. Its keys do not move to other groups, so
+    their sends fail.
     """
     count = run_admin(name_servers, lambda admin: admin.wipe_write_perm(broker))
     _report_routing_change(as_json, broker, count, "sends are no longer routed to")
+    run_admin(name_servers, lambda admin: _explain_closure(admin, broker))
+
+
+async def _explain_closure(admin: "Admin", broker: str) -> None:
+    """Tell the operator what happens to the keys of a broker group after `wipeWritePerm`."""
+    from dledger_py.admin import resizing
+    from dledger_py.admin.requester import preferred_address
+    from dledger_py.admin.wording import listing
+    from dledger_py.client.errors import ClientError
+
+    try:
+        group = (await admin.cluster_routes()).broker_addr_table.get(broker)
+        if group is None or not group.closed:
+            hint(
+                f"{broker} has not recorded this change, which needs release 0.10.0 on its members "
+                "and the name servers. Its keys may move to other queues, and its next topic "
+                "change or leader reopens it"
+            )
+            return
+        hint(
+            f"keys stay in {broker}, so their sends now fail instead of moving. To move a topic's "
+            f"keys on purpose, run updateTopicPerm -b {preferred_address(group)} -t TOPIC -p 4"
+        )
+        if topics := await resizing.shared_ordered_topics(admin, group):
+            hint(f"ordered topics that span {broker} and other broker groups: {listing(topics)}")
+    except ClientError as error:  # The change itself has succeeded.
+        hint(f"the ordered topics whose sends may now fail could not be listed: {error}")
 
 
 @admin.command("addWritePerm")

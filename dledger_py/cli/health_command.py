@@ -232,6 +232,7 @@ def _as_json(report: "Health") -> dict[str, Any]:
                 "votersReady": group.voters_ready,
                 "stableAddress": group.stable_address or None,
                 "reachedNode": group.reached_node or None,
+                "closed": group.closed,
                 "standby": _standby_as_json(group.standby) if group.standby else None,
             }
             for group in report.groups

@@ -48,6 +48,7 @@ MEMBER = (
     Field("site", "", "site"),
     Field("dledgerVersion", "Release", "release"),
 )
+CLOSED = Field("closed", "Closed", "closed", lambda member: "closed" if member.closed else "")
 
 RAFT_MEMBER = (
     Field("brokerName", "Broker Name", "broker_name"),
@@ -92,7 +93,8 @@ def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_tot
     """
     members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
     if as_json or not show_totals:
-        print_records(members, MEMBER, as_json=as_json)
+        shows_closed = as_json or any(member.closed for member in members)
+        print_records(members, (*MEMBER, CLOSED) if shows_closed else MEMBER, as_json=as_json)
     else:
         table_columns = columns("Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total")
         keys = ("msgPutTotalTodayNow", "msgGetTotalTodayNow")

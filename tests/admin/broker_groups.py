@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from dledger_py.admin import Admin
 from dledger_py.cli.commands import admin as admin_command
-from dledger_py.cli.commands import import_definitions
+from dledger_py.cli.commands import health, import_definitions
 from dledger_py.client import connect
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
@@ -38,7 +38,18 @@ class Groups:
     async def config(self, name, topic):
         return await self.admin.topic_config(self.addresses[name], topic)
 
+    async def wait_listed(self, topic, queue_list):
+        """Wait until the broker groups have told each other about a topic."""
+
+        async def is_listed():
+            return queue_list == (await self.admin.topic_route(topic)).queue_list
+
+        await wait_until(is_listed, f"the queue list is {queue_list}")
+
     async def stop(self, name):
+        """Stop a broker group once the other one knows its topics."""
+        reporter = (await self.groups[name].wait_leader()).broker.peer_reporter
+        await wait_until(lambda: all(map(reporter.has_reported_to, self.groups.keys() - {name})))
         for node in self.groups[name].names:
             await self.groups[name].stop(node)
 
@@ -48,11 +59,10 @@ class Groups:
         await wait_until(is_gone, f"{name} is not registered")
 
     async def run(self, line, code=0, text=None):
-        """Run `import` or an admin command, in which {name} is a broker group's address."""
+        """Run `import`, `health` or an admin command. {name} stands for a group's address."""
         words = [*line.format(**self.addresses).split(), "-n", self.admin.name_servers[0]]
-        command = (
-            (import_definitions, words[1:]) if words[0] == "import" else (admin_command, words)
-        )
+        top_level = {"import": import_definitions, "health": health}.get(words[0])
+        command = (top_level, words[1:]) if top_level else (admin_command, words)
         result = await trio.to_thread.run_sync(partial(CliRunner().invoke, *command, text))
         assert code == result.exit_code, (result.output, result.exception)
         return result

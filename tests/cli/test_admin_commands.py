@@ -53,6 +53,7 @@ def test_cluster_list_as_json(dledger: Any, fake: FakeCluster) -> None:
         "membership": "voter",
         "site": "",
         "dledgerVersion": "1.2.3",
+        "closed": False,
     }
     assert ("down", "n3") == (dead["role"], dead["node"])
     assert "cannot be reached" in dead["failure"]

@@ -230,4 +230,5 @@ def test_write_permissions(dledger: Any, fake: FakeCluster) -> None:
     added = dledger("admin", "addWritePerm", "-b", "broker-a", "-n", fake.name_server, "--json")
 
     assert "sends are no longer routed to broker-a: 5 topics" in wiped.out
+    assert "broker-a has not recorded this change" in wiped.err
     assert {"brokerName": "broker-a", "topics": 5} == parsed(added.out)

@@ -70,6 +70,7 @@ def test_health_as_json(dledger: Any, fake: FakeCluster) -> None:
             "votersReady": 1,
             "stableAddress": None,
             "reachedNode": None,
+            "closed": False,
             "standby": None,
         }
     ] == document["groups"]
