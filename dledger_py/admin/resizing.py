@@ -19,6 +19,7 @@ from dledger_py.admin.config_tables import read_topics
 from dledger_py.admin.definition_files import TOPIC, Settings
 from dledger_py.admin.definitions import INTERNAL_TOPIC_PREFIXES, Change, Plan
 from dledger_py.admin.key_moves import Backlog, KeyMove
+from dledger_py.admin.missing_groups import describe_missing, partial_results
 from dledger_py.admin.queue_browser import read_before
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.admin.settings import read_settings
@@ -52,20 +53,21 @@ async def preview(admin: Admin, topic: str, changes: NewSettings) -> KeyMove | N
     """
     if topic.startswith(INTERNAL_TOPIC_PREFIXES):
         return None
-    try:
-        route = await admin.topic_route(topic)
-    except NoRoute:
-        return None
-    except ClientError as error:
-        return _without_route(topic, error)
+    with partial_results() as missing:
+        try:
+            hosts = await admin.topic_hosts(topic)
+            route = await admin.topic_route(topic)
+        except NoRoute:  # A missing broker group may have the topic.
+            return _without_route(topic, describe_missing(missing)) if missing else None
+        except ClientError as error:
+            return _without_route(topic, error)
     before, after = _queue_lists(route, changes)
     if not before or not after or before == after:
         return None
     survey = _Survey(admin, topic)
-    addresses = {group.broker_name: preferred_address(group) for group in route.broker_datas}
-    await map_concurrently(
-        sorted({*addresses, *before}), lambda name: survey.visit(name, addresses.get(name))
-    )
+    if missing:
+        survey.unknown.append(f"Part of the backlog is unknown: {describe_missing(missing)}.")
+    await map_concurrently(hosts, survey.visit)
     if not survey.has_messages and not survey.unknown:
         return None
     if route.order_topic_conf:
@@ -170,8 +172,8 @@ async def _group_names(admin: Admin, addresses: set[str]) -> dict[str, str]:
     return names
 
 
-def _without_route(topic: str, error: ClientError) -> KeyMove:
-    return KeyMove(topic=topic, unknown=(f"Its current queues are unknown: {error}.",))
+def _without_route(topic: str, problem: ClientError | str) -> KeyMove:
+    return KeyMove(topic=topic, unknown=(f"Its current queues are unknown: {problem}.",))
 
 
 def _write_queues(settings: Settings | None) -> tuple[int, bool]:
@@ -210,11 +212,9 @@ class _Survey:
     """What the broker groups know about each consumer group. None means unknown."""
     unknown: list[str] = field(factory=list)
 
-    async def visit(self, name: str, address: str | None) -> None:
-        """Add what one broker group knows. *address* is None if the group is not registered."""
-        if address is None:
-            self.unknown.append(f"{name} is unreachable, so its backlog is unknown.")
-            return
+    async def visit(self, group: BrokerData) -> None:
+        """Add what one broker group knows."""
+        name, address = group.broker_name, preferred_address(group)
         try:
             await self._read_topic(name, address)
             await self._read_consumer_groups(address)

@@ -4,9 +4,8 @@ import json
 from types import SimpleNamespace
 
 import pytest
-from attrs import evolve
 
-from dledger_py.admin import groups, ordering, resizing
+from dledger_py.admin import Admin, groups, ordering, resizing
 from dledger_py.admin.key_moves import Backlog
 from dledger_py.cli import confirmation
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -80,6 +79,7 @@ async def test_a_script_gets_the_warning_on_standard_error_only(tmp_path):
         ]
 
 
+@pytest.mark.slow
 async def test_nobody_is_asked_unless_order_may_matter(tmp_path, terminal):
     async with open_groups(tmp_path) as site:
         assert "" == (await site.run("updateTopic -t T -o true")).stderr
@@ -94,6 +94,7 @@ async def test_nobody_is_asked_unless_order_may_matter(tmp_path, terminal):
         assert result.stderr.endswith("shows no sign of keys or of ordered consumers.\n")
 
 
+@pytest.mark.slow
 async def test_a_change_of_a_read_only_topic_is_compared_with_its_backlog(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", attributes="+cleanup.policy=COMPACTION")
@@ -149,11 +150,11 @@ async def test_the_consumers_of_another_kind_of_broker_are_asked(report, expecte
     assert expected == await ordering.consumes_in_order(requester, "", "G", GroupList())
 
 
+@pytest.mark.slow
 async def test_a_change_without_a_name_server_says_so_and_succeeds(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")
-        await site.stop("b")
-        site.admin = evolve(site.admin, name_servers=site.addresses["b"], secret_key=None)
+        site.admin = Admin(f"127.0.0.1:{site.groups['a'].ports.reserve_any()}")
 
         result = await site.run("updateTopic -b {a} -t T -w 2")
 
@@ -172,3 +173,19 @@ async def test_the_console_shows_the_same_warning(tmp_path, monkeypatch):
 
         assert str(await move_of(site)) in edit.text
         assert "from a:4 to a:4 + b:8 moves 67%" in creation.text
+
+
+@pytest.mark.slow
+async def test_a_change_says_that_one_of_the_broker_groups_is_unreachable(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b")
+        await site.create("OnlyB", "b")
+        await site.stop("b")
+        await site.wait_listed("T", "a:4;b:4")
+
+        result = await site.run("updateTopic -b {a} -t T -w 6")
+
+        assert "from a:4 + b:4 to a:6 + b:4" in result.stderr
+        assert "backlog is unknown: broker group b is not registered" in result.stderr
+        result = await site.run("updateTopic -b {a} -t OnlyB")
+        assert "queues are unknown: broker group b is not registered" in result.stderr

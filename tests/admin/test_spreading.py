@@ -133,3 +133,15 @@ async def test_sends_wait_for_broadcasting_consumers_even_after_an_interruption(
             await spread()
 
         assert await site.config("a", "T") == await site.config("b", "T")
+
+
+@pytest.mark.slow
+async def test_a_spread_names_a_broker_group_that_it_could_not_reach(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b")
+        await site.stop("b")
+        await site.wait_listed("T", "a:4;b:4")
+
+        for options in ("--all", "-t T -b b"):
+            result = await site.run(f"spreadTopics {options}", 3)
+            assert "broker group b is not registered" in result.stderr
