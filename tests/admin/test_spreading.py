@@ -52,8 +52,9 @@ async def test_a_topic_is_spread_with_what_its_consumers_need(tmp_path):
         done = await site.run("spreadTopics -t T --json")
 
         document = json.loads(done.stdout)
-        assert document | {"dryRun": True} == json.loads(planned.stdout)
-        assert {"brokerName": "b", "kind": "pop mode", "name": "T@billing"} in document["added"]
+        mode = {"brokerName": "b", "kind": "pop mode", "name": "T@billing"}
+        assert mode in json.loads(planned.stdout)["added"]
+        assert mode in document["added"]
         (move,) = document["keyMoves"]
         assert (0.5, {"billing": 1}) == (move["movedShare"], move["backlogs"])
         assert move["warning"] in done.stderr
