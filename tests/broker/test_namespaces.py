@@ -70,7 +70,8 @@ def test_namespaces_are_isolated_from_each_other(harness) -> None:
         )
         topics = decode_body(TopicList, harness.ask(QueryGroupTopics(group=f"{name}%shop")).body)
         groups = decode_body(GroupList, harness.ask(QueryTopicGroups(topic=f"{name}%orders")).body)
-        assert ((f"{name}%orders",), (f"{name}%shop",)) == (topics.topic_list, groups.group_list)
+        assert (f"%RETRY%{name}%shop", f"{name}%orders") == topics.topic_list
+        assert (f"{name}%shop",) == groups.group_list
     assert (
         22
         == harness.ask(QueryConsumerOffset(consumer_group="shop", topic="orders", queue_id=0)).code
