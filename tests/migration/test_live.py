@@ -3,6 +3,7 @@
 import json
 import shlex
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 import trio
@@ -41,6 +42,7 @@ from dledger_py.remoting.commands.topics import TopicConfig
 from tests.access.acls import acl
 from tests.awkward.in_process import open_group
 from tests.losses import leave_gap
+from tests.polling import wait_until
 
 
 @define
@@ -273,6 +275,25 @@ async def test_an_ordered_topic_moves_only_while_it_is_idle_and_consumed(tmp_pat
         assert ["new", "other"] == await site.writers()
         reply = await site.admin.ask_name_server(GetSetting(namespace=ORDER_NAMESPACE, key="T"))
         assert "new:2;other:2" == reply.header.value
+
+
+@pytest.mark.slow
+async def test_an_ordered_topic_does_not_move_while_another_of_its_hosts_is_down(tmp_path):
+    async with open_site(tmp_path, ("old", "new", "other")) as site:
+        await site.create_topic("other", "T")
+        await steps.prepare(evolve(site.migration, ordered=frozenset({"T"})), site.reports.append)
+
+        async def has_hosts(*names):
+            route = await site.admin.topic_route("T")
+            return "other" in (route.queue_list or "") and len(route.broker_datas) == len(names)
+
+        await wait_until(partial(has_hosts, "old", "new", "other"))
+        for node in site.groups["other"].members:
+            await site.groups["other"].stop(node)
+        await wait_until(partial(has_hosts, "old", "new"))
+
+        with pytest.raises(MigrationRefused, match="also have queues on other"):
+            await site.run(steps.switch, is_paused=True)
 
 
 @pytest.mark.slow

@@ -33,6 +33,7 @@ from dledger_py.migration.live.cluster_view import (
 from dledger_py.migration.live.ordered_topics import Ordering, find_ordered
 from dledger_py.migration.live.preparation import Report, copy_definitions
 from dledger_py.migration.live.users import check_grpc_clients, check_users
+from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routing import PutSetting
 from dledger_py.remoting.commands.topics import PERM_WRITE, TopicConfig
 from dledger_py.values.durations import format_duration
@@ -215,9 +216,15 @@ async def _ordered_backlogs(view: ClusterView, topics: Collection[str]) -> dict[
     Groups that take no part in the migration count too, because keys may move between any queues.
     """
     migration = view.migration
+    routes = [route for found in await map_concurrently(topics, view.routes) for route in found]
+    for route in routes:
+        if absent := queue_counts(route).keys() - {data.broker_name for data in route.queue_datas}:
+            raise MigrationRefused(
+                f"ordered topics also have queues on {listing(sorted(absent))}, whose backlog is "
+                "unknown while it is down. No writes were moved"
+            )
     hosts = {
         queues.broker_name
-        for routes in await map_concurrently(topics, view.routes)
         for route in routes
         for queues in route.queue_datas
         if queues.broker_name in view.registered  # A write-only alias is not a broker group.
