@@ -71,6 +71,8 @@ class QueueLists:
         if not any(host.groups for host in hosts):
             return route
         placements = [host.placements[topic] for host in hosts if topic in host.placements]
+        if topic.startswith("%RETRY%") or not all(entry.queues for entry in placements):
+            return route  # Groups do not report retry and system topics, so any may have one.
         counts = {name: self._own_count(topic, data) for name, data in registered.items()}
         for name in {name for entry in placements for name in entry.queues} - counts.keys():
             if (count := self._count_of_absent(topic, name, hosts)) is not None:

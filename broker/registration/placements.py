@@ -30,6 +30,9 @@ def with_placements(body: RegisterBody, state: Tables, config: BrokerConfig) -> 
         for topic in topics:
             if is_shared(config, topic.name) and (placement := _placement(state, config, topic)):
                 placements[topic.name] = placement
+    for topic in topics:  # Name servers recognise retry topics, which can be many, by their names.
+        if not (is_shared(config, topic.name) or names.is_retry_topic(topic.name)):
+            placements[topic.name] = TopicPlacement()
     if state.closure.is_closed:
         read_only = (evolve(topic, perm=topic.perm & ~PERM_WRITE) for topic in topics)
         table = evolve(

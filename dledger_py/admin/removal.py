@@ -4,6 +4,7 @@ from dledger_py.admin import resizing
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.all_groups import GroupEndpoint, change_all
 from dledger_py.admin.key_moves import KeyMove
+from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import map_concurrently
 from dledger_py.client.errors import Refused
@@ -35,7 +36,8 @@ async def preview(admin: Admin, names: frozenset[str], *, is_repeated: bool) -> 
     async def effect(topic: str) -> KeyMove | None:
         return await resizing.preview(admin, topic, dict.fromkeys(names))
 
-    topics = sorted(set(await admin.topic_list()) - {DEFAULT_TOPIC})
+    with partial_results():  # The only missing groups are those that are being removed.
+        topics = sorted(set(await admin.topic_list()) - {DEFAULT_TOPIC})
     return tuple(filter(None, await map_concurrently(topics, effect)))
 
 

@@ -673,7 +673,7 @@ class Client:
     # --- pulling ---------------------------------------------------------------------------------
 
     async def queues(self, topic: str) -> tuple[Queue, ...]:
-        """Return the readable queues of *topic*.
+        """Return the readable queues of *topic*, in the broker groups that are running.
 
         **Raises** NoRoute if the topic does not exist.
         """
@@ -784,7 +784,8 @@ class Client:
         message.
 
         **Raises** ResponseError with code 26 (SUBSCRIPTION_GROUP_NOT_EXIST) if the consumer group
-        does not exist. Brokers that reset offsets through the consumers do not check this.
+        does not exist. Brokers that reset offsets through the consumers do not check this. Raises
+        NoRoute if one of the topic's broker groups is not running.
         """
         return await self._puller.reset_offset(
             checked_group(group), checked_topic(topic), checked_position(to), self._timeout_s

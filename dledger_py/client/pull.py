@@ -10,6 +10,7 @@ from dledger_py.client.bodies import checked_text
 from dledger_py.client.consume.advice import check_tag_filter
 from dledger_py.client.errors import (
     MalformedAnswer,
+    NoRoute,
     ResponseError,
     ambiguous_queue,
     no_such_queue,
@@ -212,7 +213,9 @@ class Puller:
         """Reset the offsets of *group* in all queues of *topic*, and return the new offsets."""
         at_ms = as_timestamp_ms(to) if isinstance(to, datetime) else {"first": 0, "last": -1}[to]
         request = ResetOffsets(group=group, topic=topic, timestamp=at_ms, is_force=True)
-        route = await self._routes.get(topic)
+        route = await self._routes.refresh(topic, self._routes.get_cached(topic))
+        if absent := sorted(route.unwritable_brokers - route.groups.keys()):
+            raise NoRoute(topic, f"broker group {absent[0]!r} is not running, so nothing was reset")
         new_offsets: dict[Queue, int] = {}
         for broker in dict.fromkeys(queue.broker for queue in route.read_queues):
             queues = [queue for queue in route.read_queues if queue.broker == broker]

@@ -3,11 +3,13 @@
 import pytest
 from attrs import evolve
 
-from dledger_py.admin import Admin, GroupsMissing, partial_results
+from dledger_py.admin import Admin, GroupsMissing, groups, partial_results
 from dledger_py.admin.all_groups import GroupEndpoint
+from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData
 from tests.admin.fake_cluster import fake_cluster
+from tests.broker.peers.cluster import A, B, open_cluster
 
 CALLS = {
     "topic_list": lambda admin: admin.topic_list(),
@@ -50,3 +52,33 @@ async def test_a_lost_group_without_addresses_is_still_listed(tmp_path):
             await GroupEndpoint(admin, "broker-b", ()).ask(GetFeatureLevel())
 
     assert ("broker-b", "its address is not known") == (member.broker_name, member.failure)
+
+
+@pytest.mark.slow
+async def test_a_stopped_group_matters_only_to_its_topics_even_if_they_are_read_only(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("elsewhere", A)
+        await cluster.create_topic("retired", A)
+        await cluster.create_topic("retired", B, perm=4)
+        await cluster.create_topic("%RETRY%billing")
+        await cluster.settle()
+        await cluster.stop(B)
+        await cluster.restart_name_server()
+
+        assert 4 == len(await cluster.admin.topic_status("elsewhere"))
+        for topic in ("retired", "%RETRY%billing", "RMQ_SYS_TRACE_TOPIC"):
+            assert cluster.route(topic).broker_datas
+            with pytest.raises(GroupsMissing, match=B):
+                await cluster.admin.topic_status(topic)
+
+
+@pytest.mark.slow
+async def test_a_client_does_not_reset_only_a_part_of_a_topic(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        await groups.update(cluster.admin, "billing", {})
+        await cluster.settle()
+        await cluster.stop(B)
+
+        with pytest.raises(NoRoute, match=f"{B}' is not running"):
+            await (await cluster.client()).reset_offset("billing", "orders", "first")

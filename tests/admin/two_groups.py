@@ -19,7 +19,7 @@ from tests.awkward.embedded import AwkwardCluster
 from tests.polling import wait_until
 
 USER, SECRET = "root", "a secret"
-OUTAGES = ("killed", "cut off", "leaderless")
+OUTAGES = ("killed", "forgotten", "cut off", "leaderless")
 
 
 @define(eq=False)
@@ -60,6 +60,10 @@ class TwoGroups:
                     receipt = await client.send(topic, b"x", keys=["key"])
                     self.ids.setdefault(receipt.broker, receipt.message_id)
                     await client.commit_offset("billing", topic, 0, 1, broker=receipt.broker)
+        for group, other in ((self.second, "broker-a"), (self.cluster.group, "broker-b")):
+            await wait_until(partial(group.leader().broker.peer_reporter.has_reported_to, other))
+        table = self.cluster.name_server.table
+        await wait_until(lambda: table.topic_route("Rooms").queue_list, "the lists are registered")
 
     async def _create(self, topic, hosts, **settings):
         async def is_routed():
@@ -120,6 +124,8 @@ def without_broker_b(folder, outage):
                 _cut_off(patch, scene.addresses["broker-b"])
             else:
                 thread.call(partial(scene.kill, 2 if outage == "leaderless" else 1))
+            if outage == "forgotten":  # A restarted name server knows no address of the group.
+                scene.cluster.name_server.table._lost.clear()
             yield scene
     finally:
         thread.stop()

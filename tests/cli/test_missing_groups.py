@@ -78,15 +78,15 @@ SPANNING = {
 
 ANSWERED_BY_FOLLOWERS = {
     # These do not need a leader. Name servers list the topics of every registered group.
-    "admin topicList": ("killed",),
-    "access users": ("killed", "cut off"),
-    "access policies": ("killed", "cut off"),
-    "events": ("killed", "cut off"),
-    "site status": ("killed", "cut off"),
+    "admin topicList": ("killed", "forgotten"),
+    "access users": ("killed", "forgotten", "cut off"),
+    "access policies": ("killed", "forgotten", "cut off"),
+    "events": ("killed", "forgotten", "cut off"),
+    "site status": ("killed", "forgotten", "cut off"),
 }
 
 WITH_THEIR_OWN_REPORT = (
-    *("health", "admin clusterList", "admin raftStatus"),
+    *("health", "admin clusterList", "admin raftStatus", "admin repairDefinitions"),
     *("admin quota set -t Both --messages 5", "admin quota clear -t Both"),
     *("access add-user bob", "access update-user ann --super", "access update-user nobody --super"),
     *("access allow ann Topic:Both --actions Pub", "access deny ann Topic:Both --actions Sub"),
@@ -114,7 +114,7 @@ UNCONCERNED = (
     "consume OnlyA --stored",
     "admin resetOffsetByTime -g audit -t OnlyA -s 0 --dry-run",
     "admin resetOffsetByTime -g audit -t Both -b broker-a -s 0",
-    "admin updateTopic -b {address_a} -t Local -r 2 -w 2",
+    "admin updateTopic -b {address_a} -t OnlyA -r 1 -w 1",
     "admin updateSubGroup -b {address_a} -g local",
     "admin sendMessage -t OnlyA -p x",
     "send OnlyA x",
@@ -124,6 +124,7 @@ UNCONCERNED = (
 NOT_SPANNING = {
     # These name their broker groups, or run a server.
     *("admin wipeWritePerm", "admin addWritePerm", "admin giveUpChunk", "site resend"),
+    "admin removeBrokerGroup",
     *("use", "console", "worker"),
 }
 
@@ -204,7 +205,7 @@ def test_a_command_that_needs_no_leader_fails_only_if_the_group_is_silent(run, o
     assert (3 * is_missing, is_missing) == (result.code, "broker-b" in result.err), result.err
 
 
-@pytest.mark.parametrize("outage", ["killed"], indirect=True)
+@pytest.mark.parametrize("outage", ["killed", "forgotten"], indirect=True)
 @pytest.mark.parametrize("line", WITH_THEIR_OWN_REPORT)
 def test_a_command_with_its_own_report_also_names_the_group_and_fails(run, line):
     result = run(line)
@@ -213,12 +214,16 @@ def test_a_command_with_its_own_report_also_names_the_group_and_fails(run, line)
     assert "broker-b" in result.out + result.err
 
 
-@pytest.mark.parametrize("outage", ["cut off", "leaderless"], indirect=True)
 @pytest.mark.parametrize("line", UNCONCERNED)
 def test_a_missing_group_does_not_spoil_a_result_that_it_cannot_concern(run, line):
     result = run(line)
 
     assert (0, False) == (result.code, "broker-b" in result.err), result.err
+
+
+@pytest.mark.parametrize("outage", ["killed"], indirect=True)
+def test_the_group_that_is_being_removed_does_not_make_its_removal_incomplete(run):
+    assert 0 == run("admin removeBrokerGroup -b broker-b --dry-run").code
 
 
 def test_json_keeps_its_shape(run):

@@ -81,7 +81,6 @@ def cluster(request, tmp_path_factory):
         yield scene
 
 
-@pytest.mark.parametrize("cluster", ["cut off", "leaderless"], indirect=True)
 async def test_a_page_names_the_missing_group_unless_that_cannot_concern_it(cluster):
     wrong = {}
     async with open_console(cluster.address) as port:

@@ -44,7 +44,10 @@ class TopicPlacement:
     """A topic's queue list, as the registering group's log records it."""
 
     queues: Mapping[str, int] = Factory(dict)
-    """The number of write queues in each broker group, including the registering one."""
+    """The number of write queues in each broker group, including the registering one.
+
+    It is empty for system topics, which broker groups do not report to each other.
+    """
     planned: tuple[str, ...] = ()
     """The groups in `queues` that have yet to create the topic."""
 
