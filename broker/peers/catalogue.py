@@ -51,6 +51,8 @@ class Catalogue:
     broker: BrokerContext
     _cached: dict[str, tuple[object, dict[str, Fingerprint]]] = field(factory=dict, init=False)
     """The version of each kind's table, and the fingerprints by name."""
+    _digests: dict[tuple[str, bool], str] = field(factory=dict, init=False)
+    """The digests of those fingerprints, keyed by kind and whether they omit the defaults."""
 
     def page(self, request: GetDefinitions) -> DefinitionPage:
         """Return one page of definitions."""
@@ -78,8 +80,14 @@ class Catalogue:
     def digest(self, kind: str) -> str:
         """Return a hash that ignores the definitions whose absence would not be a difference."""
         omits_defaults = kind == TOPIC or self._creates_missing(kind)
-        rows = {name: f for name, f in self._fingerprints(kind).items() if f or not omits_defaults}
-        return hashlib.sha256(msgspec.json.encode(rows, order="sorted")).hexdigest()
+        fingerprints, key = self._fingerprints(kind), (kind, omits_defaults)
+        if key not in self._digests:
+            rows = {
+                name: parts for name, parts in fingerprints.items() if parts or not omits_defaults
+            }
+            encoded = msgspec.json.encode(rows, order="sorted")
+            self._digests[key] = hashlib.sha256(encoded).hexdigest()
+        return self._digests[key]
 
     def has_topics(self) -> bool:
         """Check whether there is any topic that the brokers do not create for themselves."""
@@ -95,6 +103,7 @@ class Catalogue:
             version = list(state.users), list(state.user_quotas.rows())
         if kind not in self._cached or self._cached[kind][0] != version:
             self._cached[kind] = version, self._compute(kind)
+            self._digests = {key: old for key, old in self._digests.items() if key[0] != kind}
         return self._cached[kind][1]
 
     def _compute(self, kind: str) -> dict[str, Fingerprint]:

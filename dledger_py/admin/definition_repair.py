@@ -111,13 +111,16 @@ def _repair(kind: str, name: str, tables: Tables, preferred: str | None) -> Repa
     if source is None:
         obstacle = "no change is known to be the newest; choose a broker group with --from"
         return Repair(kind=kind, name=name, difference=difference, obstacle=obstacle)
+    kept = fingerprints[source]
+    if source != preferred:  # Latency decides which of several equal versions seems newest.
+        source = min(group for group in fingerprints if fingerprints[group] == kept)
     return Repair(
         kind=kind,
         name=name,
         difference=difference,
         source=source,
-        targets=tuple(g for g, f in sorted(fingerprints.items()) if f != fingerprints[source]),
-        deletes=fingerprints[source] is None,
+        targets=tuple(group for group in sorted(fingerprints) if fingerprints[group] != kept),
+        deletes=kept is None,
     )
 
 

@@ -95,7 +95,7 @@ def describe_difference(name: str, tables: Tables) -> str:
         if len({fingerprint.get(part) for fingerprint in existing}) > 1
     ]
     if missing := [group for group, fingerprint in fingerprints.items() if fingerprint is None]:
-        parts.append(f"missing in {' and '.join(missing)}")
+        parts.append(f"missing in {', '.join(missing)}")
     return ", ".join(parts)
 
 

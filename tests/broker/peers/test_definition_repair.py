@@ -193,6 +193,21 @@ async def test_only_a_super_user_repairs_users_and_sees_no_secrets(tmp_path, mon
         assert [] == await cluster.notes()
 
 
+@pytest.mark.slow
+async def test_a_plan_stays_valid_whichever_equal_copy_seems_newest(tmp_path, monkeypatch):
+    async with two_groups(tmp_path, monkeypatch) as cluster:
+        await cluster.add("broker-c")
+        await cluster.wait_adopted("broker-c")
+        for name in (A, B):
+            await cluster.ask(name, *NEW_SECRET)
+        plan = await definition_repair.plan(cluster.admin)
+        await cluster.ask(A, *NEW_SECRET)  # The latency of the responses has the same effect.
+
+        await definition_repair.apply(cluster.admin, plan)
+
+        assert [] == await cluster.notes()
+
+
 def test_the_fingerprint_of_a_secret_depends_on_the_key_but_not_on_the_nonce():
     old, new = b"o" * 32, b"n" * 32
 
