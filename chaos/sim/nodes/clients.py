@@ -37,6 +37,7 @@ from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     GetFeatureLevel,
     TransferLeadership,
+    UpdateBrokerConfig,
 )
 from dledger_py.remoting.wire.schema import Request
 
@@ -251,6 +252,11 @@ class Clients:
         """Ask the leader to transfer leadership."""
         await self._request(leader, TransferLeadership(transferee_id=to), f"hand over to {to}")
 
+    async def change_setting(self, member: str) -> None:
+        """Ask a member to change a setting that no workload depends on."""
+        body = b"enableMixedMessageType=true"
+        await self._request(member, UpdateBrokerConfig(), "change a setting", body)
+
     async def change(
         self, leader: str, change: str, node: str, address: str, site: str | None
     ) -> None:
@@ -258,12 +264,14 @@ class Clients:
         request = ChangeMembers(change=change, node=node, address=address, site=site)
         await self._request(leader, request, f"{change} {node}")
 
-    async def _request(self, leader: str, request: Request[None], description: str) -> None:
+    async def _request(
+        self, leader: str, request: Request[None], description: str, body: bytes = b""
+    ) -> None:
         """Send a request and log the outcome, which is not checked."""
         outcome = "done"
         try:
             async with self.dial(leader) as connection:
-                await connection.call(request)
+                await connection.call(request, body)
         except ClientError as error:
             outcome = str(error)
         self.event_log.add(self.machine.name, f"asked {leader} to {description}: {outcome}")

@@ -308,6 +308,7 @@ async def _damage_snapshots(world: World, fault: Fault, member: Member, other: M
 
 async def _transfer(world: World, fault: Fault, member: Member, other: Member) -> None:
     await world.clients[0].transfer(member.name, other.name)
+    await world.clients[0].change_setting(member.name)
 
 
 async def _report_loss(world: World, fault: Fault, member: Member, other: Member) -> None:
