@@ -150,6 +150,8 @@ def _check_member(
     member: MemberReport, leader: MemberReport | None, *, is_voter: bool
 ) -> Finding | None:
     """Return the member's problem, if any. For a learner, the severity is only `NOTE`."""
+    if not (member.node or member.address):
+        return None  # It stands for a lost group with unknown members, which has its own finding.
     is_standby = member.membership == "standby"
     if member.failure is not None:
         text = f"is down: {member.failure}"

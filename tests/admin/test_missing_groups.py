@@ -5,6 +5,7 @@ from attrs import evolve
 
 from dledger_py.admin import Admin, GroupsMissing, groups, partial_results
 from dledger_py.admin.all_groups import GroupEndpoint
+from dledger_py.admin.health import evaluate_health
 from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData
@@ -52,6 +53,8 @@ async def test_a_lost_group_without_addresses_is_still_listed(tmp_path):
             await GroupEndpoint(admin, "broker-b", ()).ask(GetFeatureLevel())
 
     assert ("broker-b", "its address is not known") == (member.broker_name, member.failure)
+    (finding,) = evaluate_health((), [member]).findings
+    assert "broker-b has no leader: none of its members responds" == finding.text
 
 
 @pytest.mark.slow
