@@ -28,7 +28,9 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ key index            indexes the log in the background for lookups by key
     ├─ check back           * asks producers for the state of open transactions
     ├─ feature level        * raises the group's feature level once all members support it
-    ├─ subscription sync    * copies subscriptions from the other broker groups
+    ├─ peer receiver        * records the other broker groups' topics and subscriptions
+    ├─ peer reporter        * reports this group's topics and subscriptions to the others
+    ├─ new group checks     * asks the other broker groups whether a consumer group is new
     ├─ adoption             * obtains users and consumer groups from the older broker groups
     ├─ preferred leader     * transfers leadership to the preferred member
     ├─ client sharing       copies the other members' clients, if the group has a stable address
