@@ -14,6 +14,7 @@ from typing import get_args, get_origin, get_type_hints
 
 import attrs
 
+from dledger_py.remoting.commands.definitions import Definition, DefinitionPage
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.pop import (
@@ -39,13 +40,14 @@ WORDS += [400 * b"9", 600 * b"[", 200 * b'{"a":']
 # headers and bodies.
 JSON, BINARY, RAW, BODY, JSON_BODY, COMPRESSED, TEXT = range(7)
 
+NOT_BODY_TYPES = (Handle, PoppedQueue, Definition, DefinitionPage)  # These have other encodings.
 BODY_TYPES = [
     kind
     for name, module in sorted(sys.modules.items())
     if name.startswith("dledger_py.remoting.commands.")
     for kind in vars(module).values()
     if isinstance(kind, type) and attrs.has(kind) and kind.__module__ == name
-    if not issubclass(kind, Header) and kind not in (Handle, PoppedQueue)
+    if not issubclass(kind, Header) and kind not in NOT_BODY_TYPES
 ]
 
 

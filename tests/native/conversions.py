@@ -49,6 +49,7 @@ def translate(data, message_type="MIXED"):
     topic = Topic(
         name="orders",
         queues={"a": QUEUES},
+        listed={"a": QUEUES.write_queue_nums},
         exists=True,
         message_type=message_type,
         body_bytes_max=100,

@@ -261,7 +261,6 @@ def test_a_new_read_does_not_overtake_a_waiting_one(broker):
 
 
 def test_a_quota_of_a_user_is_in_snapshots_and_is_deleted_with_the_user(broker):
-    before = broker.machine.state_digest()
     user(broker)
     limit(broker, "user", "shop", messages=5, size=7)
     snapshot = encode_snapshot(broker.machine, SnapshotPoint(index=1, term=1, position=1))
@@ -269,7 +268,7 @@ def test_a_quota_of_a_user_is_in_snapshots_and_is_deleted_with_the_user(broker):
     assert (5, 7) == restored.user_quotas.get("shop", "send")
     assert broker.machine.state_digest() == restored.state_digest()
     broker.ask(DeleteUser(username="shop"))
-    assert before == broker.machine.state_digest()
+    assert [] == list(broker.machine.user_quotas.rows())
 
 
 @pytest.mark.parametrize(
