@@ -20,6 +20,7 @@ from typing import Final, Protocol
 
 from chaos.checkers.delivery_events import (
     Action,
+    Closed,
     Decided,
     Failing,
     GaveUp,
@@ -85,29 +86,95 @@ def invented(history: History) -> tuple[str, ...]:
 def overtaken(history: History) -> tuple[str, ...]:
     """Check that an ordered group first handles each key's messages in the order of their sends.
 
-    Order is checked within each queue. A key moves to another queue if the number of queues
-    changes, or while a broker group is missing from the route.
+    Order is checked across queues and broker groups, or within each queue once the topic's queues
+    have changed.
     """
     ordered = {event.group: event.topic for event in history.of(Subscribed) if event.is_ordered}
     lost_until_s = max((loss.ended_s for loss in history.of(WritesLost)), default=0.0)
-    findings = []
+    fixed, findings = _in_fixed_queues(history), []
     for group, topic in ordered.items():
         due = {
-            (message.broker, message.value): message
+            ("" if message.value in fixed else message.broker, message.value): message
             for message in _due(history, group, topic)
             if message.keeps_order and message.began_s > lost_until_s
         }
         newest: dict[tuple[str, str, int | None], Published] = {}
         for event in history.of(Handled):
-            copy = event.broker, event.value  # A retried send may leave a copy in another group.
+            # If a key can move, a retried send may leave a copy in another broker group.
+            copy = "" if event.value in fixed else event.broker, event.value
             if event.group == group and event.succeeded and (message := due.pop(copy, None)):
-                key = message.key, message.broker, message.queue_id
-                other = newest.setdefault(key, message)
-                if message.ended_s < other.began_s:
-                    findings.append(f"{group} handled {other.value} before {message.value}")
-                elif other.began_s < message.began_s:
-                    newest[key] = message
+                scopes = [(message.key, message.broker, message.queue_id)]
+                scopes += [(message.key, "*", None)] if message.value in fixed else []
+                others = [newest.setdefault(scope, message) for scope in scopes]
+                if later := [other for other in others if message.ended_s < other.began_s]:
+                    findings.append(f"{group} handled {later[0].value} before {message.value}")
+                for scope, other in zip(scopes, others, strict=True):
+                    if other.began_s < message.began_s:
+                        newest[scope] = message
     return tuple(findings)
+
+
+def moved(history: History) -> tuple[str, ...]:
+    """Check that each key stays in one queue of one broker group, unless the queues change."""
+    return tuple(
+        f"{key} of {topic} is in "
+        + " and in ".join(f"{broker}/{queue} ({value})" for (broker, queue), value in found.items())
+        for (topic, key), found in queues_of_keys(history).items()
+        if len(found) > 1
+    )
+
+
+def queues_of_keys(history: History) -> dict[tuple[str, str], dict[tuple[str, int], str]]:
+    """Return the queues of each topic and key that must not move, with a value from each queue."""
+    fixed = _in_fixed_queues(history)
+    # Other consumers may receive a message from a retry queue.
+    ordered = {event.group for event in history.of(Subscribed) if event.is_ordered}
+    handled = (event for event in history.of(Handled) if event.group in ordered)
+    events: list[Published | Handled] = [*fixed.values(), *handled]
+    queues: dict[tuple[str, str], dict[tuple[str, int], str]] = defaultdict(dict)
+    for event in events:
+        if (message := fixed.get(event.value)) and event.broker and event.queue_id is not None:
+            queues[event.topic, message.key].setdefault((event.broker, event.queue_id), event.value)
+    return dict(queues)
+
+
+def keys_handled(history: History, *, sent_since_s: float) -> set[tuple[str, str]]:
+    """Return each topic and key of which a message was sent since this time, and was handled."""
+    handled = {event.value for event in history.of(Handled) if event.succeeded}
+    return {
+        (message.topic, message.key)
+        for message in history.of(Published)
+        if message.began_s >= sent_since_s and message.value in handled
+    }
+
+
+def reopened(history: History) -> tuple[str, ...]:
+    """Check that a closed broker group stays closed, unless it has lost the decision."""
+    losses, findings = list(history.of(WritesLost)), []
+    for closed in history.of(Closed):
+        if any(loss.broker == closed.broker and _overlap(loss, closed) for loss in losses):
+            continue
+        if closed.was_offered:
+            findings.append(f"a route offered {closed.broker} to producers, although it was closed")
+        findings += [
+            f"{closed.broker} acknowledged {message.value}, although it was closed"
+            for message in history.of(Published)
+            if message.is_marked
+            and message.broker == closed.broker
+            and closed.closed_s <= message.began_s <= message.ended_s <= closed.ended_s
+        ]
+    return tuple(findings)
+
+
+def _in_fixed_queues(history: History) -> dict[str, Published]:
+    """Return the messages whose keys must not move, by value.
+
+    A loss that reaches back beyond a topic's first message may have undone the topic's creation.
+    """
+    lost_since_s = min((loss.began_s for loss in history.of(WritesLost)), default=inf)
+    messages = [event for event in history.of(Published) if event.keeps_order and event.keeps_queue]
+    topics = {message.topic for message in messages if message.began_s < lost_since_s}
+    return {message.value: message for message in messages if message.topic in topics}
 
 
 def count_due(history: History) -> int:
@@ -224,4 +291,7 @@ def _unreported(missing: Sequence[Published], reports: Sequence[Reported]) -> li
     return remaining
 
 
-CHECKERS: Final = (invented, overtaken, skipped)
+KEY_CHECKERS: Final = (reopened, moved)
+"""The checkers of where producers have stored their keys. They also apply to an unfinished run."""
+
+CHECKERS: Final = (invented, overtaken, *KEY_CHECKERS, skipped)

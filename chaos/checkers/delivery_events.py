@@ -27,6 +27,10 @@ class Published:
     """Whether the client repeats an unconfirmed commit, which may be stored after `ended_s`."""
     keeps_order: bool = False
     """Whether the message has a message group, and neither a delay nor a transaction."""
+    keeps_queue: bool = False
+    """Whether the topic still has its first queues, so that the key must not have moved."""
+    is_marked: bool = False
+    """Whether the topic is marked as ordered, so that a closed group itself refuses the message."""
     supersedes: bool = False
     """Whether the topic is compacted, so that the message replaces older ones with its key."""
 
@@ -50,6 +54,7 @@ class Handled:
     topic: str
     value: str
     broker: str = ""
+    queue_id: int | None = None
     succeeded: bool = True
 
 
@@ -74,6 +79,18 @@ class Decided:
     name: str
     began_s: float
     ended_s: float
+
+
+@frozen(kw_only=True)
+class Closed:
+    """A broker group was closed to producers from `closed_s` until `ended_s` at least."""
+
+    broker: str
+    began_s: float
+    closed_s: float
+    ended_s: float
+    was_offered: bool = False
+    """Whether a route has nevertheless offered its queues to producers."""
 
 
 @frozen(kw_only=True)
@@ -120,5 +137,14 @@ class Failing:
 
 
 DeliveryEvent = (
-    Published | Subscribed | Handled | Decided | Reported | WritesLost | Ruined | GaveUp | Failing
+    Published
+    | Subscribed
+    | Handled
+    | Decided
+    | Closed
+    | Reported
+    | WritesLost
+    | Ruined
+    | GaveUp
+    | Failing
 )

@@ -6,6 +6,7 @@ from attrs import evolve
 from chaos.checkers import deliveries
 from chaos.checkers.delivery_events import (
     Action,
+    Closed,
     Decided,
     Failing,
     GaveUp,
@@ -140,3 +141,48 @@ def test_a_repeated_commit_may_be_among_later_lost_writes(lost_at_s, findings):
     loss = WritesLost(began_s=lost_at_s, ended_s=lost_at_s + 1)
     history = History((subscribed(), published(is_repeated=True), loss))
     assert len(deliveries.skipped(history)) == findings
+
+
+@pytest.mark.parametrize(
+    ("keeps_queue", "others", "findings"),
+    [
+        (True, [], 1),
+        (False, [], 0),
+        (True, [WritesLost(began_s=0.1, ended_s=0.2)], 0),
+    ],
+    ids=["fixed queues", "changed queues", "the topic's creation may be lost"],
+)
+def test_a_key_stays_in_its_queue_and_in_order_across_broker_groups(keeps_queue, others, findings):
+    sends = [
+        published("a", 10, broker="x", keeps_queue=keeps_queue),
+        published("b", 20, broker="y", keeps_queue=keeps_queue),
+    ]
+    handlings = [handled("b", broker="y"), handled("a", broker="x")]
+    history = History([subscribed(is_ordered=True), *sends, *handlings, *others])
+
+    assert findings == len(deliveries.moved(history)) == len(deliveries.overtaken(history))
+
+
+def test_a_consumer_reveals_the_queue_of_a_message_without_a_receipt():
+    sends = [published(value, queue_id=None, keeps_queue=True) for value in "ab"]
+    handlings = [handled("a", broker="x", queue_id=0), handled("b", broker="x", queue_id=1)]
+    history = History([subscribed(is_ordered=True), *sends, *handlings])
+
+    assert deliveries.moved(history) == ("k of T is in x/0 (a) and in x/1 (b)",)
+
+
+@pytest.mark.parametrize(
+    ("events", "findings"),
+    [
+        ([published(broker="x", is_marked=True)], 1),
+        ([published(broker="x")], 0),
+        ([published(broker="y", is_marked=True)], 0),
+        ([published(at_s=4.5, broker="x", is_marked=True)], 0),
+        ([published(broker="x", is_marked=True), WritesLost(broker="x", began_s=3, ended_s=6)], 0),
+        ([Closed(broker="y", began_s=4, closed_s=5, ended_s=20, was_offered=True)], 1),
+    ],
+)
+def test_a_closed_broker_group_stays_closed(events, findings):
+    closed = Closed(broker="x", began_s=4, closed_s=5, ended_s=20)
+
+    assert findings == len(deliveries.reopened(History([closed, *events])))

@@ -3,11 +3,14 @@
 from itertools import product
 
 import pytest
+from attrs import evolve
 
 from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes import world
-from chaos.sim.nodes.members import CLIENT_PORT
+from chaos.sim.nodes.group_mutants import CLOSURE, MUTANTS, OUTAGE
+from chaos.sim.nodes.members import CLIENT_PORT, FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import SITUATIONS, Feature, Mix
+from chaos.sim.nodes.mutants import hunt
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.run import mix_of, run
 from chaos.sim.nodes.situations import LoadBalancer
@@ -28,6 +31,25 @@ def test_applications_skip_nothing_in_all_situations_together() -> None:
     assert not result.violation, result.event_log
     assert result.exercised >= set(SITUATIONS)
     assert result.deliveries > 5
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("group", [FIRST_GROUP, SECOND_GROUP])
+def test_keys_stay_while_a_group_is_down_or_closed(group) -> None:
+    faults = evolve(OUTAGE, at_s=7, for_s=4, group=group), evolve(CLOSURE, at_s=12, group=group)
+
+    result = run(0, 3, 24.0, faults, mix=Mix.of(Feature.TWO_GROUPS, Feature.GRPC))
+
+    assert not result.violation, result.event_log
+    assert result.deliveries > 50
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_a_bug_between_broker_groups_is_caught(mutant) -> None:
+    assert hunt(mutant) is not None
 
 
 def choose_leader(balancer: LoadBalancer):

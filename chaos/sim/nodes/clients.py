@@ -30,7 +30,15 @@ from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.members import CLIENT_PORT, NAME_SERVER_ADDRESS, address_of, only_cancelled
 from chaos.sim.nodes.scheduling import TASKS
-from dledger_py.client import Client, ClientError, Message, SendRefused, SendUncertain, connect
+from dledger_py.client import (
+    Client,
+    ClientError,
+    Message,
+    NoQueue,
+    SendRefused,
+    SendUncertain,
+    connect,
+)
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.transport.connection import CONNECT_TIMEOUT_S, Connection, open_connection
 from dledger_py.remoting.commands.operations import (
@@ -39,6 +47,7 @@ from dledger_py.remoting.commands.operations import (
     TransferLeadership,
     UpdateBrokerConfig,
 )
+from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.schema import Request
 
 TOPIC = "Sim"
@@ -47,6 +56,8 @@ COMMITTER_GROUP = "sim-keeper"
 QUEUES = 3
 COMMITTER_PAUSE_S = 0.5
 RETRY_DELAY_S = 0.5
+SETTLING_S = 0.6
+"""After this time, a new topic is on disk and in the routes."""
 
 ResultT = TypeVar("ResultT")
 
@@ -70,12 +81,18 @@ class Clients:
     _process: Process = field(init=False)
     _offset: int = 0
 
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the clients until cancelled."""
+    async def run(
+        self,
+        create_at: Sequence[str],
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Run the clients until cancelled. First create the topic if `create_at` has members."""
         self._process = process = self.machine.boot()
         TASKS.set(process.tasks)
         try:
             with process.scope:
+                if create_at:
+                    await self._create_topic(create_at)
                 task_status.started()
                 while True:
                     try:
@@ -131,6 +148,17 @@ class Clients:
                 self.event_log.add(self.machine.name, f"request failed: {error}")
             await trio.sleep(RETRY_DELAY_S)
 
+    async def _create_topic(self, members: Sequence[str]) -> None:
+        """Create the topic in the first broker group only. A send would create it in both."""
+
+        async def create(connection: Connection) -> None:
+            await connection.call(
+                CreateTopic(topic=TOPIC, read_queue_nums=QUEUES, write_queue_nums=QUEUES, perm=6)
+            )
+
+        await self.keep_trying(create, members, self.random)
+        await trio.sleep(SETTLING_S)
+
     async def _produce(self, client: Client, number: int) -> None:
         name = f"{self.machine.name}p{number}"
         count = 0
@@ -145,7 +173,7 @@ class Clients:
                 receipt = await client.send(TOPIC, body, queue=queue)
             except SendUncertain:
                 self._add(Unknown(at_ns=self._now(), producer=name, value=value))
-            except SendRefused:
+            except (SendRefused, NoQueue):  # A closed broker group has no queues to send to.
                 self._add(Refused(at_ns=self._now(), producer=name, value=value))
             else:
                 self.acknowledged += 1

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 
 LEADER = "leader"
@@ -31,12 +32,14 @@ class Fault:
     kind: str
     target: str
     other: str = ""
+    group: str = ""
+    """The broker group, if the fault affects all of its members."""
     for_s: float = 0.0
     size: float = 0.0
 
     def __str__(self) -> str:
-        other = f" {self.other}" if self.other else ""
-        return f"{self.at_s:8.3f} {self.kind} {self.target}{other} {self.for_s:.2f} {self.size:.3g}"
+        target = self.group or f"{self.target} {self.other}".strip()
+        return f"{self.at_s:8.3f} {self.kind} {target} {self.for_s:.2f} {self.size:.3g}"
 
 
 Draw = Callable[[Random, float, str, str], Fault]
@@ -216,6 +219,25 @@ def draw_feature_faults(
         for feature, (draw_fault, times_max) in _FEATURE_FAULTS.items()
         if feature in mix
         for _ in range(random.randint(1, times_max))
+    )
+
+
+GROUP_OUTAGES = ("group kill", "group power cut", "group stop")
+
+
+def draw_group_faults(random: Random, member: str, seconds: float) -> tuple[Fault, ...]:
+    """Generate outages of either broker group, and at most one closure of each."""
+    groups = (FIRST_GROUP, SECOND_GROUP, SECOND_GROUP)  # The first group has many other faults.
+    kinds = [
+        (_uniform_fault(random.choice(GROUP_OUTAGES), (2.0, 10.0), (0, 1.5)), random.choice(groups))
+        for _ in range(random.randint(1, 3))
+    ]
+    closure = _uniform_fault("closure", (4.0, 15.0), (0.05, 2.0))
+    kinds += [(closure, group) for group in groups[:2] if random.random() < 0.4]
+    period_s = FEATURE_FAULTS_FROM_S, max(FEATURE_FAULTS_FROM_S, 0.85 * seconds)
+    return tuple(
+        evolve(draw_fault(random, random.uniform(*period_s), member, member), group=group)
+        for draw_fault, group in kinds
     )
 
 

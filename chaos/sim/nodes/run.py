@@ -23,6 +23,7 @@ from chaos.sim.nodes.plan import (
     draw,
     draw_archive_faults,
     draw_feature_faults,
+    draw_group_faults,
     draw_lost_queues,
     draw_reported_losses,
 )
@@ -112,6 +113,8 @@ def plan_of(seed: int, members: int, seconds: float, mix: Mix) -> tuple[Fault, .
         faults += draw_archive_faults(random, names, seconds, mix)
     faults += draw_reported_losses(random, names, seconds)
     faults += draw_feature_faults(random, names, seconds, mix)
+    if Feature.TWO_GROUPS in mix:
+        faults += draw_group_faults(random, names[0], seconds)
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 
 

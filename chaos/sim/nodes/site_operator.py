@@ -14,7 +14,8 @@ from attrs import define, field, frozen
 
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import FIRST_GROUP, NAME_SERVER_ADDRESS, Member, newest_leader
-from dledger_py.admin.sites import GroupSites, SiteAdmin
+from dledger_py.admin import Admin
+from dledger_py.admin.sites import GroupSites
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import HeaderT, Reply, parse_address
 from dledger_py.ledger.member_info import MAIN_SITE
@@ -26,7 +27,7 @@ POLL_INTERVAL_S = 0.3
 
 
 @frozen
-class SimulatedAdmin(SiteAdmin):
+class SimulatedAdmin(Admin):
     """Sends the admin client's requests over the simulated network."""
 
     clients: Clients = field(kw_only=True)
@@ -57,7 +58,7 @@ class SiteOperator:
     """Whether the other site is considered lost. It may rejoin only afterwards."""
 
     @property
-    def admin(self) -> SiteAdmin:
+    def admin(self) -> Admin:
         return SimulatedAdmin(NAME_SERVER_ADDRESS, clients=self.clients)
 
     async def run(self) -> None:

@@ -13,6 +13,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, TypeVarTuple, Unpack
 
 import trio
@@ -102,7 +103,11 @@ class World:
     members: dict[str, Member] = field(factory=dict)
     balancers: list[LoadBalancer] = field(factory=list)
     second_group: Member | None = None
-    """The only member of the second broker group. It has no faults and no bucket."""
+    """The only member of the second broker group. It has no bucket."""
+    held_down: list[Member] = field(factory=list)
+    """The members of the broker groups that have an outage."""
+    closed_groups: list[str] = field(factory=list)
+    """The broker groups that an operator has tried to close."""
     copies: list[Member] = field(factory=list)
     """The restored copies of the group, which share only the bucket with it."""
     shared_settings: dict[str, Any] = field(init=False)
@@ -193,13 +198,20 @@ class World:
                 member.config = evolve(member.config, stable_address=stable_address_of(site))
 
     def _create_second_group(self, settings: LedgerSettings) -> None:
-        """Add a broker group that has only the topics which the applications define."""
         name = SECOND_GROUP_MEMBER
         ledger = evolve(settings, peers={name: peer_address_of(name)})
         own = config_of(name, (name,), self.folders.root, ledger)
-        own = evolve(own, broker_name=SECOND_GROUP, auto_create_topics=False)
-        config = evolve(own, **self.shared_settings)
-        self.second_group = Member(self.new_machine(name), config, self.event_log, lambda _: None)
+        config = evolve(own, broker_name=SECOND_GROUP, **self.shared_settings)
+
+        def on_broker_created(member: Member) -> None:
+            assert member.process is not None
+            crash = partial(self.folders.crash, config.data_dir, member.process.random)
+            member.process.on_power_lost = crash
+            self.server_logs.interrupted(name)
+
+        self.second_group = Member(
+            self.new_machine(name), config, self.event_log, on_broker_created
+        )
 
     def _entry_points(self, names: Iterable[str]) -> tuple[str, ...]:
         """Return what a client dials in order to reach any of these members."""
@@ -234,6 +246,7 @@ class World:
                 event_log=self.event_log,
                 exercised=self.exercised,
                 is_subscribed=self._is_subscribed,
+                is_listed=self._is_listed,
             )
             self.server_logs.report = context.record
             self.checks.on_loss = lambda since_s, until_s, kept: context.record(
@@ -284,8 +297,8 @@ class World:
         if self.balancers:
             await self.balancers[0].wait_for_follower()
         names = self._entry_points(self.names)
-        for clients in self.clients:
-            await self.nursery.start(clients.run)
+        await self.nursery.start(self.clients[0].run, names if self.second_group else ())
+        await self.nursery.start(self.clients[1].run, ())
         if Workload.SEQUENCES in self.mix:
             rng = random_source(self.seed, "sequences")
             self.nursery.start_soon(SequenceClients(self.clients, names, rng, lite_checks).run)
@@ -318,8 +331,8 @@ class World:
 
     async def _leave_gaps(self) -> None:
         self.first_offset = await leave_gap(self.leader)
-        if (member := self.second_group) is not None:
-            await leave_gap(lambda: member if member.leads else None)
+        if self.second_group is not None:
+            await leave_gap(partial(self.leader_of, SECOND_GROUP))
         if self.archive is not None:
             self.archive.clients.history.first_offset = self.first_offset
 
@@ -335,7 +348,7 @@ class World:
             machine.disk_delay_s = 0.001
             if member.process is not None and member.process.tasks.paused:
                 member.process.tasks.resume()
-        for member in self.living_members():
+        for member in filter(None, (*self.living_members(), self.second_group)):
             self.nursery.start_soon(self._keep_running, member)
 
     def close(self) -> None:
@@ -372,6 +385,10 @@ class World:
 
     def members_at(self, site: str) -> list[Member]:
         return [member for member in self.members.values() if member.site == site]
+
+    def members_of(self, group: str) -> list[Member]:
+        everyone = filter(None, (*self.members.values(), self.second_group))
+        return [member for member in everyone if member.config.broker_name == group]
 
     def switch_off(self, members: list[Member]) -> None:
         """Cut the power of these members until `switch_on` is called."""
@@ -411,8 +428,12 @@ class World:
             await trio.sleep(RESTART_DELAY_S)
 
     def start(self, member: Member) -> None:
-        """Start a member unless it is running, dead or switched off."""
-        if member.ended.is_set() and member not in (self.dead, *self._switched_off):
+        """Start a member unless it is running, dead, switched off or held down."""
+        if member.ended.is_set() and member not in (
+            self.dead,
+            *self._switched_off,
+            *self.held_down,
+        ):
             member.ended = trio.Event()
             self.starts += 1
             self.nursery.start_soon(self._run_member, member)
@@ -437,6 +458,16 @@ class World:
 
     def leader(self) -> Member | None:
         return newest_leader(self.members)
+
+    def leader_of(self, group: str) -> Member | None:
+        return newest_leader({member.name: member for member in self.members_of(group)})
+
+    def _is_listed(self, topic: str) -> bool:
+        leaders = map(self.leader_of, (FIRST_GROUP, SECOND_GROUP))
+        return all(
+            leader and leader.broker and leader.broker.context.state.peers.hosts(topic)
+            for leader in leaders
+        )
 
     def _is_subscribed(self, group: str, topic: str) -> bool:
         def knows(leader: Member | None) -> bool:

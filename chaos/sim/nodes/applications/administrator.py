@@ -129,6 +129,7 @@ class Administrator:
                 if await self._request(topic.definition(), may_refuse=True):
                     return
             # A producer has created the topic with attributes that cannot be changed.
+            topic.keeps_queues = False
             async with self._deciding(Action.DELETE_TOPIC, topic.name, extra_s=ROUTE_DELAY_S):
                 await self._request(DeleteTopic(topic=topic.name))
 
@@ -145,9 +146,15 @@ class Administrator:
         topic.rule = self.random.choice(RULES)
         await self._define_topic(topic)
 
+    def _release_keys(self) -> Topic:
+        """Choose a topic whose keys may move from now on."""
+        topic = self.random.choice([topic for topic in self.topics if not topic.is_fixed])
+        topic.keeps_queues = False
+        return topic
+
     async def _change_queues(self) -> None:
         """Change the number of write queues. Queues that may have messages remain readable."""
-        topic = self.random.choice(self.topics)
+        topic = self._release_keys()
         topic.write_queues = self.random.randint(1, QUEUES_MAX)
         topic.read_queues = max(topic.read_queues, topic.write_queues)
         await self._define_topic(topic)
@@ -179,7 +186,7 @@ class Administrator:
             await trio.sleep(self.random.uniform(0.0, 1.0))
 
     async def _recreate_topic(self) -> None:
-        topic = self.random.choice(self.topics)
+        topic = self._release_keys()
         async with self._deciding(Action.DELETE_TOPIC, topic.name, extra_s=ROUTE_DELAY_S):
             await self._request(DeleteTopic(topic=topic.name))
             await trio.sleep(self.random.choice((0.0, 1.0)))

@@ -109,7 +109,9 @@ class GroupConsumer:
                         return
                     await self._maybe_freeze(process)
                     key = message.lite_topic or message.group
-                    if self._handle(message.body, key, message.queue.broker):
+                    if self._handle(
+                        message.body, key, message.queue.broker, message.queue.queue_id
+                    ):
                         message.ack()
                     else:
                         message.nack(self._retry_after_s())
@@ -187,8 +189,8 @@ class GroupConsumer:
             self._subscribed()
             for message in messages:
                 properties = message.system_properties
-                broker = decode_handle(properties.receipt_handle).broker_name
-                if self._handle(message.body, properties.message_group, broker):
+                handle, key = decode_handle(properties.receipt_handle), properties.message_group
+                if self._handle(message.body, key, handle.broker_name, handle.queue_id):
                     await proxy.acknowledge(group, properties.receipt_handle)
                     continue
                 await proxy.retry_after(group, properties.receipt_handle, self._retry_after_s())
@@ -208,7 +210,7 @@ class GroupConsumer:
             )
             self._began_s = None
 
-    def _handle(self, body: bytes, key: str | None, broker: str) -> bool:
+    def _handle(self, body: bytes, key: str | None, broker: str, queue_id: int) -> bool:
         """Record a delivery, and return whether the handler succeeds."""
         context, group, value = self.context, self.group, value_of(body)
         always_fails = bool(key) and key == self._failing_key
@@ -225,6 +227,7 @@ class GroupConsumer:
                 topic=group.topic.name,
                 value=value,
                 broker=broker,
+                queue_id=queue_id,
                 succeeded=not fails,
             )
         )

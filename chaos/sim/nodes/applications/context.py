@@ -31,6 +31,8 @@ class Context:
     """Whether the leader knows that a group reads a topic. A consumer's block also starts if the
     broker group has been unable to record that.
     """
+    is_listed: Callable[[str], bool]
+    """Whether each broker group has recorded that the other one has a topic."""
     events: list[DeliveryEvent] = field(factory=list)
     features_of: dict[str, frozenset[Feature]] = field(factory=dict)
     """The features that each message exercises when it is handled, by value."""

@@ -181,6 +181,7 @@ class Producer:
                     is_stored=send.is_stored,
                     is_repeated=send.is_repeated,
                     keeps_order=topic.has_keys and not is_pending,
+                    keeps_queue=topic.keeps_queues,
                     supersedes=topic.shape is Shape.COMPACTED,
                 )
             )

@@ -80,12 +80,12 @@ class Proxy:
                 task_status.started()
                 await trio.sleep_forever()
 
-    async def send(self, topic: str, value: str, body: bytes) -> bool:
+    async def send(self, topic: str, value: str, body: bytes, key: str | None = None) -> bool:
         """Send a message, and return whether it was acknowledged."""
         message = pb.Message(
             topic=pb.Resource(name=topic),
             body=body,
-            system_properties=pb.SystemProperties(message_id=value),
+            system_properties=pb.SystemProperties(message_id=value, message_group=key),
         )
         return bool(await self._call("producer", rpc.SendMessageRequest(messages=[message])))
 
