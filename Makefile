@@ -212,6 +212,7 @@ CHAOS = $(if $(TIMES),--times $(TIMES)) $(if $(NODES),--nodes $(NODES)) \
 	$(if $(filter-out file,$(origin SEED)),--seed $(SEED))
 chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENARIO, TIMES, NODES, GROUPS; for mixed: SEED, WEED; for Apache's clients: CLIENTS, FAULT, STABLE=0
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
+	$(if $(strip $(CHAOS) $(filter-out file,$(origin SCENARIO))),,$(BIN)/python -m chaos group-outages)
 
 # The options that the benchmarks share. docs/development/benchmarks.md says which benchmark accepts which.
 BENCH = $(BIN)/python -m bench

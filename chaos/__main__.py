@@ -25,7 +25,7 @@ from chaos import (
     semantics,
     workers,
 )
-from chaos.apache import programs
+from chaos.apache import outages, programs
 from chaos.apache import scenario as apache
 from chaos.apache.limits import FAULTS, Setup
 from chaos.apache.report import Report
@@ -199,6 +199,22 @@ def _add_apache_client_scenarios(
     )
     clients.set_defaults(prepare=_apache_clients)
 
+    outages_parser = scenarios.add_parser(
+        "group-outages",
+        parents=[_common(len(outages.FAULTS))],
+        help="take whole broker groups away while Apache's clients send messages with keys",
+    )
+    outages_parser.add_argument(
+        "--clients", nargs="+", choices=[*programs.LAUNCHERS, outages.GRPC], default=outages.CLIENTS
+    )
+    outages_parser.add_argument(
+        "--fault", nargs="+", choices=outages.FAULTS, default=outages.FAULTS
+    )
+    outages_parser.add_argument(
+        "--no-build", action="store_true", help="do not rebuild the client programs"
+    )
+    outages_parser.set_defaults(prepare=_group_outages)
+
     machines_parser = scenarios.add_parser(
         "machines",
         parents=[_common(3)],
@@ -343,6 +359,16 @@ def _apache_clients(options: argparse.Namespace) -> tuple[str, Run]:
     address += ", write-only names" if setup.write_only_names else ""
     title = f"{plan.nodes} nodes{groups}, {address}, {plan.fault} of the leader {plan.times} times"
     return title, lambda directory, say: apache.run(directory, plan, say=say)
+
+
+def _group_outages(options: argparse.Namespace) -> tuple[str, Run]:
+    clients = tuple(dict.fromkeys(options.clients))
+    plan = outages.Plan(
+        clients=clients, faults=options.fault, times=options.times, nodes=options.nodes
+    )
+    _build(() if options.no_build else clients)
+    title = f"{plan.nodes} nodes with 2 groups, {plan.times} outages of a whole group"
+    return title, lambda directory, say: outages.run(directory, plan, say=say)
 
 
 def _machines(options: argparse.Namespace) -> tuple[str, Run]:

@@ -107,6 +107,7 @@ PARTS: Final = (
     _chaos("semantics", 1, "TIMES=4"),
     _chaos("workers", 0.7, "TIMES=3"),
     _chaos("apache-clients", 2, "CLIENTS='java go node python' TIMES=2 BUILD=0", needs=_CLIENTS),
+    _chaos("group-outages", 5, needs=(needs.JAVA, needs.GO), lane=ALONE),
     _chaos(
         "machines",
         6,

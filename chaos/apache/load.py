@@ -106,14 +106,14 @@ async def open_load(
         if not (ordered and client in unordered)
     ]
     for stream in streams:
-        await _create_topic(namesrv, _topic(stream), prefix)
+        await _create_topic(namesrv, topic_of(stream), prefix)
     load = Load(streams=streams)
     async with trio.open_nursery() as consumers:
         async with trio.open_nursery() as producers:
             for stream in streams:
                 for role, nursery in (("consumer", consumers), ("producer", producers)):
                     ready = trio.Event()
-                    nursery.start_soon(_run, stream, role, namesrv, folder, prefix, ready)
+                    nursery.start_soon(run_program, stream, role, namesrv, folder, prefix, ready)
                     # JVMs that start together can be so slow that their requests time out.
                     with trio.move_on_after(START_TIMEOUT_S):
                         await ready.wait()
@@ -126,7 +126,7 @@ async def open_load(
         consumers.cancel_scope.cancel()
 
 
-def _topic(stream: Stream) -> str:
+def topic_of(stream: Stream) -> str:
     return f"chaos-{stream.name}"
 
 
@@ -136,22 +136,24 @@ async def _create_topic(namesrv: str, topic: str, prefix: Sequence[str]) -> None
     await trio.run_process([*command, "-r", str(QUEUES), "-w", str(QUEUES)], capture_stdout=True)
 
 
-async def _run(
+async def run_program(
     stream: Stream,
     role: str,
     namesrv: str,
     parent: Path,
     prefix: Sequence[str],
     ready: trio.Event,
+    name: str = "",
 ) -> None:
-    """Run one program until this task is cancelled."""
-    folder = parent / f"{stream.name}-{role}"
+    """Run one program until this task is cancelled. `name` distinguishes those with one role."""
+    name = name or role
+    folder = parent / f"{stream.name}-{name}"
     folder.mkdir(parents=True)
     command = [*prefix, *LAUNCHERS[stream.client].command(folder), role]
-    for name, value in {
+    for option, value in {
         "namesrv": namesrv,
-        "topic": _topic(stream),
-        "group": f"{_topic(stream)}-{role}",
+        "topic": topic_of(stream),
+        "group": f"{topic_of(stream)}-{name}",
         "count": UNLIMITED,
         "deadline-s": UNLIMITED,
         "interval-ms": INTERVAL_MS,
@@ -159,7 +161,7 @@ async def _run(
         "no-retry": "true",
         "log": folder / "client.log",
     }.items():
-        command += [f"--{name}", str(value)]
+        command += [f"--{option}", str(value)]
     start_error: dict[str, object] = {}
 
     def record(line: dict[str, object]) -> None:

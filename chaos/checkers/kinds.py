@@ -6,11 +6,10 @@ from typing import Final
 from attrs import define, field
 
 from chaos.checkers.history import History, Sent, Stored
-from chaos.checkers.streams import Limit, Stream, findings
+from chaos.checkers.streams import NO_LIMIT, Stream, findings
 
 BATCH_PRODUCER: Final = "batches"
 BATCH_SIZE: Final = 4
-NO_LIMIT: Final = Limit(send_s=float("inf"), consumer_s=float("inf"))
 
 
 def batches_torn(history: History) -> tuple[str, ...]:

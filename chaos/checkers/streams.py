@@ -7,6 +7,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
+from math import inf
 from typing import Final
 
 from attrs import define, field, frozen
@@ -30,6 +31,8 @@ class Stream:
     """The time of each key's first delivery, in delivery order."""
     deliveries: Counter[str] = field(factory=Counter)
     errors: list[str] = field(factory=list)
+    ordered_since_s: float = -inf
+    """Messages that were acknowledged before this time may be overtaken."""
 
     @property
     def name(self) -> str:
@@ -62,19 +65,62 @@ class Stream:
         """The acknowledged messages that were overtaken by a later message in their message group.
 
         Only first deliveries count. Failed sends are ignored, because the producer sent the next
-        message without knowing their outcome.
+        message without knowing their outcome. Each producer has its own order.
         """
         if not self.ordered:
             return []
-        highest: dict[int, int] = {}
+        highest: dict[tuple[str, int], int] = {}
         late = []
-        for key in filter(self.acknowledged.__contains__, self.delivered):
-            number = int(key.rpartition("-")[2])
-            group = number % MESSAGE_GROUPS
+        for key in self.delivered:
+            if self.acknowledged.get(key, -inf) <= self.ordered_since_s:
+                continue
+            producer, number = _parse(key)
+            group = producer, number % MESSAGE_GROUPS
             if number < highest.get(group, 0):
                 late.append(key)
             highest[group] = max(number, highest.get(group, 0))
         return late
+
+
+@define(kw_only=True)
+class SpreadStream(Stream):
+    """An ordered stream whose topic spans broker groups, which are away at times."""
+
+    queues: dict[int, list[tuple[str, int]]] = field(factory=dict)
+    """The broker groups and queues that have stored each message group. The first is its home."""
+    absences: list[tuple[str, float, float]] = field(factory=list)
+    """A broker group, and the start and the end of a period in which it was down or closed."""
+
+    def locate(self, key: str, broker: str, queue_id: int) -> None:
+        """Record where a message is stored."""
+        queues = self.queues.setdefault(_parse(key)[1] % MESSAGE_GROUPS, [])
+        if (broker, queue_id) not in queues:
+            queues.append((broker, queue_id))
+
+    def groups_at(self, broker: str | None) -> set[int]:
+        """Return the message groups whose home is in this broker group."""
+        return {group for group, queues in self.queues.items() if queues[0][0] == broker}
+
+    def sent_between(self, start_s: float, end_s: float) -> set[tuple[str, int]]:
+        """Return each producer and message group that had an acknowledgement in this period."""
+        keys = (key for key, at_s in self.acknowledged.items() if start_s <= at_s <= end_s)
+        return {(producer, number % MESSAGE_GROUPS) for producer, number in map(_parse, keys)}
+
+    def stalled(self, producers: Iterable[str], *, since_s: float, absent: str | None) -> list[str]:
+        """Return a finding for each producer and available message group without a recent send."""
+        sent = self.sent_between(since_s, inf)
+        return [
+            f"{producer} could not send to message group {group}"
+            for producer in producers
+            for group in range(MESSAGE_GROUPS)
+            if group not in self.groups_at(absent) and (producer, group) not in sent
+        ]
+
+
+def _parse(key: str) -> tuple[str, int]:
+    """Return the producer and the number of a message."""
+    producer, _, number = key.rpartition("-")
+    return producer, int(number)
 
 
 @frozen(kw_only=True)
@@ -140,6 +186,9 @@ class Limit:
         ]
 
 
+NO_LIMIT: Final = Limit(send_s=inf, consumer_s=inf)
+
+
 def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[str]:
     """Return the findings that fail a run: errors, loss, reordering, pauses and failed sends."""
     problems = list(stream.errors)
@@ -163,3 +212,21 @@ def findings(stream: Stream, faults_s: Sequence[float], limit: Limit) -> list[st
             )
         problems += [f"fault {number}: {finding}" for finding in violations]
     return [f"{stream.name}: {finding}" for finding in problems]
+
+
+def spread_findings(stream: SpreadStream) -> list[str]:
+    """Return the findings of every stream, and the message groups that have left their queues."""
+    problems = [
+        f"message group {group} is stored in {len(queues)} queues"
+        for group, queues in sorted(stream.queues.items())
+        if len(queues) > 1
+    ]
+    if len({queues[0][0] for queues in stream.queues.values()}) < 2:
+        problems.append("the message groups did not span two broker groups")
+    for broker, start_s, end_s in stream.absences:
+        sent = {group for _producer, group in stream.sent_between(start_s, end_s)}
+        problems += [
+            f"sends to message group {group} were acknowledged while {broker} was away"
+            for group in sorted(sent & stream.groups_at(broker))
+        ]
+    return findings(stream, (), NO_LIMIT) + [f"{stream.name}: {finding}" for finding in problems]

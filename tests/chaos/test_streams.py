@@ -6,7 +6,15 @@ from chaos.apache.limits import BEHAVIOURS, Setup, limit
 from chaos.apache.load import Load
 from chaos.apache.programs import LAUNCHERS
 from chaos.apache.report import check_load
-from chaos.checkers.streams import Effect, Limit, Stream, effects, findings
+from chaos.checkers.streams import (
+    Effect,
+    Limit,
+    SpreadStream,
+    Stream,
+    effects,
+    findings,
+    spread_findings,
+)
 
 LIMIT = Limit(send_s=2, consumer_s=3)
 
@@ -85,3 +93,43 @@ def test_no_client_may_wait_for_its_route_refresh_with_a_stable_address(client):
     allowed = limit(client, "kill", Setup(stable_address=True))
     assert allowed.send_s == (1 if BEHAVIOURS[client].fails_fast else 4)
     assert limit(client, "kill", Setup(stable_address=False)).send_s > 30
+
+
+def spread_stream(*places: str) -> SpreadStream:
+    """Build a stream whose message `n` is acknowledged at `n` s, and stored in `places[n]`."""
+    stream = SpreadStream(client="go", ordered=True)
+    for number, broker in enumerate(places):
+        for event in ("acked", "received"):
+            stream.record({"event": event, "key": f"p-{number}"}, number)
+        stream.locate(f"p-{number}", broker, 0)
+    return stream
+
+
+@pytest.mark.parametrize(
+    "places, absent, finding",
+    [
+        ("aabba", "b", None),
+        ("aabbb", "b", "message group 0 is stored in 2 queues"),
+        ("aabba", "a", "sends to message group 0 were acknowledged while a was away"),
+        ("aaaaa", "b", "the message groups did not span two broker groups"),
+    ],
+)
+def test_a_message_group_waits_for_its_broker_group(places, absent, finding):
+    stream = spread_stream(*places)
+    stream.absences.append((absent, 3.5, 9))
+
+    assert spread_findings(stream) == ([f"go-ordered: {finding}"] if finding else [])
+
+
+def test_the_message_groups_of_a_running_broker_group_must_flow():
+    stalled = spread_stream(*"aabba").stalled(["p"], since_s=4, absent="b")
+
+    assert stalled == ["p could not send to message group 1"]
+
+
+@pytest.mark.parametrize("since_s, late", [(0.5, ["p-0"]), (1.5, [])])
+def test_order_can_start_late(since_s, late):
+    stream = stream_of("a0@1 a4@2 r4@2 r0@2", ordered=True)
+    stream.ordered_since_s = since_s
+
+    assert stream.out_of_order == late
