@@ -2,12 +2,10 @@
 
 import pytest
 
-from dledger_py.client.errors import ResponseError
+from dledger_py.client.errors import ResponseError, SendRefused
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.wire.codes import ResponseCode
 from tests.broker.peers.cluster import A, B, open_cluster
-from tests.broker.running_brokers import dial, send
 
 pytestmark = pytest.mark.slow
 
@@ -37,17 +35,17 @@ async def test_a_closed_group_rejects_only_sends_that_ignore_the_route(tmp_path)
     async with open_cluster(tmp_path, A) as cluster:
         await cluster.create_topic("plain")
         await cluster.create_topic("ordered", order=True)
-        async with dial(await cluster.groups[A].wait_leader()) as producer:
-            await send(producer, "ordered")  # The fast path now has the topic in its cache.
-            await cluster.admin.wipe_write_perm(A)
+        client = await cluster.client()
+        for topic in ("plain", "ordered", "ordered"):  # The client and the fast path cache them.
+            await client.send(topic, b"x")
+        await cluster.admin.wipe_write_perm(A)
 
-            await send(producer, "plain")
-            with pytest.raises(ResponseError, match="broker-a is closed to producers") as caught:
-                await send(producer, "ordered")
-            assert caught.value.code == ResponseCode.NO_PERMISSION
+        await client.send("plain", b"x")
+        with pytest.raises(SendRefused, match="broker-a is closed to producers"):
+            await client.send("ordered", b"x")
 
-            await cluster.admin.add_write_perm(A)
-            await send(producer, "ordered")
+        await cluster.admin.add_write_perm(A)
+        await client.send("ordered", b"x")
 
 
 async def test_a_group_that_is_down_cannot_be_closed(tmp_path):
