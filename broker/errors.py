@@ -143,8 +143,8 @@ class PlacedElsewhere(Refused):
 
     def __init__(self, topic: str, broker_name: str, hosts: list[str]) -> None:
         super().__init__(
-            f"topic {topic!r} is in {', '.join(hosts)}, but not in {broker_name}; to add it "
-            "there, run: dledger admin spreadTopics"
+            f"topic {topic!r} is in {', '.join(hosts)}, but not in {broker_name}; it is "
+            "unavailable while its broker groups are down, unless spreadTopics has added another"
         )
 
 

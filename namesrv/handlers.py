@@ -25,6 +25,7 @@ from dledger_py.namesrv.sites import Standby
 from dledger_py.namesrv.views import in_zone, with_listed_queues
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.queue_lists import format_queue_list, queue_counts
 from dledger_py.remoting.commands.registrations import decode_registration, registration_crc
 from dledger_py.remoting.commands.routes import (
     BrokerData,
@@ -273,7 +274,10 @@ class RouteQueryHandler:
         if policy.order_message_enable and (
             order := self.entries.table.get(ORDER_TOPIC_CONFIG, request.topic)
         ):
-            route = evolve(route, order_topic_conf=order)
+            own_list = route.queue_list
+            if all(self.table.can_be_closed(group.broker_name) for group in route.broker_datas):
+                own_list = own_list or format_queue_list(queue_counts(route))
+            route = evolve(route, order_topic_conf=order, queue_list=own_list)
         if self.write_only_names and _may_be_apache_producer(context):
             route = with_write_only_name(request.topic, route, self.table.can_have_write_only_name)
         fields = context.frame.fields

@@ -122,11 +122,13 @@ class PeerReceiver(SupervisedTask):
                 placement = PlaceTopic(
                     stamped_ms=broker.now_ms(),
                     topic=topic_from_wire(plan.config),
-                    since_ms=plan.since_ms + clock_offset_ms,
+                    since_ms=plan.since_ms and max(0, plan.since_ms + clock_offset_ms),
                     is_automatic=plan.is_automatic,
                     peers=plan.peers,
                 )
                 await broker.proposer.commit(placement)
+        planned = [plan.config.topic_name for plan in report.planned]
+        self.reporter.changed(planned, peer=request.broker_name)  # It learns what was declined.
         rows = []
         for name, topic in report.topics.items():
             is_copied = topic.subscribed_ms is not None and name in broker.state.topics

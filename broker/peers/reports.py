@@ -7,11 +7,11 @@ only the topics that have changed.
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.broker.state.positions import subscription_times
 from dledger_py.broker.state.tables import Tables
-from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.broker.state.topics import PERM_WRITE, TopicConfig
 from dledger_py.broker.wire_records import topic_on_wire
 from dledger_py.remoting.commands.peers import PlannedTopic, ReportedTopic, TopicReport
 
@@ -92,6 +92,9 @@ class Reports:
         plan = self._state.peers.plans.get(config.name)
         if plan is None or self._peer not in plan.peers:
             return None
+        if row := self._state.peers.topics.get(self._peer, {}).get(config.name):
+            count, perm = row.write_queues, config.perm | PERM_WRITE  # It had these queues before.
+            config = evolve(config, read_queues=count, write_queues=count, perm=perm)
         return PlannedTopic(
             config=topic_on_wire(config),
             since_ms=plan.since_ms,

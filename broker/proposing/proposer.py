@@ -47,7 +47,6 @@ from dledger_py.runtime.alarm import Alarm
 ROUTE_COMMANDS: Final = (
     EnsureGroups,
     EnsureTopics,
-    PlaceTopic,
     RemovePeer,
     SetClosed,
 )
@@ -204,7 +203,7 @@ class Proposer:
         def complete(reply: Reply) -> None:
             if isinstance(reply, Declined):
                 failed(_declined_error(reply))
-            elif isinstance(command, PutTopic | DeleteTopic):
+            elif isinstance(command, PutTopic | PlaceTopic | DeleteTopic):
                 # This group may stop next, so the others must be able to list its queues.
                 self._registrar.when_registered(lambda: self.when_reported(lambda: applied(reply)))
             elif isinstance(command, ROUTE_COMMANDS):

@@ -78,6 +78,11 @@ class Peers:
         """Return the peers that have a topic, keyed by name."""
         return {name: topics[topic] for name, topics in self.topics.items() if topic in topics}
 
+    def plan_again(self, topic: str, peer: str) -> None:
+        """Plan to have a peer re-create a topic, unless it has a record of deleting it."""
+        plan = self.plans.get(topic, Plan(topic, since_ms=0, is_automatic=False, peers=()))
+        self.plans[topic] = plan._replace(peers=tuple(sorted({*plan.peers, peer})))
+
     def end_plan(self, topic: str, peer: str) -> bool:
         """Remove a peer from a topic's plan. Return False if it was not part of one."""
         plan = self.plans.get(topic)

@@ -203,7 +203,8 @@ def update_topic(
     retention rule would delete messages, or if keys would move to other queues, the command asks
     for confirmation.
     """
-    from dledger_py.admin import definitions, resizing, retention
+    from dledger_py.admin import definitions, placement, resizing, retention
+    from dledger_py.admin.missing_groups import missing_so_far
     from dledger_py.admin.requester import map_concurrently
 
     check_single_target(broker, cluster)
@@ -236,6 +237,17 @@ def update_topic(
         )
 
     async def request(admin: "Admin") -> "tuple[UnreadQueues, ...]":
+        if broker is None and not update.existing and missing_so_far():
+            await placement.place_everywhere(
+                admin,
+                addresses[0],
+                topic,
+                update.attributes[addresses[0]],
+                read_queue_nums=settings["read"],
+                write_queue_nums=settings["write"],
+                perm=perm,
+                order=settings["order"],
+            )
         await map_concurrently(addresses, lambda address: change(admin, address))
         return await _unread_after_update(admin, topic, settings)
 

@@ -158,10 +158,11 @@ class NoRoute(Refused):
 
     retryable = True
 
-    def __init__(self, topic: str, reason: str) -> None:
+    def __init__(self, topic: str, reason: str, *, hint: str = "") -> None:
         super().__init__(
             f"no route for topic {topic!r}: {reason}",
-            hint="create the topic, enable automatic topic creation, or check that the brokers "
+            hint=hint
+            or "create the topic, enable automatic topic creation, or check that the brokers "
             "have registered with this name server",
         )
         self.topic = topic

@@ -71,6 +71,12 @@ def test_go_sees_every_listed_group_of_an_ordered_topic_as_writable(order):
     assert ["10.0.0.9:9876", "closed:0", "leaderless:1"] == masters
 
 
+def test_an_entry_of_an_operator_does_not_move_the_keys_of_our_clients():
+    body = TopicRoute(order_topic_conf="b:4;a:4", queue_list="a:2;b:2")
+
+    assert [("a", 2), ("b", 2)] == list(queue_counts(body).items())
+
+
 @pytest.mark.parametrize(
     ("conf", "brokers"),
     [("b:1;a:2", "baa"), ("a:1;", "a"), ("a:x", "aa"), ("a", "aa"), ("a:9999999999", "aa")],

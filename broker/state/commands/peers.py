@@ -41,7 +41,10 @@ class RecordPeerTopics:
     topics: tuple[tuple[str, PeerTopic], ...] = ()
     deleted: tuple[str, ...] = ()
     complete: NameRange | None = None
-    """The range in which the peer has no topics except `topics`."""
+    """The range in which the peer has no topics except `topics`.
+
+    A topic that it shared with this group keeps its row, and is planned again, so no key moves.
+    """
 
     def apply(self, tables: Tables, position: int) -> Applied:
         peers = tables.peers
@@ -62,8 +65,13 @@ class RecordPeerTopics:
     def _store_topics(self, tables: Tables) -> tuple[str, ...]:
         """Store the rows, and return the names of those that changed."""
         rows, reported = tables.peers.topics.setdefault(self.peer, {}), dict(self.topics)
-        gone = {*self.deleted, *(filter(self.complete.contains, rows) if self.complete else ())}
-        changed = [name for name in sorted(gone - reported.keys()) if rows.pop(name, None)]
+        omitted = {*filter(self.complete.contains, rows)} - reported.keys() if self.complete else ()
+        # The peer may have lost these topics with its log. It declines a plan if it deleted one.
+        missed = {name for name in omitted if name in tables.topics and rows[name].write_queues}
+        for name in missed:
+            tables.peers.plan_again(name, self.peer)
+        gone = {*self.deleted, *omitted} - missed
+        changed = [*sorted(missed), *(name for name in sorted(gone) if rows.pop(name, None))]
         room = FOREIGN_ROWS_MAX - sum(map(len, tables.peers.topics.values()))
         for name, row in reported.items():
             if rows.get(name) != row and (room > 0 or name in rows or name in tables.topics):

@@ -431,12 +431,13 @@ class Producer:
         if not queues:
             queue_id = encoded.queue_id
             if queue_id is None or not route.write_queues:
-                raise NoRoute(encoded.topic, "the topic has no writable queues")
+                hint = "it is read-only, or its broker groups are closed or down"
+                raise NoRoute(encoded.topic, "the topic has no writable queues", hint=hint)
             raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:
             queue = queue_choice.by_key(queues, encoded.key)
             if queue.broker in route.unwritable_brokers:
-                raise NoRoute(encoded.topic, queue_choice.why_unwritable(route, queue))
+                raise queue_choice.unwritable_error(route, queue)
             return queue
         if len(queues) == 1:
             return queues[0]

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 
 from attrs import define
 
+from dledger_py.client.errors import NoRoute
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.wire.message import tags_code
@@ -23,12 +24,15 @@ def by_key(queues: Sequence[Queue], key: str) -> Queue:
     return queues[abs(tags_code(key)) % len(queues)]
 
 
-def why_unwritable(route: TopicRoute, queue: Queue) -> str:
-    """Explain why a message group's queue cannot be used."""
-    state = "is closed to producers" if queue.broker in route.groups else "is not running"
-    return (
-        f"the message group's queue is in broker group {queue.broker!r}, which {state}, and "
-        "another queue would break its order"
+def unwritable_error(route: TopicRoute, queue: Queue) -> NoRoute:
+    """Return the error for a message group whose broker group is down or closed."""
+    is_closed = queue.broker in route.groups
+    return NoRoute(
+        route.topic,
+        f"the message group's queue is in broker group {queue.broker!r}, which is "
+        f"{'closed to producers' if is_closed else 'not running'}, and another queue would break "
+        "its order",
+        hint="addWritePerm reopens it" if is_closed else "start it, or remove it for good",
     )
 
 

@@ -7,13 +7,14 @@ import anyio
 from attrs import evolve
 
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute
+from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute, ResponseError
 from dledger_py.client.transport import retry
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.commands.topics import CreateTopic, GetTopic, TopicConfig
+from dledger_py.remoting.wire.codes import ResponseCode
 
 logger = logging.getLogger(__name__)
 
@@ -51,15 +52,8 @@ async def create_topic(
             return
         while True:
             try:
-                for group in await services.routes.broker_groups():
-                    if group.broker_name not in created_on:
-                        # The first group also plans the topic for those that are down.
-                        everywhere = None if created_on else True
-                        await _create_on(
-                            services, group, evolve(request, ledger_everywhere=everywhere)
-                        )
-                        created_on.add(group.broker_name)
-                await services.routes.get(topic)
+                if await _create_in_groups(services, request, created_on):
+                    await services.routes.refresh(topic, services.routes.get_cached(topic))
                 return
             except ClientError as error:
                 if not error.retryable and not isinstance(error, NoRoute):
@@ -67,6 +61,32 @@ async def create_topic(
                 failure = error
             await anyio.sleep(RETRY_PAUSE_S)
     raise failure
+
+
+async def _create_in_groups(services: Services, request: CreateTopic, created_on: set[str]) -> bool:
+    """Create the topic in the groups that are not in *created_on*, and add them to that set.
+
+    The first group plans the topic for the others that it knows, even if they do not respond.
+    Return False if the topic already exists in groups that are down.
+    """
+    failures: dict[str, ClientError] = {}
+    for group in await services.routes.broker_groups():
+        if group.broker_name in created_on:
+            continue
+        is_first = not created_on
+        try:
+            await _create_on(services, group, evolve(request, ledger_everywhere=is_first or None))
+        except ClientError as error:
+            if isinstance(error, ResponseError) and error.code == ResponseCode.TOPIC_NOT_EXIST:
+                return False
+            failures[group.broker_name] = error
+            continue
+        created_on.add(group.broker_name)
+        if is_first:
+            created_on.update(await services.routes.listed_groups(request.topic))
+    for name in failures.keys() - created_on:
+        raise failures[name]
+    return True
 
 
 async def ensure_topic(

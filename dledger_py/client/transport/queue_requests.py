@@ -94,7 +94,9 @@ class QueueRequester:
         if group is None:
             route = await self._routes.refresh(queue.topic, route)
             raise NoRoute(
-                queue.topic, f"broker group {queue.broker!r} is missing from the current route"
+                queue.topic,
+                f"broker group {queue.broker!r} is missing from the current route",
+                hint="check that it is running",
             )
         address = self._members.address(group)
         try:

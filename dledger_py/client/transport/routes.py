@@ -178,6 +178,11 @@ class RouteCache:
         """Check whether a name server has a route for *topic*. See `get` for the errors."""
         return await self._query(topic) is not None
 
+    async def listed_groups(self, topic: str) -> set[str]:
+        """Return the broker groups in the queue list of *topic*. See `get` for the errors."""
+        route = await self._query(topic)
+        return {queue.broker for queue in route.key_queues} if route else set()
+
     async def broker_groups(self) -> tuple[BrokerData, ...]:
         """Return all broker groups. See `get` for the errors."""
         return await self._first_response(self._query_groups, "")

@@ -20,9 +20,10 @@ QUEUES_MAX: Final = 65_536
 def queue_counts(route: TopicRoute) -> dict[str, int]:
     """Return the number of queues of each broker group in a route's queue list, in list order.
 
-    If the name server sent no valid list, it consists of the route's writable queues.
+    An entry that an operator has written may be out of date, so `orderTopicConf` applies only if it
+    is the only list. Without a valid list, the route's writable queues are used.
     """
-    for text in filter(None, (route.order_topic_conf, route.queue_list)):
+    for text in filter(None, (route.queue_list, route.order_topic_conf)):
         if counts := {name: count for name, count in _parse(text).items() if count}:
             return counts
     return dict(

@@ -1,8 +1,12 @@
 """Tests that a topic gets the same broker groups, however it is created and whatever is running."""
 
 import pytest
+import trio
+from click.testing import CliRunner
 
-from dledger_py.client.errors import ResponseError
+from dledger_py.cli.main import cli
+from dledger_py.client.errors import CallTimedOut, ResponseError
+from dledger_py.client.produce import topic_creation
 from dledger_py.remoting.commands.topics import DeleteTopic
 from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.broker.running_brokers import dial, send
@@ -12,7 +16,12 @@ pytestmark = pytest.mark.slow
 
 async def create(cluster, how):
     client = await cluster.client()
-    await (client.send("orders", b"x") if how == "send" else client.create_topic("orders"))
+    if how == "updateTopic":
+        arguments = ["admin", "updateTopic", "-n", cluster.address, "-t", "orders", "-r4", "-w4"]
+        result = await trio.to_thread.run_sync(CliRunner().invoke, cli, arguments)
+        assert "Created the new topic" in result.output
+    else:
+        await (client.send("orders", b"x") if how == "send" else client.create_topic("orders"))
 
 
 @pytest.mark.parametrize("how", ["send", "create_topic"])
@@ -28,7 +37,7 @@ async def test_a_new_topic_stays_writable_while_one_group_is_down(tmp_path, how)
             await cluster.start(stopped)
 
 
-@pytest.mark.parametrize("how", ["send", "create_topic"])
+@pytest.mark.parametrize("how", ["send", "create_topic", "updateTopic"])
 async def test_a_group_that_was_down_creates_the_topic_when_it_returns(tmp_path, how):
     async with open_cluster(tmp_path, A, B, C) as cluster:
         await cluster.stop(C)
@@ -62,6 +71,25 @@ async def test_a_send_does_not_add_queues_to_a_topic_of_another_group(tmp_path):
         async with dial(await cluster.groups[A].wait_leader()) as producer:
             with pytest.raises(ResponseError, match="is in broker-b, but not in broker-a"):
                 await send(producer, "orders")
+        await create(cluster, "create_topic")
+
+        assert "orders" not in cluster.leader(A).state.topics
+
+
+@pytest.mark.parametrize("silent", [A, B])
+async def test_create_topic_does_not_need_a_registered_group_to_respond(
+    tmp_path, monkeypatch, silent
+):
+    async def create_on(services, group, request, original=topic_creation._create_on):
+        if group.broker_name == silent:
+            raise CallTimedOut("frozen")
+        await original(services, group, request)
+
+    monkeypatch.setattr(topic_creation, "_create_on", create_on)
+    async with open_cluster(tmp_path) as cluster:
+        await create(cluster, "create_topic")
+
+        assert {A: 4, B: 4} == cluster.queue_list("orders")
 
 
 @pytest.mark.parametrize("settings", [{"auto_create_topics": False}, {"cluster_name": "Other"}])

@@ -1,5 +1,7 @@
 """Tests that a key keeps its queue, whichever broker groups and name servers are running."""
 
+import shutil
+
 import pytest
 
 from dledger_py.admin import GroupsMissing, removal
@@ -159,6 +161,29 @@ async def test_a_group_that_was_down_learns_of_every_change(tmp_path, monkeypatc
         await cluster.start(A)
 
         assert {"TBW102", "t0", "t1", "t3", "t5"} == set(cluster.leader(A).state.peers.topics[B])
+
+
+async def test_a_group_that_has_lost_its_data_gets_its_queues_again(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", A)
+        await cluster.create_topic("orders", B, queues=3)
+        await cluster.stop(B)
+        shutil.rmtree(tmp_path / B / "n0")
+        await cluster.start(B)
+
+        await wait_until(lambda: [A, B] == cluster.writable("orders"))
+        assert {A: 4, B: 3} == cluster.queue_list("orders")
+
+
+async def test_a_topic_that_a_group_deleted_unnoticed_is_not_created_again(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        await cluster.stop(A)
+        await cluster.ask(B, DeleteTopic(topic="orders"))
+        await cluster.start(A)
+
+        await wait_until(lambda: not cluster.leader(A).state.peers.hosts("orders"))
+        assert "orders" not in cluster.leader(B).state.topics
 
 
 async def test_a_new_leader_continues_the_reports(tmp_path):
