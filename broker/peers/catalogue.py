@@ -58,8 +58,7 @@ class Catalogue:
         """Return one page of definitions."""
         kind, state = request.kind, self.broker.state
         fingerprints, times = self._fingerprints(kind), state.change_times.by_kind.get(kind, {})
-        with_deletions = request.with_deletions and kind != TOPIC
-        listed = fingerprints.keys() | times.keys() if with_deletions else fingerprints
+        listed = [*fingerprints, *self._deleted(kind)] if request.with_deletions else fingerprints
         page = heapq.nsmallest(PAGE_ENTRIES, (name for name in listed if name > request.after))
         return DefinitionPage(
             definitions=tuple(
@@ -78,14 +77,18 @@ class Catalogue:
         )
 
     def digest(self, kind: str) -> str:
-        """Return a hash that ignores the definitions whose absence would not be a difference."""
+        """Return a hash that ignores the definitions whose absence would not be a difference.
+
+        It then covers the deletions instead, so that it reveals a group that has missed one.
+        """
         omits_defaults = kind == TOPIC or self._creates_missing(kind)
         fingerprints, key = self._fingerprints(kind), (kind, omits_defaults)
         if key not in self._digests:
             rows = {
                 name: parts for name, parts in fingerprints.items() if parts or not omits_defaults
             }
-            encoded = msgspec.json.encode(rows, order="sorted")
+            deleted = sorted(self._deleted(kind)) if omits_defaults else []
+            encoded = msgspec.json.encode((rows, deleted), order="sorted")
             self._digests[key] = hashlib.sha256(encoded).hexdigest()
         return self._digests[key]
 
@@ -96,9 +99,17 @@ class Catalogue:
     def _creates_missing(self, kind: str) -> bool:
         return kind == GROUP and self.broker.config.auto_create_groups
 
+    def _deleted(self, kind: str) -> list[str]:
+        state = self.broker.state
+        table = state.users if kind == USER else state.groups if kind == GROUP else state.topics
+        times = state.change_times.by_kind.get(kind, {})
+        return [name for name in times if table.get(name) is None]
+
     def _fingerprints(self, kind: str) -> dict[str, Fingerprint]:
         state = self.broker.state
-        version: object = (state.groups if kind == GROUP else state.topics).data_version
+        table = state.groups if kind == GROUP else state.topics
+        # Deleting a name that is absent changes only the times.
+        version: object = table.data_version, len(state.change_times.by_kind.get(kind, ()))
         if kind == USER:
             version = list(state.users), list(state.user_quotas.rows())
         if kind not in self._cached or self._cached[kind][0] != version:

@@ -21,6 +21,7 @@ from dledger_py.monitoring.health import Finding, Severity
 from dledger_py.remoting.commands.definitions import (
     NOUNS,
     SUPPORT_KEY,
+    TOPIC,
     DefinitionSummary,
     GetDefinitions,
     GetDefinitionSummary,
@@ -31,6 +32,7 @@ from dledger_py.remoting.definition_tables import (
     Tables,
     describe_difference,
     differences,
+    missed_deletions,
     read_table,
 )
 
@@ -92,14 +94,26 @@ async def _compare(
 
 async def _differences(kind: str, groups: Mapping[str, Ask]) -> list[Finding]:
     try:
-        different = differences(kind, await read_tables(groups, GetDefinitions(kind=kind)))
+        tables = await read_tables(groups, GetDefinitions(kind=kind, with_deletions=True))
     except ClientError as error:
         return [_note(f"{NOUNS[kind]}s may differ between broker groups, but: {error}")]
-    if not different:
-        return []
-    names = listing(f"{name} ({describe_difference(name, t)})" for name, t in different.items())
-    advice = "run `dledger admin repairDefinitions --dry-run`"
-    return [_note(f"{NOUNS[kind]}s differ between broker groups: {names}; {advice}")]
+    notes = []
+    if different := differences(kind, tables):
+        names = listing(f"{name} ({describe_difference(name, t)})" for name, t in different.items())
+        advice = "run `dledger admin repairDefinitions --dry-run`"
+        notes.append(_note(f"{NOUNS[kind]}s differ between broker groups: {names}; {advice}"))
+    if kind == TOPIC and (deleted := missed_deletions(tables)):
+        notes.append(_note(describe_deleted_topics(deleted)))
+    return notes
+
+
+def describe_deleted_topics(holders: Mapping[str, Sequence[str]]) -> str:
+    """Describe a result of `missed_deletions`, and say how to resolve it."""
+    names = listing(f"{topic} (in {', '.join(groups)})" for topic, groups in holders.items())
+    return (
+        f"topics remain although another broker group has deleted them: {names}; run "
+        "`dledger admin deleteTopic` again, or `updateTopic -b` to keep a topic where it is"
+    )
 
 
 async def read_tables(groups: Mapping[str, Ask], request: GetDefinitions) -> Tables:

@@ -19,7 +19,7 @@ from dledger_py.admin.config_tables import read_topics
 from dledger_py.admin.definition_files import TOPIC, Settings
 from dledger_py.admin.definitions import INTERNAL_TOPIC_PREFIXES, Change, Plan
 from dledger_py.admin.key_moves import Backlog, KeyMove
-from dledger_py.admin.missing_groups import describe_missing, partial_results
+from dledger_py.admin.missing_groups import describe_missing, partial_results, unrouted_groups
 from dledger_py.admin.queue_browser import read_before
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.admin.settings import read_settings
@@ -110,11 +110,13 @@ async def preview_perm(
     return await _preview_updates(admin, addresses, topic, {"perm": perm}, None)
 
 
-async def preview_removal(
-    admin: Admin, addresses: Iterable[str], topic: str
-) -> tuple[KeyMove, ...]:
-    """Return the effect of deleting a topic from the brokers at these addresses."""
-    return await _preview_by_address(admin, {topic: dict.fromkeys(addresses)})
+async def preview_removal(admin: Admin, cluster: str, topic: str) -> tuple[KeyMove, ...]:
+    """Return the effect of deleting a topic from a cluster, including its groups that are down."""
+    info = await admin.cluster_routes()
+    known = {**unrouted_groups(info), **info.broker_addr_table}
+    changes = {name: None for name, group in known.items() if group.cluster == cluster}
+    move = await preview(admin, topic, changes) if 0 < len(changes) < len(known) else None
+    return (move,) if move else ()
 
 
 async def shared_ordered_topics(admin: Admin, group: BrokerData) -> list[str]:

@@ -2,11 +2,13 @@
 
 Invariants:
 - Nothing that a broker group already has is overwritten, so a spread can be repeated.
+- A copy counts as the newest change, so a deleted name or an outdated consumer group is not copied.
 - Consumer groups are stored before the topics, because a broker group would otherwise create them
   with default settings. The leaders copy the subscriptions themselves.
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from typing import Final
 
 import anyio
@@ -14,8 +16,10 @@ from attrs import evolve, frozen
 
 from dledger_py.admin import definitions, groups
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.config_tables import read_groups
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
-from dledger_py.admin.definition_files import GROUP, TOPIC, Definitions
+from dledger_py.admin.definition_files import GROUP, TOPIC, Definitions, Settings
+from dledger_py.admin.definition_health import describe_deleted_topics, read_tables
 from dledger_py.admin.definitions import Change, Plan
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import (
@@ -26,6 +30,7 @@ from dledger_py.admin.requester import (
 )
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import Refused
+from dledger_py.remoting.commands import definitions as compared
 from dledger_py.remoting.commands.assignments import (
     GetRequestModes,
     RequestMode,
@@ -33,11 +38,12 @@ from dledger_py.remoting.commands.assignments import (
     SetRequestMode,
 )
 from dledger_py.remoting.commands.heartbeats import MessageModel
-from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.operations import GetTopicStats
+from dledger_py.remoting.commands.json_bodies import encode_body, plain
+from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetTopicStats
 from dledger_py.remoting.commands.routes import BrokerData
-from dledger_py.remoting.commands.statistics import TopicStats
+from dledger_py.remoting.commands.statistics import KeyValueTable, TopicStats
 from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.remoting.definition_tables import Tables, decide, differences, missed_deletions
 from dledger_py.remoting.wire.codes import ResponseCode
 
 NOTICE_S: Final = 60.0
@@ -58,6 +64,16 @@ class Spread:
 
     Such a consumer starts at the end of a new queue, so the queue must stay empty until then.
     """
+    warnings: Sequence[str]
+
+
+@frozen(kw_only=True)
+class _Versions:
+    """The definitions and their times, in those broker groups that can compare them."""
+
+    addresses: Mapping[str, str]
+    topics: Tables
+    groups: Tables
 
 
 async def plan(
@@ -66,11 +82,22 @@ async def plan(
     """Plan to add *topics*, or all topics, to one broker group or to every open one.
 
     **Raises** UnknownName if a topic or the broker group does not exist, and Refused if that broker
-    group is closed.
+    group is closed, or if the newest change to one of the *topics* is a deletion.
     """
     cluster, targets = await _targets(admin, cluster, broker_name)
     names = {preferred_address(group): group.broker_name for group in targets}
     existing = await definitions.read_cluster(admin, cluster)
+    versions = await _read_versions(admin, cluster)
+    deleted = missed_deletions(versions.topics)
+    if refused := {topic: deleted[topic] for topic in topics or () if topic in deleted}:
+        raise Refused(f"nothing was spread, because {describe_deleted_topics(refused)}")
+    warnings = []
+    if topics is None and deleted:
+        warnings.append(f"some topics are skipped, because {describe_deleted_topics(deleted)}")
+    existing = Definitions(
+        topics=_without(existing.topics, deleted),
+        groups=_without(existing.groups, missed_deletions(versions.groups)),
+    )
     if topics is None:
         topics = {topic for topic in existing.topics if not topic.startswith(DEAD_LETTER_PREFIX)}
     if missing := sorted(set(topics) - existing.topics.keys()):
@@ -95,8 +122,17 @@ async def plan(
         },
         groups={name: existing.groups[name] for name in consumer_groups & existing.groups.keys()},
     )
-    differences = (await definitions.plan(admin, wanted, cluster)).changes
-    changes = {address: await _lacking(admin, address, differences[address]) for address in names}
+    imported = (await definitions.plan(admin, wanted, cluster)).changes
+    newest = await _newest_groups(admin, versions)
+    changes = {
+        address: [
+            evolve(change, new=newest.get(change.name, change.new))
+            if change.kind is GROUP
+            else change
+            for change in await _lacking(admin, address, imported[address])
+        ]
+        for address in names
+    }
     added = {change.name for at in changes.values() for change in at if change.kind is TOPIC}
     return Spread(
         names=names,
@@ -106,6 +142,7 @@ async def plan(
             for address in names
         },
         broadcast=await _broadcast(admin, {name: readers.get(name, set()) for name in added}),
+        warnings=warnings,
     )
 
 
@@ -156,6 +193,42 @@ async def _targets(
     raise UnknownName(f"broker group {broker_name!r} is not registered")
 
 
+async def _read_versions(admin: Admin, cluster: str) -> _Versions:
+    addresses = {}
+    for group in writable(await admin.broker_groups(cluster)):
+        address = preferred_address(group)
+        reply = await admin.ask(address, GetBrokerRuntime())
+        if compared.SUPPORT_KEY in decode_response(KeyValueTable, reply.body, address).table:
+            addresses[group.broker_name] = address
+
+    async def ask(address: str, request: compared.GetDefinitions) -> bytes:
+        return (await admin.ask(address, request)).body
+
+    async def read(kind: str) -> Tables:
+        asks = {name: partial(ask, address) for name, address in addresses.items()}
+        return await read_tables(asks, compared.GetDefinitions(kind=kind, with_deletions=True))
+
+    return _Versions(
+        addresses=addresses, topics=await read(compared.TOPIC), groups=await read(compared.GROUP)
+    )
+
+
+def _without(table: Mapping[str, Settings], names: Collection[str]) -> dict[str, Settings]:
+    return {name: settings for name, settings in table.items() if name not in names}
+
+
+async def _newest_groups(admin: Admin, versions: _Versions) -> dict[str, Settings]:
+    """Return the cluster's version of the consumer groups that differ between broker groups."""
+    tables = versions.groups
+    sources = {name: decide(name, tables) for name in differences(compared.GROUP, tables)}
+    return {
+        name: plain(config)
+        for source in set(filter(None, sources.values()))
+        for name, config in (await read_groups(admin, versions.addresses[source])).items()
+        if sources.get(name) == source
+    }
+
+
 async def _details(admin: Admin, topic: str) -> tuple[set[str], int]:
     """Return a topic's consumer groups, and `PERM_WRITE` if any broker group grants that."""
     route = await admin.topic_route(topic)
@@ -181,10 +254,10 @@ async def _request_modes(
     return modes
 
 
-async def _lacking(admin: Admin, address: str, differences: Sequence[Change]) -> list[Change]:
+async def _lacking(admin: Admin, address: str, imported: Sequence[Change]) -> list[Change]:
     """Return the changes that create something, or finish a spread that was interrupted."""
     changes = []
-    for change in differences:
+    for change in imported:
         if change.old is None:
             changes.append(change)
         elif change.kind is TOPIC and change.old[_WRITE_QUEUES] == 0 < change.new[_WRITE_QUEUES]:

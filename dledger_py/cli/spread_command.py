@@ -57,6 +57,8 @@ def spread_topics(
     if all_topics == bool(topics):
         raise click.UsageError("specify either -t or --all")
     spread, moves = run_admin(name_servers, prepare)
+    for warning in spread.warnings:
+        hint(warning)
     confirm_changes(moves=moves, ask=not (force or dry_run))
     if spread.broadcast:
         hint(

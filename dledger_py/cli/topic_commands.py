@@ -383,10 +383,10 @@ def delete_topic(
     confirmation.
     """
     from dledger_py.admin import resizing
+    from dledger_py.admin.missing_groups import missing_so_far
 
     async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
-        addresses = await admin.masters(cluster, None, topic=topic)
-        return await resizing.preview_removal(admin, addresses, topic)
+        return await resizing.preview_removal(admin, cluster or await admin.only_cluster(), topic)
 
     async def delete(admin: "Admin") -> tuple[str, ...]:
         if dry_run:
@@ -395,6 +395,8 @@ def delete_topic(
 
     confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
     addresses = run_admin(name_servers, delete)
+    if (missing := " and ".join(sorted(missing_so_far()))) and not dry_run:
+        hint(f"{topic} may return with {missing}; when that is available, repeat the command")
     if as_json:
         print_json({"topic": topic, "brokers": list(addresses)})
     if not addresses:
@@ -405,6 +407,8 @@ def delete_topic(
     origin = "" if cluster is None else f" from cluster [{cluster}]"
     if dry_run:
         say(f"Would delete topic {topic} from {', '.join(addresses)}. Nothing was changed.")
+    elif missing:
+        say(f"deleted topic {topic} only from {', '.join(addresses)}")
     else:
         say(f"delete topic [{topic}]{origin} success.")
 

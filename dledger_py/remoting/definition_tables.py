@@ -71,16 +71,35 @@ def decide(name: str, tables: Tables) -> str | None:
     return holders[0] if is_agreed else None
 
 
+def missed_deletions(tables: Tables) -> dict[str, list[str]]:
+    """Return the names whose newest change is a deletion, with the groups that still have them."""
+    holders: dict[str, list[str]] = {}
+    for group, table in sorted(tables.items()):
+        for name, definition in table.definitions.items():
+            if definition.fingerprint is not None:
+                holders.setdefault(name, []).append(group)
+    return {
+        name: groups
+        for name, groups in sorted(holders.items())
+        if len(groups) < len(tables) and decide(name, tables) not in (None, *groups)
+    }
+
+
 def differences(kind: str, tables: Tables) -> dict[str, Tables]:
     """Return the names that differ, in order, each with the tables in which it matters.
 
     A topic matters only where it exists, because the operator chooses a topic's broker groups.
     """
     different: dict[str, Tables] = {}
+    deleted = {} if kind == TOPIC else missed_deletions(tables)
     for name in sorted({name for table in tables.values() for name in table.definitions}):
-        relevant = {g: t for g, t in tables.items() if kind != TOPIC or name in t.definitions}
-        first, *others = (table.in_effect(name) for table in relevant.values())
-        if any(other != first for other in others):
+        relevant = {
+            group: table
+            for group, table in tables.items()
+            if kind != TOPIC or table.get(name).fingerprint is not None
+        }
+        versions = [table.in_effect(name) for table in relevant.values()]
+        if name in deleted or any(version != versions[0] for version in versions):
             different[name] = relevant
     return different
 

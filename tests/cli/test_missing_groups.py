@@ -61,7 +61,7 @@ SPANNING = {
     "admin updateTopic -t New": "{address_a}",
     "admin spreadTopics -t OnlyA --dry-run": "",
     "admin updateTopicPerm -t Spare -p 6": "{address_a}",
-    "admin deleteTopic -t Spare": "success",
+    "admin deleteTopic -t Spare": "only from {address_a}",
     "admin deleteTopic -t OnlyB": "",
     "admin updateSubGroup -g new": "{address_a}",
     "admin deleteSubGroup -g spare": "{address_a}",

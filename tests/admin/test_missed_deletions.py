@@ -1,0 +1,97 @@
+"""Tests that the tools report a deletion that a broker group has missed, and never undo it."""
+
+import pytest
+
+from dledger_py.admin import UnknownName, groups, spreading
+from dledger_py.remoting.commands.groups import DeleteGroup
+from dledger_py.remoting.commands.topics import DeleteTopic
+from tests.admin.broker_groups import open_groups
+from tests.broker.peers.cluster import A, B, C, open_cluster
+from tests.polling import wait_until
+
+pytestmark = pytest.mark.slow
+
+
+def age(broker):
+    """Make a broker group's changes so far a minute older."""
+    for times in broker.state.change_times.by_kind.values():
+        times.update({key: changed_ms - 60_000 for key, changed_ms in times.items()})
+
+
+async def age_group(site, name):
+    age((await site.groups[name].wait_leader()).broker.context)
+
+
+async def notes(site):
+    findings = (await site.admin.health()).findings
+    return " ".join(finding.text for finding in findings if finding.about == "definitions")
+
+
+@pytest.mark.parametrize("changes", [{}, {"retry_max_times": 3}], ids=["default", "custom"])
+async def test_a_deleted_consumer_group_is_reported_and_not_spread(tmp_path, changes):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a")
+        await groups.update(site.admin, "billing", changes, broker_address=site.addresses["a"])
+        async with site.client.consumer("billing", "T"):
+            pass
+        await age_group(site, "a")
+        await notes(site)  # The digests are now cached.
+        await site.admin.ask(site.addresses["b"], DeleteGroup(group_name="billing"))
+
+        assert "billing (missing in b)" in await notes(site)
+        assert "billing" not in (await site.run("spreadTopics -t T")).stdout
+        await site.run("repairDefinitions --force")
+        with pytest.raises(UnknownName):
+            await groups.settings(site.admin, "billing")
+        assert "" == await notes(site)
+
+
+async def test_a_deleted_topic_is_reported_and_not_spread(tmp_path):
+    async with open_groups(tmp_path) as site:
+        for topic in ("Doomed", "Kept"):
+            await site.create(topic, "a")
+        await age_group(site, "a")
+        await site.admin.ask(site.addresses["b"], DeleteTopic(topic="Doomed"))
+
+        assert "Doomed (in a); run `dledger admin deleteTopic`" in await notes(site)
+        assert "Doomed (in a)" in str((await site.run("spreadTopics -t Doomed", 1)).exception)
+        assert "Doomed (in a)" in (await site.run("spreadTopics --all")).stderr
+        assert await site.config("b", "Kept")
+        assert None is await site.config("b", "Doomed")
+
+        await age_group(site, "b")
+        await site.create("Doomed", "a")
+        assert "" == await notes(site)
+
+
+async def test_the_newest_version_of_a_consumer_group_is_spread(tmp_path):
+    async with open_cluster(tmp_path, A, B, C) as cluster:
+        admin = cluster.admin
+        await wait_until(lambda: not cluster.leader(C).state.adoption.is_pending)
+        await cluster.create_topic("T", A)
+        for name, retries in ((B, 3), (A, 5)):
+            age(cluster.leader(B))
+            address = cluster.leader(name).config.advertised
+            await groups.update(admin, "g", {"retry_max_times": retries}, broker_address=address)
+        async with (await cluster.client()).consumer("g", "T"):
+            pass
+        await cluster.ask(C, DeleteGroup(group_name="g"))  # A heartbeat may have created it.
+        age(cluster.leader(C))
+
+        spread = await spreading.plan(admin, {"T"}, cluster=None, broker_name=C)
+
+        (changes,) = spread.plan.changes.values()
+        assert [5] == [change.new["retryMaxTimes"] for change in changes if change.name == "g"]
+
+
+async def test_deleting_a_topic_during_an_outage_asks_for_a_repetition(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b")
+        await site.wait_listed("T", "a:4;b:4")
+        await site.stop("b")
+
+        result = await site.run("deleteTopic -c DefaultCluster -t T", 3)
+
+        assert "T may return with b; when that is available, repeat" in result.stderr
+        assert "keys" not in result.stderr
+        assert "success" not in result.stdout
