@@ -1,8 +1,11 @@
 """Removes a broker group that will not return from the other groups' records."""
 
+from typing import Final
+
 from dledger_py.admin import resizing
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.all_groups import GroupEndpoint, change_all
+from dledger_py.admin.definitions import INTERNAL_TOPIC_PREFIXES
 from dledger_py.admin.key_moves import KeyMove
 from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.records import UnknownName
@@ -10,11 +13,16 @@ from dledger_py.admin.requester import map_concurrently
 from dledger_py.client.errors import Refused
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
+from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.wire.codes import ResponseCode
 
+PREVIEWED_TOPICS_MAX: Final = 20  # Each preview takes several requests. Ordered topics come first.
 
-async def preview(admin: Admin, names: frozenset[str], *, is_repeated: bool) -> tuple[KeyMove, ...]:
-    """Return the effect of removing these broker groups on the keys of each topic.
+
+async def preview(
+    admin: Admin, names: frozenset[str], *, is_repeated: bool
+) -> tuple[tuple[KeyMove, ...], list[str]]:
+    """Return how a removal moves the keys of some topics, and the other topics whose keys move.
 
     **Raises** Refused if one of them is running, or if another group is down. Unless the removal
     *is_repeated*, a name that is not listed as absent raises UnknownName.
@@ -33,12 +41,18 @@ async def preview(admin: Admin, names: frozenset[str], *, is_repeated: bool) -> 
             f"{', '.join(others)} would miss the removal; start it first, or remove it too"
         )
 
+    with partial_results():  # The only missing groups are those that are being removed.
+        topics = sorted(set(await admin.topic_list()) - {DEFAULT_TOPIC})
+    topics = [topic for topic in topics if not topic.startswith(INTERNAL_TOPIC_PREFIXES)]
+    routes = dict(zip(topics, await map_concurrently(topics, admin.topic_route), strict=True))
+    moved = [topic for topic in topics if names & queue_counts(routes[topic]).keys()]
+    moved.sort(key=lambda topic: not routes[topic].order_topic_conf)
+
     async def effect(topic: str) -> KeyMove | None:
         return await resizing.preview(admin, topic, dict.fromkeys(names))
 
-    with partial_results():  # The only missing groups are those that are being removed.
-        topics = sorted(set(await admin.topic_list()) - {DEFAULT_TOPIC})
-    return tuple(filter(None, await map_concurrently(topics, effect)))
+    moves = await map_concurrently(moved[:PREVIEWED_TOPICS_MAX], effect)
+    return tuple(filter(None, moves)), moved[PREVIEWED_TOPICS_MAX:]
 
 
 async def remove(admin: Admin, names: frozenset[str]) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ import click
 
 from dledger_py.cli.admin_group import admin, common_options, run_admin
 from dledger_py.cli.confirmation import DRY_RUN, FORCE, confirm_changes
-from dledger_py.cli.output import print_json, say
+from dledger_py.cli.output import hint, print_json, say
 
 
 @admin.command("removeBrokerGroup")
@@ -28,9 +28,14 @@ def remove_broker_group(
     If the group is started again, it rejoins the cluster, and the keys move back.
     """
     from dledger_py.admin import removal
+    from dledger_py.admin.wording import listing
 
     names = frozenset(brokers)
-    moves = run_admin(name_servers, lambda admin: removal.preview(admin, names, is_repeated=force))
+    moves, others = run_admin(
+        name_servers, lambda admin: removal.preview(admin, names, is_repeated=force)
+    )
+    if others:
+        hint(f"besides the topics below, keys also move in {listing(others)}")
     confirm_changes(moves=moves, ask=not (force or dry_run))
     recorded = (
         () if dry_run else run_admin(name_servers, lambda admin: removal.remove(admin, names))

@@ -92,12 +92,19 @@ async def test_create_topic_does_not_need_a_registered_group_to_respond(
         assert {A: 4, B: 4} == cluster.queue_list("orders")
 
 
-@pytest.mark.parametrize("settings", [{"auto_create_topics": False}, {"cluster_name": "Other"}])
-async def test_a_send_creates_no_topic_where_that_is_not_wanted(tmp_path, settings):
+async def test_a_send_creates_no_topic_in_a_group_that_forbids_it(tmp_path):
     async with open_cluster(tmp_path, A) as cluster:
-        await cluster.add(B, **settings)
-        async with dial(await cluster.groups[A].wait_leader()) as producer:
-            await send(producer, "orders")
+        await cluster.add(B, auto_create_topics=False)
+        await create(cluster, "send")
         await cluster.settle()
 
-        assert [A] == list(cluster.queue_list("orders"))
+        assert {A: 4} == cluster.queue_list("orders")
+
+
+@pytest.mark.parametrize("how", ["send", "create_topic"])
+async def test_a_new_topic_has_the_list_of_the_template_across_clusters(tmp_path, how):
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.add(B, cluster_name="Other")
+        await create(cluster, how)
+
+        assert {A: 4, B: 4} == cluster.queue_list("orders")

@@ -230,19 +230,24 @@ async def test_a_removed_group_leaves_every_list_until_it_returns(tmp_path):
         assert {A: 4, B: 4} == cluster.queue_list("orders")
 
 
-async def test_a_removal_shows_its_effect_and_needs_all_other_groups(tmp_path):
+async def test_a_removal_shows_its_effect_and_needs_all_other_groups(tmp_path, monkeypatch):
+    monkeypatch.setattr(removal, "PREVIEWED_TOPICS_MAX", 1)
+
     async def preview(*names):
         return await removal.preview(cluster.admin, frozenset(names), is_repeated=False)
 
     async with open_cluster(tmp_path, A, B, C) as cluster:
-        await cluster.create_topic("orders")
+        await cluster.create_topic("orders", order=True)
+        await cluster.create_topic("another")
+        await cluster.create_topic("unaffected", A)
         await cluster.stop(B)
         await cluster.stop(C)
         for name, error in ((A, "is running"), ("typo", "not listed"), (B, "c would miss")):
             with pytest.raises(ClientError, match=error):
                 await preview(name)
 
-        moves = {move.topic: (move.before, move.after) for move in await preview(B, C)}
-        assert {"orders": ({A: 4, B: 4, C: 4}, {A: 4})} == moves
+        (move,), others = await preview(B, C)
+        assert ("orders", {A: 4, B: 4, C: 4}, {A: 4}) == (move.topic, move.before, move.after)
+        assert ["another"] == others
         assert (A,) == await removal.remove(cluster.admin, frozenset((B, C)))
         assert {A: 4} == cluster.queue_list("orders")
