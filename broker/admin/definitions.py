@@ -66,6 +66,7 @@ class DefinitionHandler:
             waits_for=self.adopter.waits_for,
             has_topics=self.catalogue.has_topics(),
             digests={kind: self.catalogue.digest(kind) for kind in NOUNS if request.with_digests},
+            changed_settings=self.broker.settings.changed_in_log(),
         )
         return Response(body=encode_body(summary))
 

@@ -24,7 +24,11 @@ def settings_report(broker: BrokerContext) -> dict[str, str]:
     if broker.leadership.leads:
         problems += _unknown_limits(broker)
         notes += _differences(broker)
-    return {"settingsProblems": " | ".join(problems), "settingsNotes": " | ".join(notes)}
+    return {
+        "settingsProblems": " | ".join(problems),
+        "settingsNotes": " | ".join(notes),
+        "groupSettings": " ".join(map("=".join, broker.settings.of_group().items())),
+    }
 
 
 def _unknown_limits(broker: BrokerContext) -> Iterator[str]:

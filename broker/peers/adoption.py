@@ -1,4 +1,4 @@
-"""Obtains the cluster's users and consumer groups for a new broker group.
+"""Obtains the cluster's users, consumer groups and changed settings for a new broker group.
 
 Invariants: Nothing is adopted while any known group is silent, because that group may have the only
 record of a deletion. A group that finds no older one keeps looking, because a name server that has
@@ -8,7 +8,7 @@ older ones, if there are any, and makes them known even while they are down.
 See also: docs/decisions/definitions-across-groups.md.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import structlog
@@ -24,9 +24,11 @@ from dledger_py.broker.state.commands.copies import AdoptDefinitions
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import ADOPTION, FIRST
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
+from dledger_py.broker.state.recorded_settings import Change
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.remoting.commands.definitions import GROUP, USER, Definition
+from dledger_py.remoting.commands.definitions import GROUP, USER, Definition, DefinitionSummary
 from dledger_py.remoting.definition_tables import Table, Tables, decide
+from dledger_py.remoting.router import Refused
 from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
@@ -82,18 +84,19 @@ class Adopter(SupervisedTask):
     async def _try_once(self) -> None:
         has_settled, self._has_settled = self._has_settled, False
         try:
-            tables = await self._read(await find_sources(self.broker))
+            result = await self._read(await find_sources(self.broker))
         except FAILURES as error:
             log.debug("definitions.no_name_server", reason=str(error))
             return
-        if tables is None:
+        if result is None:
             return
+        tables, summaries = result
         chosen = {kind: await _choose(by_group) for kind, by_group in tables.items()}
         if any(map(_matters, (*chosen[USER], *chosen[GROUP]))) and not has_settled:
             self.waits_for, self._has_settled = "changes that may be in flight", True
             return
         try:
-            for command in _commands(chosen, self.broker.now_ms()):
+            for command in _commands(chosen, self._agreed(summaries), self.broker.now_ms()):
                 await self.broker.proposer.commit(command)
         except (LedgerError, MalformedCommand) as error:
             log.warning("definitions.not_adopted", reason=str(error))
@@ -101,8 +104,22 @@ class Adopter(SupervisedTask):
             self.waits_for = ""
             log.info("definitions.adopted", sources=sorted(tables[USER]))
 
-    async def _read(self, sources: Mapping[str, Source]) -> dict[str, dict[str, Table]] | None:
-        """Return the older groups' tables by kind, or None if the adoption cannot end yet."""
+    def _agreed(self, summaries: Sequence[DefinitionSummary]) -> tuple[Change, ...]:
+        """Return the changes to settings that all older groups have, except other new ones."""
+        changed = [s.changed_settings for s in summaries if s.changed_settings or not s.is_adopting]
+        agreed: list[Change] = []
+        for name, text in sorted(changed[0].items()) if changed else ():
+            if all(settings.get(name) == text for settings in changed):
+                try:
+                    agreed += self.broker.settings.validate({name: text})
+                except Refused as error:
+                    log.warning("settings.passed_over", setting=name, reason=error.remark)
+        return tuple(agreed)
+
+    async def _read(
+        self, sources: Mapping[str, Source]
+    ) -> tuple[dict[str, dict[str, Table]], list[DefinitionSummary]] | None:
+        """Return the older groups' tables by kind and their summaries, or None to try again."""
         own_age_ms = self.age_ms() or 0  # It is read first, so two groups never both seem older.
         older, silent, may_end = [], {}, False
         for name, source in sources.items():
@@ -113,10 +130,10 @@ class Adopter(SupervisedTask):
                 continue
             if summary is not None:
                 is_older = summary.age_ms is None or summary.age_ms >= max(own_age_ms, 1)
-                older += [source] if is_older else []
+                older += [(source, summary)] if is_older else []
                 may_end = may_end or is_older or not summary.is_adopting
         tables: dict[str, dict[str, Table]] = {USER: {}, GROUP: {}}
-        for source in () if silent else older:
+        for source, _ in () if silent else older:
             try:
                 for kind, by_group in tables.items():
                     by_group[source.name] = await source.table(kind)
@@ -126,7 +143,7 @@ class Adopter(SupervisedTask):
         if waits_for and waits_for != self.waits_for:
             log.info("definitions.adoption_delayed", waits_for=waits_for)
         self.waits_for = waits_for
-        return tables if may_end and not silent else None
+        return (tables, [summary for _, summary in older]) if may_end and not silent else None
 
 
 async def _choose(tables: Tables) -> list[Definition]:
@@ -146,7 +163,9 @@ def _matters(definition: Definition) -> bool:
     return definition.fingerprint is not None and not is_predefined
 
 
-def _commands(chosen: Mapping[str, list[Definition]], now_ms: int) -> Iterator[AdoptDefinitions]:
+def _commands(
+    chosen: Mapping[str, list[Definition]], settings: tuple[Change, ...], now_ms: int
+) -> Iterator[AdoptDefinitions]:
     for kind, definitions in chosen.items():
         for start in range(0, len(definitions), BATCH_SIZE):
             batch = definitions[start : start + BATCH_SIZE]
@@ -158,4 +177,4 @@ def _commands(chosen: Mapping[str, list[Definition]], now_ms: int) -> Iterator[A
                 groups=tuple(map(GROUP_COPY.from_primitives, contents)) if kind == GROUP else (),
                 times=tuple(times),
             )
-    yield AdoptDefinitions(stamped_ms=now_ms, is_last=True)
+    yield AdoptDefinitions(stamped_ms=now_ms, is_last=True, settings=settings)

@@ -172,6 +172,22 @@ class LiveSettings:
         value: int = attrgetter(name)(self.config)
         return RANGES[name][1] if name in self.unknown_limits else value
 
+    def of_group(self) -> dict[str, str]:
+        """Return the broker group's changeable settings, as `validate` accepts them."""
+        return {
+            name: str(getattr(self.config, setting)).lower()
+            for name, setting in RUNTIME_SETTINGS.items()
+            if name not in MEMBER_SETTINGS
+        }
+
+    def changed_in_log(self) -> dict[str, str]:
+        """Return those of `of_group` that an operator has changed."""
+        return {
+            name: text
+            for name, text in self.of_group().items()
+            if self.recorded.changes.get(RUNTIME_SETTINGS[name]) is not None
+        }
+
     def own_files(self) -> MemberFiles:
         """Return what this member's files say about the settings of the broker group."""
         configured = tuple((name, int(attrgetter(name)(self.start))) for name in _GROUP_SETTINGS)

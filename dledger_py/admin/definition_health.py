@@ -15,6 +15,7 @@ import anyio
 from dledger_py.admin.membership import by_group, leader_among
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requester import Requester, decode_response, map_concurrently
+from dledger_py.admin.settings_health import differing_settings
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ClientError, MalformedAnswer
 from dledger_py.monitoring.health import Finding, Severity
@@ -86,6 +87,7 @@ async def _compare(
         text = "has no topics, so it gets no traffic; run `dledger admin spreadTopics`"
         findings += [_note(f"{n} {text}", n) for n, s in summaries.items() if not s.has_topics]
     findings.sort(key=lambda finding: finding.broker_name)
+    findings += differing_settings({name: leaders[name].runtime for name in summaries})
     for kind in NOUNS:
         if len({summary.digests.get(kind) for summary in summaries.values()}) > 1:
             findings += await _differences(kind, {name: partial(ask, name) for name in summaries})

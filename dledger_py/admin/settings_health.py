@@ -1,12 +1,18 @@
-"""Reports the problems that members have with their broker group's settings. It does no I/O."""
+"""Reports problems with the settings of broker groups, and differences. It does no I/O."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from math import inf
 from typing import Final
 
 from dledger_py.admin.records import MemberState
 from dledger_py.monitoring.health import Finding, Severity
 
 _SEVERITIES: Final = {"settingsProblems": Severity.DEGRADED, "settingsNotes": Severity.NOTE}
+_RETENTION_LIMITS: Final = ("fileReservedTime", "retentionBytes")
+_ADVICE: Final = "to make them equal, run `dledger admin updateBrokerConfig -c`"
+
+Runtimes = Mapping[str, Mapping[str, str]]
+"""The runtime statistics of a cluster's leaders, keyed by broker group."""
 
 
 def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
@@ -23,6 +29,40 @@ def settings_findings(members: Sequence[MemberState]) -> list[Finding]:
         for member in members
         for severity, text in _problems_of(member)
     ]
+
+
+def differing_settings(runtimes: Runtimes) -> list[Finding]:
+    """Return a note if the broker groups of a cluster have different settings."""
+    texts = [
+        f"{name} ({', '.join(f'{group}: {value}' for group, value in values.items())})"
+        for name, values in _by_setting(runtimes).items()
+        if len(set(values.values())) > 1
+    ]
+    text = f"settings differ between broker groups: {', '.join(texts)}; {_ADVICE}"
+    return [Finding(severity=Severity.NOTE, about="settings", text=text)] if texts else []
+
+
+def shorter_retention(runtimes: Runtimes, target: str, sources: Sequence[str]) -> list[str]:
+    """Return a warning for each limit with which *target* keeps less than one of the *sources*."""
+    warnings, settings = [], _by_setting(runtimes)
+    for name in _RETENTION_LIMITS:
+        limits = {group: int(text) or inf for group, text in settings.get(name, {}).items()}
+        longest = max((g for g in sources if g in limits), key=limits.__getitem__, default=None)
+        if longest and limits.get(target, inf) < limits[longest]:
+            warnings.append(
+                f"{target} deletes messages sooner than {longest}, because its {name} is "
+                f"{settings[name][target]} instead of {settings[name][longest]}; {_ADVICE}"
+            )
+    return warnings
+
+
+def _by_setting(runtimes: Runtimes) -> dict[str, dict[str, str]]:
+    settings: dict[str, dict[str, str]] = {}
+    for group, runtime in sorted(runtimes.items()):
+        for pair in runtime.get("groupSettings", "").split():
+            name, _, value = pair.partition("=")
+            settings.setdefault(name, {})[group] = value
+    return settings
 
 
 def _problems_of(member: MemberState) -> list[tuple[Severity, str]]:

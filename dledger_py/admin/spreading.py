@@ -28,6 +28,7 @@ from dledger_py.admin.requester import (
     preferred_address,
     writable,
 )
+from dledger_py.admin.settings_health import Runtimes, shorter_retention
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import Refused
 from dledger_py.remoting.commands import definitions as compared
@@ -72,6 +73,7 @@ class _Versions:
     """The definitions and their times, in those broker groups that can compare them."""
 
     addresses: Mapping[str, str]
+    runtimes: Runtimes
     topics: Tables
     groups: Tables
 
@@ -134,6 +136,8 @@ async def plan(
         for address in names
     }
     added = {change.name for at in changes.values() for change in at if change.kind is TOPIC}
+    for address, name in names.items():
+        warnings += _retention_warnings(versions, name, changes[address])
     return Spread(
         names=names,
         plan=Plan(changes=changes, left_out=()),
@@ -194,12 +198,13 @@ async def _targets(
 
 
 async def _read_versions(admin: Admin, cluster: str) -> _Versions:
-    addresses = {}
+    addresses, runtimes = {}, {}
     for group in writable(await admin.broker_groups(cluster)):
         address = preferred_address(group)
         reply = await admin.ask(address, GetBrokerRuntime())
-        if compared.SUPPORT_KEY in decode_response(KeyValueTable, reply.body, address).table:
-            addresses[group.broker_name] = address
+        runtime = decode_response(KeyValueTable, reply.body, address).table
+        if compared.SUPPORT_KEY in runtime:
+            addresses[group.broker_name], runtimes[group.broker_name] = address, runtime
 
     async def ask(address: str, request: compared.GetDefinitions) -> bytes:
         return (await admin.ask(address, request)).body
@@ -209,8 +214,21 @@ async def _read_versions(admin: Admin, cluster: str) -> _Versions:
         return await read_tables(asks, compared.GetDefinitions(kind=kind, with_deletions=True))
 
     return _Versions(
-        addresses=addresses, topics=await read(compared.TOPIC), groups=await read(compared.GROUP)
+        addresses=addresses,
+        runtimes=runtimes,
+        topics=await read(compared.TOPIC),
+        groups=await read(compared.GROUP),
     )
+
+
+def _retention_warnings(versions: _Versions, target: str, changes: Sequence[Change]) -> list[str]:
+    added = [change.name for change in changes if change.kind is TOPIC]
+    sources = [
+        group
+        for group, table in versions.topics.items()
+        if any(table.get(topic).fingerprint is not None for topic in added)
+    ]
+    return shorter_retention(versions.runtimes, target, sources)
 
 
 def _without(table: Mapping[str, Settings], names: Collection[str]) -> dict[str, Settings]:

@@ -46,6 +46,11 @@ class Groups:
 
         await wait_until(is_listed, f"the queue list is {queue_list}")
 
+    async def wait_adopted(self):
+        """Wait until neither broker group will copy anything from the other."""
+        leaders = [await group.wait_leader() for group in self.groups.values()]
+        await wait_until(lambda: not any(leader.broker.adopter.is_pending for leader in leaders))
+
     async def stop(self, name):
         """Stop a broker group once the other one knows its topics."""
         reporter = (await self.groups[name].wait_leader()).broker.peer_reporter

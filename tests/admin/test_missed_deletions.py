@@ -30,6 +30,7 @@ async def notes(site):
 @pytest.mark.parametrize("changes", [{}, {"retry_max_times": 3}], ids=["default", "custom"])
 async def test_a_deleted_consumer_group_is_reported_and_not_spread(tmp_path, changes):
     async with open_groups(tmp_path) as site:
+        await site.wait_adopted()
         await site.create("T", "a")
         await groups.update(site.admin, "billing", changes, broker_address=site.addresses["a"])
         async with site.client.consumer("billing", "T"):
@@ -48,6 +49,7 @@ async def test_a_deleted_consumer_group_is_reported_and_not_spread(tmp_path, cha
 
 async def test_a_deleted_topic_is_reported_and_not_spread(tmp_path):
     async with open_groups(tmp_path) as site:
+        await site.wait_adopted()
         for topic in ("Doomed", "Kept"):
             await site.create(topic, "a")
         await age_group(site, "a")

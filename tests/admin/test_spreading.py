@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from dledger_py.admin import groups, spreading
+from dledger_py.admin.settings import update as update_settings
 from dledger_py.client import connect
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -146,3 +147,22 @@ async def test_a_spread_names_a_broker_group_that_it_could_not_reach(tmp_path):
         for options in ("--all", "-t T -b b"):
             result = await site.run(f"spreadTopics {options}", 3)
             assert "broker group b is not registered" in result.stderr
+
+
+@pytest.mark.slow
+async def test_a_shorter_retention_is_reported_and_warned_about(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a")
+        await site.create("U", "b")
+        await site.wait_adopted()
+        for name, changes in (
+            ("a", {"fileReservedTime": "720"}),
+            ("b", {"retentionBytes": "1GiB"}),
+        ):
+            await update_settings(site.admin, changes, broker_address=site.addresses[name])
+
+        assert "fileReservedTime (a: 720, b: 72)" in (await site.run("health")).stdout
+        warnings = (await site.run("spreadTopics -t T --dry-run")).stderr
+        assert "b deletes messages sooner than a, because its fileReservedTime is 72" in warnings
+        assert "retentionBytes is 1073741824 instead of 0" in warnings
+        assert "sooner" not in (await site.run("spreadTopics -t U --dry-run")).stderr

@@ -9,10 +9,11 @@ from attrs import frozen
 
 from dledger_py.access.users import TABLE_BYTES_MAX, User
 from dledger_py.broker.state.change_times import GROUP, USER
-from dledger_py.broker.state.effects import Effect, GroupsChanged, UsersChanged
+from dledger_py.broker.state.effects import Effect, GroupsChanged, SettingsChanged, UsersChanged
 from dledger_py.broker.state.feature_level import ADOPTION
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.quotas import Quota
+from dledger_py.broker.state.recorded_settings import SETTINGS_MAX, Change
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
@@ -39,6 +40,7 @@ class AdoptDefinitions:
     times: tuple[tuple[str, str, int], ...] = ()
     """The kind, name and time of each change. A name without a definition has been deleted."""
     is_last: bool = False
+    settings: tuple[Change, ...] = ()
 
     def apply(self, tables: Tables, position: int) -> Applied:
         if not tables.adoption.is_pending:
@@ -62,6 +64,10 @@ class AdoptDefinitions:
         effects: list[Effect] = [UsersChanged()] if adopted[USER] else []
         if adopted[GROUP]:
             effects.append(GroupsChanged(tuple(sorted(adopted[GROUP]))))
+        changes = dict(self.settings) | tables.settings.changes
+        if len(tables.settings.changes) < len(changes) <= SETTINGS_MAX:
+            tables.settings.changes = changes
+            effects.append(SettingsChanged())
         return Applied(Done(changed=True), effects)
 
 

@@ -49,6 +49,8 @@ class DefinitionSummary:
     """Whether the group has any topic that the brokers do not create for themselves."""
     digests: Mapping[str, str] = Factory(dict)
     """A hash for each kind. If all groups have the same one, no definition of that kind differs."""
+    changed_settings: Mapping[str, str] = Factory(dict)
+    """The settings that `updateBrokerConfig` has changed in the group's log."""
 
 
 @frozen(kw_only=True)

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from dledger_py.admin import settings
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
 from dledger_py.remoting.commands.access import DeleteUser
@@ -153,3 +154,20 @@ async def test_a_new_group_waits_until_an_earlier_release_is_upgraded(tmp_path, 
             await wait_until(lambda: "broker-a (it must be upgraded" in adopter.waits_for)
 
         assert ["shop"] == users(await cluster.wait_adopted("broker-b"))
+
+
+async def test_a_new_group_obtains_the_settings_on_which_the_others_agree(tmp_path, monkeypatch):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        changes = {"fileReservedTime": "720", "autoCreateTopicEnable": "false"}
+        await settings.update(cluster.admin, changes)
+        await cluster.add("broker-b")
+        await cluster.wait_adopted("broker-b")
+        address = (await cluster.leader("broker-a")).context.config.advertised
+        await settings.update(cluster.admin, {"retentionBytes": "1GiB"}, broker_address=address)
+
+        await cluster.add("broker-c")
+        await cluster.wait_adopted("broker-c")
+
+        live = (await cluster.leader("broker-c")).context.settings
+        assert changes == live.changed_in_log()
+        assert (720, False) == (live.config.retention_hours, live.config.auto_create_topics)

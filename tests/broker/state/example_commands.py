@@ -369,6 +369,7 @@ EXAMPLES: dict[str, Command] = {
         groups=(GroupConfig(name="adopted", retry_max_times=3),),
         times=(("user", "copied", 1_700_000_000_000), ("group", "gone", 1_700_000_000_001)),
         is_last=True,
+        settings=(("retention_hours", 720),),
     ),
     "65-replace-users": ReplaceUsers(
         stamped_ms=1_700_000_011_001,

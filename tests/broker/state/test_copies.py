@@ -6,6 +6,7 @@ from dledger_py.access.users import TABLE_BYTES_MAX, User
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers, UserCopy
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
+from dledger_py.broker.state.commands.settings import ChangeSettings
 from dledger_py.broker.state.commands.topics_and_groups import DeleteGroup, EnsureGroups, PutGroup
 from dledger_py.broker.state.commands.users import CreateUser, DeleteUser
 from dledger_py.broker.state.groups import GroupConfig
@@ -99,3 +100,10 @@ def test_a_repair_is_declined(known_ms, secret, reason):
 
     assert reason == command.apply(state, 0).reply.reason
     assert OURS == state.users.get("x")
+
+
+def test_an_adopted_setting_does_not_replace_a_change_that_was_made_here():
+    own = ChangeSettings(stamped_ms=30, changes=(("a", 1), ("b", None)))
+    adoption = AdoptDefinitions(stamped_ms=99, settings=(("a", 2), ("b", 2), ("c", 2)))
+
+    assert {"a": 1, "b": None, "c": 2} == after(level(8), own, adoption).settings.changes
