@@ -226,6 +226,16 @@ class BrokerContext:
             accounts,
             is_current=lambda: self.has_caught_up() and not self.ledger.sites.is_fenced,
             monotonic_ns=self.environment.host.monotonic_ns,
+            awaits_users=self._awaits_users,
+        )
+
+    def _awaits_users(self) -> bool:
+        """Check whether users may yet arrive. A group that stays alone never ends its adoption."""
+        state = self.state
+        return (
+            state.adoption.is_pending
+            and not any(state.users)
+            and any(peer.cluster == self.config.cluster_name for peer in state.peers.members())
         )
 
     def serve(self, routes: Routes) -> None:

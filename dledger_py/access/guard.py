@@ -29,6 +29,7 @@ from dledger_py.access.policies import Policies
 from dledger_py.access.refusals import Refusals
 from dledger_py.access.settings import AccessSettings
 from dledger_py.access.users import User
+from dledger_py.remoting.commands.definitions import AWAITING_USERS
 from dledger_py.remoting.router import Connection, Refused, RequestContext, Routes
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
@@ -83,13 +84,16 @@ class Guard:
         is_current: Callable[[], bool],
         monotonic_ns: Callable[[], int],
         public_codes: Container[int] = (),
+        awaits_users: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create the guard.
 
         `is_current` reports whether the server has loaded its users. While they are loading,
-        rejected clients are asked to retry.
+        rejected clients are asked to retry. The same applies while `awaits_users` reports that a
+        new broker group has none yet.
         """
         self._is_current = is_current
+        self._awaits_users = awaits_users
         self._public_codes = public_codes
         self.checks = settings.mode != "disabled"
         self.keys = keys
@@ -245,6 +249,8 @@ class Guard:
                     "this server is still loading user accounts and policies",
                     code=ResponseCode.SERVICE_NOT_AVAILABLE,
                 ) from None
+            if name not in ("", SERVER_USER) and self._awaits_users():
+                raise Refused(AWAITING_USERS, code=ResponseCode.SERVICE_NOT_AVAILABLE) from None
             self._refusals.log(
                 user=name, source=source, code=frame.code, reason=denied.reason, enforced=enforced
             )

@@ -131,18 +131,19 @@ async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEnd
 async def responding(groups: Sequence[GroupEndpoint]) -> list[GroupEndpoint]:
     """Return the groups of which a member responds, and report the others as missing."""
 
-    async def responds(group: GroupEndpoint) -> bool:
+    async def probe(group: GroupEndpoint) -> str:
+        reason = NOT_RESPONDING
         for address in group.addresses:
-            if await group.requester.responds(address):
-                return True
-        return False
+            if (reason := await group.requester.probe(address)) != NOT_RESPONDING:
+                break
+        return reason
 
-    results = await map_concurrently(groups, responds)
-    if not any(results):  # The requests wait for an election, and then report their own errors.
+    results = await map_concurrently(groups, probe)
+    if all(results):  # The requests wait for an election, and then report their own errors.
         return list(groups)
     pairs = list(zip(groups, results, strict=True))
-    report_missing({group.name: NOT_RESPONDING for group, result in pairs if not result})
-    return [group for group, result in pairs if result]
+    report_missing({group.name: reason for group, reason in pairs if reason})
+    return [group for group, reason in pairs if not reason]
 
 
 async def _merged_registrations(requester: Requester) -> ClusterInfo:

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from attrs import evolve, frozen
 
 from dledger_py.admin.membership import at_active_site, by_group, leader_among
+from dledger_py.admin.missing_groups import NO_USERS, awaits_users
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
 from dledger_py.admin.settings_health import settings_findings
 from dledger_py.admin.site_health import StandbyHealth, evaluate_standby, site_problem
@@ -64,6 +65,8 @@ class GroupHealth:
     """The site of the active members, or empty if it is unknown."""
     closed: bool = False
     """Whether an operator has closed the broker group to producers."""
+    rejects_user: bool = False
+    """Whether the broker group does not accept this user, so its leader and voters are unknown."""
 
     @property
     def is_seen_from_outside(self) -> bool:
@@ -185,8 +188,11 @@ def _evaluate_group(
     ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
     active = [member for member in members if member.belongs_in_routes]
     findings = (*evaluate_group(reports, routes), *settings_findings(members))
-    if leader is None and any(member.rejection for member in members):
-        text = f"{name} rejects credentials that other broker groups accept; its state is unknown"
+    rejections = [member.rejection for member in members if member.rejection and leader is None]
+    if rejections:
+        reason = "rejects credentials that other broker groups accept"
+        text = f"{name} {NO_USERS if any(map(awaits_users, rejections)) else reason}"
+        text += "; its state is unknown"
         findings = (
             Finding(severity=Severity.UNAVAILABLE, about="group", text=text, broker_name=name),
         )
@@ -202,6 +208,7 @@ def _evaluate_group(
         active_members=tuple(member.node for member in active),
         active_site=next((member.site for member in active if member.site), ""),
         closed=members[0].closed,
+        rejects_user=bool(rejections),
     )
 
 

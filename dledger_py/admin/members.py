@@ -28,6 +28,7 @@ from dledger_py.admin.membership import (
 from dledger_py.admin.missing_groups import (
     NO_LEADER,
     NOT_RESPONDING,
+    awaits_users,
     report_missing,
     unrouted_groups,
 )
@@ -366,7 +367,7 @@ class MemberAdmin(AccessAdmin):
         members = identify_members((*registered_members, *others))
         for member in members:
             # A new broker group has no users yet, which must not hide the rest of its cluster.
-            if member.rejection is not None and not any(
+            if isinstance(member.rejection, AccessDenied) and not any(
                 other.cluster == member.cluster
                 and other.broker_name != member.broker_name
                 and other.failure is None
@@ -385,10 +386,9 @@ class MemberAdmin(AccessAdmin):
             return evolve(member, failure="its address is not known")
         try:
             return evolve(member, runtime=(await self._broker_state(member.address)).table)
-        except AccessDenied as error:
-            return evolve(member, failure=str(error), rejection=error)
         except ClientError as error:
-            return evolve(member, failure=str(error))
+            is_rejection = isinstance(error, AccessDenied) or awaits_users(error)
+            return evolve(member, failure=str(error), rejection=error if is_rejection else None)
 
     async def _stable_address_state(
         self, address: str, members: Sequence[MemberState]
@@ -431,8 +431,8 @@ class MemberAdmin(AccessAdmin):
             ).events
         except AUTH_ERRORS:
             raise
-        except ResponseError:  # The member runs a release that does not record events.
-            return ()
+        except ResponseError as error:  # An earlier release does not record events.
+            return None if awaits_users(error) else ()
         except ClientError:
             return None
 

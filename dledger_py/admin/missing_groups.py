@@ -17,12 +17,14 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.admin.records import UnknownName
-from dledger_py.client.errors import ClientError, NoRoute, Unreachable
+from dledger_py.client.errors import ClientError, NoRoute, ResponseError, Unreachable
+from dledger_py.remoting.commands.definitions import AWAITING_USERS
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 
 NOT_RUNNING: Final = "is not registered"
 NOT_RESPONDING: Final = "does not respond"
 NO_LEADER: Final = "has no leader"
+NO_USERS: Final = "is new, and has yet to obtain the cluster's users"
 
 
 class GroupsMissing(Unreachable):
@@ -40,7 +42,7 @@ class GroupsMissing(Unreachable):
 @frozen
 class _Block:
     missing: dict[str, str]
-    responds: dict[str, bool]
+    probes: dict[str, str]
     """The result of each probe, by address. Nested blocks share it."""
 
 
@@ -56,7 +58,7 @@ def partial_results() -> Iterator[Mapping[str, str]]:
     one.
     """
     outer = _BLOCK.get()
-    block = _Block({}, outer.responds if outer else {})
+    block = _Block({}, outer.probes if outer else {})
     token = _BLOCK.set(block)
     try:
         yield block.missing
@@ -89,10 +91,15 @@ def missing_so_far() -> Mapping[str, str]:
     return block.missing if block else {}
 
 
-def probe_results() -> dict[str, bool] | None:
-    """Return whether each probed address responded, or None outside `partial_results`."""
+def probe_results() -> dict[str, str] | None:
+    """Return the results of `Requester.probe` by address, or None outside `partial_results`."""
     block = _BLOCK.get()
-    return block.responds if block else None
+    return block.probes if block else None
+
+
+def awaits_users(error: ClientError | None) -> bool:
+    """Check whether a request failed because a new broker group has no users yet."""
+    return isinstance(error, ResponseError) and error.remark == AWAITING_USERS
 
 
 def unrouted_groups(info: ClusterInfo) -> dict[str, BrokerData]:

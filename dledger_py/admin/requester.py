@@ -21,9 +21,11 @@ from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.missing_groups import (
     NO_LEADER,
+    NO_USERS,
     NOT_RESPONDING,
     NOT_RUNNING,
     GroupsMissing,
+    awaits_users,
     missing_so_far,
     probe_results,
     report_missing,
@@ -322,19 +324,21 @@ class Requester:
             raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
         return _reporting(groups, missing)
 
-    async def responds(self, address: str) -> bool:
-        """Probe a broker, once per `partial_results` block. Outside one, assume that it responds.
+    async def probe(self, address: str) -> str:
+        """Return why a broker is unavailable, or an empty string if it is available.
 
-        Without a probe, the call fails with the error of its own request.
+        A broker is probed once per `partial_results` block. Outside one, it is assumed to be
+        available, and the call fails with the error of its own request.
         """
         if (results := probe_results()) is None:
-            return True
+            return ""
         if address not in results:
             try:
                 await self.ask(address, GetFeatureLevel())
-                results[address] = True
+                results[address] = ""
             except ClientError as error:
-                results[address] = isinstance(error, (ResponseError, *AUTH_ERRORS))
+                reason = "" if isinstance(error, (ResponseError, *AUTH_ERRORS)) else NOT_RESPONDING
+                results[address] = NO_USERS if awaits_users(error) else reason
         return results[address]
 
     async def _responding(
@@ -347,11 +351,11 @@ class Requester:
         """
         if len(info.broker_addr_table) < 2 or probe_results() is None:
             return list(groups), {}
-        results = await map_concurrently(map(preferred_address, groups), self.responds)
+        results = await map_concurrently(map(preferred_address, groups), self.probe)
         responding, missing = [], {}
-        for group, responds in zip(groups, results, strict=True):
-            if not responds:
-                missing[group.broker_name] = NOT_RESPONDING
+        for group, reason in zip(groups, results, strict=True):
+            if reason:
+                missing[group.broker_name] = reason
                 continue
             responding.append(group)
             if MASTER_ID not in group.members:

@@ -193,6 +193,8 @@ def _show(report: "Health") -> None:
 
 
 def _summary(group: "GroupHealth") -> list[str]:
+    if group.rejects_user:
+        return ["unknown"]
     parts = [f"led by {group.leader}" if group.leader else "no leader"]
     if not group.is_seen_from_outside:
         parts.append(f"{group.voters_ready} of {group.voters} voters")

@@ -28,7 +28,7 @@ def _broker_id(member: "MemberState") -> int | None:
 
 def _role(member: "MemberState") -> str:
     if member.failure is not None:
-        return "down"
+        return "unknown" if member.rejection else "down"
     return "standby" if member.site_state == "standby" else member.role
 
 

@@ -20,6 +20,9 @@ NOUNS: Final = {USER: "user", GROUP: "consumer group", TOPIC: "topic"}
 SUPPORT_KEY: Final = "comparesDefinitions"
 """The key in the runtime statistics of every broker that handles these requests."""
 
+AWAITING_USERS: Final = "this broker group is new, and has yet to obtain the cluster's users"
+"""The remark of the SERVICE_NOT_AVAILABLE response with which such a group refuses a user."""
+
 USERS_PER_REQUEST_MAX: Final = 500
 """The number of users in one `CopyUsers` request, which becomes one log entry."""
 

@@ -3,11 +3,15 @@
 import pytest
 import trio
 
-from dledger_py.admin import settings
+from dledger_py.admin import partial_results, settings
+from dledger_py.admin.missing_groups import NO_USERS
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
+from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.access import DeleteUser
+from dledger_py.remoting.commands.definitions import AWAITING_USERS
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
+from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from tests.broker.peers.growing_cluster import growing_cluster
 from tests.polling import wait_until
 
@@ -171,3 +175,32 @@ async def test_a_new_group_obtains_the_settings_on_which_the_others_agree(tmp_pa
         live = (await cluster.leader("broker-c")).context.settings
         assert changes == live.changed_in_log()
         assert (720, False) == (live.config.retention_hours, live.config.auto_create_topics)
+
+
+async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
+    tmp_path, monkeypatch
+):
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        root, first = cluster.signed_by("root"), (await cluster.leader("broker-a")).context
+        with pytest.raises(AccessDenied):  # A group that is alone expects no users.
+            await root.ask(first.config.advertised, GetBrokerRuntime())
+        await cluster.admin.create_user("root", "a secret", super_user=True)
+        with monkeypatch.context() as delay:
+            delay.setattr(sources, "SUPPORT_KEY", "a key that no broker reports")
+            await cluster.add("broker-b")
+            new = (await cluster.leader("broker-b")).context
+            await wait_until(new.state.peers.members)
+
+            for user in ("root", "nobody"):
+                with pytest.raises(ResponseError) as refusal:
+                    await cluster.signed_by(user).ask(new.config.advertised, GetBrokerRuntime())
+                assert (14, AWAITING_USERS) == (refusal.value.code, refusal.value.remark)
+            for call in (root.quotas, root.users, root.events):
+                with partial_results() as missing:
+                    await call()
+                assert ["broker-b"] == list(missing)
+            assert f"broker-b {NO_USERS}" in (await root.health()).findings[0].text
+
+        await cluster.wait_adopted("broker-b")
+        with pytest.raises(AccessDenied):
+            await cluster.signed_by("nobody").ask(new.config.advertised, GetBrokerRuntime())
