@@ -114,7 +114,13 @@ class QueueStatisticsHandler:
             if queue_id == 0:
                 tps += broker.rates.delivered_by_group.of((topic, group)).per_second(TPS_WINDOW_S)
         idle_topics = self._idle_topics(group, {queue.topic for queue in table})
-        stats = ConsumeStats(offset_table=table, consume_tps=tps, idle_topics=idle_topics or None)
+        is_unread = request.topic and request.topic not in self._topics_of(group)
+        stats = ConsumeStats(
+            offset_table=table,
+            consume_tps=tps,
+            idle_topics=idle_topics or None,
+            is_unread=True if is_unread else None,
+        )
         return Response(body=encode_body(stats))
 
     @handles(GetAllOffsets)
@@ -362,6 +368,12 @@ class QueueStatisticsHandler:
             priority=queue_id if topic_type(broker.state.topics.get(topic)) == PRIORITY else None,
         )
 
+    def _topics_of(self, group: str) -> list[str]:
+        """Return the topics that a consumer group reads or is consuming."""
+        online_group = self.broker.client_table.consumer_group(group)
+        consuming = online_group.subscriptions if online_group else ()
+        return sorted({*current_topics(self.broker, group), *consuming})
+
     def _queues_of(
         self, group: str, topic: str | None, topic_list: str | None
     ) -> Iterator[tuple[str, int]]:
@@ -377,9 +389,7 @@ class QueueStatisticsHandler:
         elif topic:
             topics = [topic]
         else:
-            online_group = broker.client_table.consumer_group(group)
-            consuming = online_group.subscriptions if online_group else ()
-            topics = sorted({*current_topics(broker, group), *consuming})
+            topics = self._topics_of(group)
         for name in topics:
             config = broker.state.topics.get(name)
             if config is not None:

@@ -314,6 +314,8 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
             return decode_response(ConsumeStats, (await self.ask(address, request)).body, address)
 
         responses = await map_concurrently(addresses, query)
+        # A group that reads the topic nowhere is shown with the backlog that it would have.
+        responses = tuple(stats for stats in responses if not stats.is_unread) or responses
         connections = await map_concurrently(addresses, lambda a: self._consumers(a, group))
         queues = [item for stats in responses for item in stats.offset_table.items()]
         online = {client.client_id for result in connections for client in result.connection_set}

@@ -262,6 +262,13 @@ def unsubscribe_group(
     The group loses its offsets and pop retries in the topic, and retention stops waiting for it.
     Its running consumers must not subscribe to the topic.
     """
+    from dledger_py.client.errors import ClientError
+
+    async def is_only_reader(admin: "Admin") -> bool:
+        with suppress(ClientError):  # This only qualifies the result.
+            return set(await admin.topic_readers(topic, cluster=cluster)) <= {group}
+        return False
+
     count = run_admin(
         name_servers,
         lambda admin: admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run),
@@ -272,7 +279,14 @@ def unsubscribe_group(
         print_json({"group": group, "topic": topic, "releasedMessages": count, "dryRun": dry_run})
         return
     verb, noun = "would unsubscribe" if dry_run else "unsubscribed", "message" + "s" * (count != 1)
-    say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")
+    if run_admin(name_servers, is_only_reader):
+        say(f"{verb} {group} from {topic}, leaving {count:,} unconsumed {noun}")
+        hint(
+            f"no other consumer group reads {topic}, so even under 'until consumed', its messages "
+            "stay until they reach the limit of age or size"
+        )
+    else:
+        say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")
 
 
 @admin.command("getConsumerConfig")
@@ -375,7 +389,7 @@ def consumer_progress(
     else:
         _print_progress(*results[0])
     for entry, _counts in results:
-        if entry.online or topic:  # Stopped consumers are too common to mention for every topic.
+        if entry.online:  # Stopped consumers may be about to return.
             _hint_at_unsubscribing(entry)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.admin import UnknownName, groups, spreading
-from dledger_py.remoting.commands.groups import DeleteGroup
+from dledger_py.remoting.commands.groups import DeleteGroup, UnsubscribeGroup
 from dledger_py.remoting.commands.topics import DeleteTopic
 from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, C, open_cluster
@@ -97,3 +97,17 @@ async def test_deleting_a_topic_during_an_outage_asks_for_a_repetition(tmp_path)
         assert "T may return with b; when that is available, repeat" in result.stderr
         assert "keys" not in result.stderr
         assert "success" not in result.stdout
+
+
+async def test_lag_counts_only_where_the_consumer_group_still_reads_the_topic(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", "b", queues=1)
+        await site.wait_listed("T", "a:1;b:1")
+        async with site.client.consumer("billing", "T"):
+            pass
+        request = UnsubscribeGroup(consumer_group="billing", topic="T")
+        await site.admin.ask(site.addresses["a"], request)
+
+        for group, expected in (("billing", ["b"]), ("stranger", ["a", "b"])):
+            progress = await site.admin.consumer_progress(group, topic="T")
+            assert expected == [queue.broker_name for queue in progress.queues]

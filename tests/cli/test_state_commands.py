@@ -224,7 +224,20 @@ def test_a_topic_that_the_consumers_have_left_is_shown_until_it_is_released(run,
         assert "movers 1 CLUSTERING 0.00 3" in " ".join(listing.out.split())
         assert "run unsubscribeGroup -g movers -t Old" in listing.err
         for options in ("--dry-run", ""):
-            output = run(f"admin unsubscribeGroup -g movers -t Old {options}").out
-            assert "movers from Old, releasing 3 unconsumed messages" in output
+            result = run(f"admin unsubscribeGroup -g movers -t Old {options}")
+            assert "movers from Old, leaving 3 unconsumed messages" in result.out
+            assert "no other consumer group reads Old" in result.err
         assert "movers" not in run("admin consumerProgress -t Old").out
         assert "not subscribed" in run("admin unsubscribeGroup -g movers -t Old", code=1).err
+
+
+@pytest.mark.slow
+def test_a_stopped_group_is_not_advised_to_unsubscribe_but_can_release_messages(run, client):
+    run("admin updateTopic -t Shared")
+    for group in ("resting", "others"):
+        with client.pop_consumer(group, "Shared"):
+            pass
+    client.send("Shared", b"x")
+
+    assert "unsubscribeGroup" not in run("admin consumerProgress -t Shared").err
+    assert "releasing 1 unconsumed" in run("admin unsubscribeGroup -g resting -t Shared").out

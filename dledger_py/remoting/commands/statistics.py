@@ -83,6 +83,8 @@ class ConsumeStats:
     consume_tps: float = 0.0
     idle_topics: tuple[str, ...] | None = None
     """Extension: the topics that the group holds, although none of its consumers consumes them."""
+    is_unread: bool | None = None
+    """Extension: true if the group does not read the requested topic in this broker group."""
 
 
 @frozen(kw_only=True)
