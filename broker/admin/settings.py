@@ -166,6 +166,7 @@ class SettingsHandler:
                 nursery.start_soon(forward, member)
         if failures:
             raise Refused(
-                "the settings were changed, but not on all members of the group: "
+                "the settings were changed, but not on all members of "
+                f"{self.broker.config.broker_name}: "
                 f"{'; '.join(sorted(failures))}. Retry the request when all members are available"
             )

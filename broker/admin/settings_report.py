@@ -52,8 +52,12 @@ def _differences(broker: BrokerContext) -> Iterator[str]:
     agreement = broker.settings.agreement()
     applying = agreement.values_of(broker.config.node)
     for name, by_member in agreement.differences().items():
-        values = ", ".join(f"{node}: {value}" for node, value in by_member.items())
-        text = f"the members disagree about {name} ({values})"
+        is_flag = isinstance(getattr(broker.config, name, None), bool)
+        values = ", ".join(
+            f"{node}: {str(bool(value)).lower() if is_flag else value}"
+            for node, value in by_member.items()
+        )
+        text = f"its group's members disagree about {name} ({values})"
         if name in CAUTIOUS_SETTINGS:
             text += f", so the most cautious value, {applying[name]}, applies"
         text += "; give them the same configuration"

@@ -174,7 +174,7 @@ async def change_all(
     """Apply *change* to every broker group, and return the results by group name.
 
     **Raises** PartlyChanged if only some groups failed. If all groups failed, one of their
-    errors is raised.
+    errors is raised. A result of False means that the group had nothing to change.
     """
     results: dict[str, ResultT] = {}
     failures: dict[str, ClientError] = {}
@@ -195,7 +195,6 @@ async def change_all(
             error.hint = describe_missing(dict.fromkeys(silent, NOT_RESPONDING))
         raise error
     failed = "; ".join(f"failed in {name}: {error}" for name, error in sorted(failures.items()))
-    raise PartlyChanged(
-        f"the change was applied only in {', '.join(sorted(results))}; {failed}",
-        hint="run the command again",
-    )
+    changed = ", ".join(sorted(name for name, result in results.items() if result is not False))
+    outcome = f"the change was applied only in {changed}" if changed else "no change was confirmed"
+    raise PartlyChanged(f"{outcome}; {failed}", hint="run the command again")

@@ -238,3 +238,10 @@ def test_an_incomplete_export_is_marked_and_replaces_no_file(run, values):
     assert before == values["file"].read_text()
     refused = run("import {folder}/new.json")
     assert (2, True) == (refused.code, "this export is incomplete" in refused.err)
+
+
+@pytest.mark.parametrize("outage", ["killed"], indirect=True)
+def test_a_partial_change_does_not_name_a_group_that_had_nothing_to_change(run):
+    assert "no change was confirmed; failed in broker-b" in (
+        run("admin quota set -t OnlyB --messages 5").err
+    )

@@ -334,8 +334,16 @@ async def test_below_the_level_a_change_is_saved_on_every_member_that_responds(t
         await start(group)
         await lead(group, "n0")
         await group.stop("n2")
-        with pytest.raises(ResponseError, match="n2 did not respond"):
+        with pytest.raises(ResponseError, match="of broker-a: n2 did not respond"):
             await change(group.members["n1"], maxMessageSize=77)
 
         for node in ("n0", "n1"):
             assert '"maxMessageSize":"77"' in (tmp_path / node / "settings.json").read_text()
+
+
+async def test_a_flag_about_which_the_members_disagree_is_shown_as_a_flag(tmp_path):
+    async with small_log(tmp_path, 2) as group:
+        await group.start("n1", auto_create_topics=False)
+        leader = await start(group, "n0")
+
+        assert await wait_finding(leader, "auto_create_topics (n0: true, n1: false)")
