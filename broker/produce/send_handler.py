@@ -160,8 +160,8 @@ class _Send:
     def stored(self, replies: Sequence[MessageReply]) -> None:
         """Respond with the ids and queue offset of the stored messages.
 
-        If the topic is new, first wait for it to be registered with the name servers, because
-        consumers will request its route next.
+        If the topic is new, first wait for all its broker groups to register it with the name
+        servers, because consumers will request its route next, and cache it.
         """
         broker, target, encoded_messages = self.handler.broker, self.target, self.encoded
         if isinstance(replies[0], Reason):
@@ -182,7 +182,7 @@ class _Send:
             encoded_messages.recall_handle,
         )
         if self.topic_is_new:
-            broker.registrar.when_registered(lambda: self.deferred.respond(response))
+            broker.proposer.when_published(lambda: self.deferred.respond(response))
         else:
             self.deferred.respond(response)
 

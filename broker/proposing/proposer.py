@@ -205,13 +205,17 @@ class Proposer:
                 failed(_declined_error(reply))
             elif isinstance(command, PutTopic | PlaceTopic | DeleteTopic):
                 # This group may stop next, so the others must be able to list its queues.
-                self._registrar.when_registered(lambda: self.when_reported(lambda: applied(reply)))
+                self.when_published(lambda: applied(reply))
             elif isinstance(command, ROUTE_COMMANDS):
                 self._registrar.when_registered(lambda: applied(reply))
             else:
                 applied(reply)
 
         self.submit(encode_command(command), complete, failed)
+
+    def when_published(self, callback: Callable[[], None]) -> None:
+        """Call `callback` once the name servers and the other broker groups know all topics."""
+        self._registrar.when_registered(lambda: self.when_reported(callback))
 
     def propose_and_respond(
         self, commands: Sequence[Command], context: RequestContext

@@ -4,12 +4,14 @@ import pytest
 import trio
 from click.testing import CliRunner
 
+from dledger_py.broker.peers.receiver import PeerReceiver
 from dledger_py.cli.main import cli
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.produce import topic_creation
-from dledger_py.remoting.commands.topics import DeleteTopic
+from dledger_py.remoting.commands.topics import DeleteTopic, GetTopic
 from tests.broker.peers.cluster import A, B, C, open_cluster
 from tests.broker.running_brokers import dial, send
+from tests.polling import PATIENCE_S, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +51,31 @@ async def test_a_group_that_was_down_creates_the_topic_when_it_returns(tmp_path,
         await cluster.start(C)
         assert [B, C] == cluster.writable("orders")
         assert {A: 4, B: 4, C: 4} == cluster.queue_list("orders")
+
+
+async def test_the_first_send_waits_until_every_group_is_in_the_route(tmp_path, monkeypatch):
+    """Otherwise, a consumer that starts next would overlook a group until its route expires."""
+    apply, may_apply, routes = PeerReceiver._apply, trio.Event(), []
+
+    async def apply_late(*arguments):
+        await may_apply.wait()
+        await apply(*arguments)
+
+    async def send_first():
+        async with dial(await cluster.groups[A].wait_leader()) as connection:
+            await send(connection, "orders", b"x")
+        routes.append(cluster.writable("orders"))
+
+    async with open_cluster(tmp_path) as cluster, trio.open_nursery() as nursery:
+        monkeypatch.setattr("dledger_py.broker.peers.reporter.PROPAGATION_TIMEOUT_S", PATIENCE_S)
+        monkeypatch.setattr(PeerReceiver, "_apply", apply_late)
+        nursery.start_soon(send_first)
+        await wait_until(lambda: cluster.leader(A).state.queues.next_offset("orders", 0))
+        await wait_until(lambda: cluster.writable("orders"))
+        await cluster.ask(A, GetTopic(topic="orders"))  # An early response would overtake this one.
+        may_apply.set()
+
+    assert [[A, B]] == routes
 
 
 async def test_a_plan_does_not_revive_a_deleted_topic(tmp_path):
