@@ -139,6 +139,7 @@ class RuntimeTable:
             "brokerName": broker.config.broker_name,
             "memberAddress": broker.config.advertised,
             "stableAddress": broker.config.stable_address,
+            "peerGroups": ",".join(peer.name for peer in broker.state.peers.members()),
         }
         statistics = broker.ledger.statistics()
         if statistics is not None:

@@ -34,6 +34,9 @@ The result is used only for display, so polling can be infrequent.
 
 FIRST_LEADER_TIMEOUT_S = 30.0
 
+PEERS_TIMEOUT_S = 10.0
+"""How long to wait for new broker groups to record each other. This usually takes a second."""
+
 RESERVED_DESCRIPTORS = 384
 """The number of file descriptors reserved for the servers' processes, ports and connections.
 
@@ -224,6 +227,7 @@ async def _run_cluster(cluster: LocalCluster, ready_fd: int | None) -> None:
     async with cluster.running():
         await cluster.wait_leaders(timeout_s=FIRST_LEADER_TIMEOUT_S)
         await cluster.wait_preferred(timeout_s=PREFERRED_LEADER_TIMEOUT_S)
+        await cluster.wait_peers(timeout_s=PEERS_TIMEOUT_S)
         leaders = await cluster.wait_leaders(timeout_s=FIRST_LEADER_TIMEOUT_S)
         console_socket = _listen_for_console(cluster)
         report = _Report(

@@ -1,7 +1,8 @@
-"""Queries a name server for registered members."""
+"""Queries a name server for registered members, and the leaders for their peers."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
+from dledger_py.admin import Admin
 from dledger_py.client.errors import ClientError, TlsFailed
 from dledger_py.cluster.security import SecurityFiles
 
@@ -30,3 +31,17 @@ async def addresses_by_group(
     except ClientError:
         return {}
     return {name: group.members for name, group in groups.items()}
+
+
+async def groups_that_know(admin: Admin, names: Set[str]) -> set[str]:
+    """Return the broker groups whose leader has recorded all the other groups in *names*."""
+    try:
+        members = await admin.cluster_list()
+    except ClientError:
+        return set()
+    return {
+        member.broker_name
+        for member in members
+        if member.broker_id == 0
+        and names <= {member.broker_name, *member.runtime.get("peerGroups", "").split(",")}
+    }

@@ -64,7 +64,7 @@ from dledger_py.cluster.layout import (
     reserve_grpc,
     reserve_metrics,
 )
-from dledger_py.cluster.leaders import addresses_by_group
+from dledger_py.cluster.leaders import addresses_by_group, groups_that_know
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.processes import ProcessId, check_system
 from dledger_py.cluster.security import SecurityFiles, shared_settings
@@ -312,6 +312,18 @@ class LocalCluster:
                 if len(names) == 1 or preferred.issuperset((await self.leaders()).items()):
                     return True
                 await trio.sleep(LEADER_POLL_S)
+        return False
+
+    async def wait_peers(self, *, timeout_s: float = 30.0) -> bool:
+        """Wait until every broker group has recorded the others. Return False after *timeout_s*.
+
+        Until then, a topic that a send creates may be placed on only some of the groups.
+        """
+        names = set(self.layout.broker_names)
+        with trio.move_on_after(timeout_s):
+            while len(names) > 1 and names - await groups_that_know(self.admin(), names):  # noqa: ASYNC110
+                await trio.sleep(LEADER_POLL_S)
+            return True
         return False
 
     async def _wait_leaders(

@@ -78,6 +78,7 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
                 async with registered(running, {"broker-c": "n0"}):
                     all_leaders = await running.wait_leaders()
                     preferred = await running.wait_preferred()
+                    have_reported = await running.wait_peers(timeout_s=0.2)
                     with pytest.raises(NoLeader, match="other than n1"):
                         await running.wait_leaders(timeout_s=0.2, other_than="n1")
                     attached = AttachedCluster.find(tmp_path)
@@ -91,7 +92,7 @@ async def test_each_group_has_its_own_leader(tmp_path: Path) -> None:
     assert all_leaders == {"broker-a": "n0", "broker-b": "n1", "broker-c": "n0"}
     assert after == {"broker-a": "n0", "broker-b": None, "broker-c": "n0"}
     assert (second, killed, found) == ("n1", "n1", "n1")
-    assert (preferred, waited) == (True, False)
+    assert (preferred, waited, have_reported) == (True, False, False)
 
 
 async def test_the_error_for_an_unknown_group_lists_the_known_groups(tmp_path: Path) -> None:
