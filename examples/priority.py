@@ -3,7 +3,8 @@
     python examples/priority.py [host:port]
 
 A topic of type PRIORITY has one priority level per queue. A pop consumer receives the messages with
-the largest number first, even if they arrive while it is working through the backlog.
+the largest number first, even if they arrive while it is working through the backlog. Each broker
+group orders only its own messages, so the topic is created in one of them.
 
 The argument is the name server's address. The default is 127.0.0.1:9876.
 """
@@ -25,8 +26,14 @@ BACKLOG = 10
 
 async def main(address: str) -> None:
     run = uuid.uuid4().hex[:6]
-    await Admin(address).update_topic(
-        TOPIC, read_queues=LEVELS, write_queues=LEVELS, attributes="+message.type=PRIORITY"
+    admin = Admin(address)
+    first_group, *_others = await admin.masters(None, None)
+    await admin.update_topic(
+        TOPIC,
+        broker_address=first_group,
+        read_queues=LEVELS,
+        write_queues=LEVELS,
+        attributes="+message.type=PRIORITY",
     )
     priorities = []
     async with connect(address) as mq:
