@@ -28,6 +28,7 @@ from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.testing.backends import ClusterSnapshot, EmbeddedBackend
 from dledger_py.testing.workers import _WorkerWatch
 from tests.awkward.links import Links, followers_among
+from tests.awkward.peers import have_reported
 from tests.awkward.situations import SWITCH, Situation
 from tests.polling import wait_until
 
@@ -84,6 +85,7 @@ class AwkwardCluster(Cluster):
                 await group.wait_started()
         for group in self.groups if Situation.GAP in SWITCH else ():
             await (await group.wait_applied()).context.ledger.commit(LOSS_COMMAND)
+        await wait_until(lambda: _have_reported(self.groups), "the groups know each other")
         await self._nursery.start(self._count_until_closed)
 
     async def _count_until_closed(self, task_status: trio.TaskStatus[None]) -> None:
@@ -95,6 +97,11 @@ class AwkwardCluster(Cluster):
             for group in self.groups[1:]:
                 for member in group.members.values():
                     member.kill()
+
+
+def _have_reported(groups: list[Group]) -> bool:
+    leaders = (group.leader() for group in groups)
+    return have_reported([leader and leader.broker for leader in leaders])
 
 
 def _publish_links(group: Group, links: Links) -> None:

@@ -11,9 +11,11 @@ from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.route_tables import BrokerGroup as RoutedGroup
 from dledger_py.proxy.service import MessagingService
 from tests.awkward.links import followers_among, open_links
+from tests.awkward.peers import have_reported
 from tests.awkward.situations import SWITCH, Situation
 from tests.broker.running_brokers import BrokerGroup, brokers
 from tests.losses import leave_gap
+from tests.polling import wait_until
 
 
 @asynccontextmanager
@@ -32,6 +34,15 @@ async def open_group(folder: Path, size: int, **settings: Any) -> AsyncIterator[
             await leave_gap(group)
         with SWITCH.counting():
             yield group
+
+
+async def wait_reported(*groups: BrokerGroup) -> None:
+    """Wait until these broker groups have recorded all of each other's changes."""
+
+    async def is_done() -> bool:
+        return have_reported([(await group.wait_leader()).broker for group in groups])
+
+    await wait_until(is_done, "the broker groups have reported to each other")
 
 
 def adapt_proxy(service: MessagingService) -> None:

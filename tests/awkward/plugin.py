@@ -44,10 +44,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def _awkward_clusters() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         if SWITCH.situations:
-            from tests.awkward import embedded, processes
+            from tests.awkward import embedded, processes, queue_choice
 
             embedded.install(patch)
             processes.install(patch)
+            queue_choice.install(patch)
         yield
 
 

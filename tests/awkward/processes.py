@@ -16,7 +16,7 @@ from dledger_py.cluster.state import MAIN
 from dledger_py.ledger import losses
 from tests.awkward.links import Links, open_links
 from tests.awkward.situations import SWITCH, Situation
-from tests.polling import wait_until
+from tests.polling import PATIENCE_S, wait_until
 
 _running = LocalCluster.running
 _reserved_ports = LocalCluster._reserved_ports
@@ -39,6 +39,7 @@ async def _running_awkwardly(cluster: LocalCluster) -> AsyncIterator[LocalCluste
         del _links[cluster]
         if Situation.GAP in SWITCH:
             await _kill_all_brokers(cluster)
+        assert await cluster.wait_peers(timeout_s=PATIENCE_S)
         with SWITCH.counting():
             yield cluster
 

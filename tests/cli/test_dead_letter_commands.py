@@ -15,7 +15,7 @@ def test_dead_letters_are_listed_and_resent(rocketmq, dledger):
     rocketmq.create_topic("Returns")
     with connect(rocketmq.address, timeout_s=30) as mq, mq.consumer("returns", "Returns") as queue:
         for number, body in enumerate(bodies):
-            mq.send("Returns", body, tag="paid", keys=[f"o-{number}"])
+            mq.send("Returns", body, tag="paid", keys=[f"o-{number}"], group="one queue")
             queue.receive(30).reject()
             rocketmq.assert_dead_letter("returns", body)
         listed = json.loads(dledger("admin", "deadLetters", "--json", *group).out)

@@ -4,9 +4,12 @@ import json
 import time
 
 import pytest
+import trio
 
+from dledger_py.admin import Admin
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
+from tests.placement import create_in_one_group
 
 
 @pytest.fixture(scope="module")
@@ -72,6 +75,20 @@ def test_an_ambiguous_number_is_a_usage_error(run, line):
     assert "can separate thousands or decimals" in run(line, code=2).err
 
 
+@pytest.fixture
+def create_topic(cluster):
+    """Create topics in one broker group. They are deleted again, or an import would spread them."""
+    topics = []
+
+    def create(topic, *arguments):
+        topics.append(topic)
+        trio.run(create_in_one_group, cluster.address, topic, *arguments)
+
+    yield create
+    for topic in topics:
+        trio.run(Admin(cluster.address, 30).delete_topic, topic)
+
+
 def moves(run, line):
     rows = json.loads(run(f"admin {line} --dry-run --json").out)
     return [(row["currentOffset"], row["offset"], row["repeated"], row["skipped"]) for row in rows]
@@ -86,8 +103,8 @@ def check_previews(run, cases):
 
 
 @pytest.mark.slow
-def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster):
-    run("admin updateTopic -t Bills -r 1 -w 1")
+def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster, create_topic):
+    create_topic("Bills")
     for group in ("billing", "audit"):
         run(f"admin updateSubGroup -g {group}")
     for body in "abc":
@@ -119,8 +136,8 @@ def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster):
 
 
 @pytest.mark.slow
-def test_a_dry_run_covers_lite_groups(run):
-    run("admin updateTopic -t Sessions -a +message.type=LITE")
+def test_a_dry_run_covers_lite_groups(run, create_topic):
+    create_topic("Sessions", 8, "+message.type=LITE")
     run("admin updateSubGroup -g chat --attributes +lite.bind.topic=Sessions")
     for name in "aab":
         run(f"send Sessions hello --lite-topic {name}")

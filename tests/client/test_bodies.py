@@ -14,6 +14,7 @@ import trio
 from dledger_py.client import Outgoing, UnsupportedCompression, connect
 from dledger_py.client.bodies import BODY_BYTES_MAX, compress_bodies, decode_json, encode_body
 from dledger_py.client.shared import SharedClient
+from tests.placement import create_in_one_group
 
 TEXT = "größer " * 100
 
@@ -73,7 +74,7 @@ def test_compression_is_skipped_if_it_saves_nothing():
 
 @pytest.mark.parametrize("compression", [None, "zlib", "lz4", "zstd"])
 async def test_every_kind_of_send_carries_text_and_json(rocketmq, compression):
-    await rocketmq.create_topic("t", queues=1)
+    await create_in_one_group(rocketmq.address, "t")
     received = []
 
     async def reply_to_all(messages):

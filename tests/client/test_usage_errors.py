@@ -102,7 +102,9 @@ CALLS = {
     "a pop consumer cannot start from a timestamp": lambda mq: mq.pop_consumer(
         "g", "T", from_=datetime.now(UTC)
     ),
-    "must be a datetime, not 1700000000": lambda mq: mq.search_offset("T", 0, 1700000000),
+    "must be a datetime, not 1700000000": lambda mq: mq.search_offset(
+        "T", 0, 1700000000, broker="broker-a"
+    ),
 }
 
 

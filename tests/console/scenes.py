@@ -11,14 +11,18 @@ from dledger_py.cli.commands import admin as admin_command
 from dledger_py.cli.commands import send as send_command
 from dledger_py.embedded import Options, open_cluster
 from tests.console.visitor import Visitor, open_console
+from tests.placement import first_group
 from tests.polling import wait_until
 
 MARKUP = "<i>italic</i>"
 
 
 @asynccontextmanager
-async def open_orders(key_file=None):
-    """Yield a visitor and an `Admin` for a cluster with the topic Orders and the group billing."""
+async def open_orders(key_file=None, *, one_group=False):
+    """Yield a visitor and an `Admin` for a cluster with the topic Orders and the group billing.
+
+    Orders has one queue in each broker group, or with `one_group` only in the first.
+    """
     settings = {"access.mode": "enforcing", "access.key_file": key_file} if key_file else {}
     async with (
         open_cluster(Options(settings=settings)) as cluster,
@@ -27,7 +31,8 @@ async def open_orders(key_file=None):
         admin = Admin(cluster.address, 30)
         if key_file:
             admin = Admin.with_cluster_key(cluster.address, key_file, timeout_s=30)
-        await admin.update_topic("Orders", read_queues=1, write_queues=1)
+        address = await first_group(admin) if one_group else None
+        await admin.update_topic("Orders", broker_address=address, read_queues=1, write_queues=1)
         await groups.update(admin, "billing", {})
 
         async def is_routed():

@@ -9,6 +9,7 @@ from dledger_py.ledger.machine import LOSS_COMMAND
 from tests.console.scenes import run
 from tests.console.visitor import Visitor, open_console
 from tests.losses import first_offset, leave_gap
+from tests.placement import create_in_one_group
 
 LETTERS = "topic=%25DLQ%25billing&broker=broker-a&queue=0"
 
@@ -20,7 +21,7 @@ async def test_dead_letters_on_both_sides_of_a_gap_are_counted_and_resent():
         connect(cluster.address, timeout_s=30) as client,
     ):
         admin, visitor = Admin(cluster.address, 30), Visitor(port)
-        await client.create_topic("Orders", queues=1)
+        await create_in_one_group(cluster.address, "Orders")
         await groups.update(admin, "stopped", {})
         await client.commit_offset("stopped", "Orders", 0, 0)
         async with client.consumer("billing", "Orders") as consumer:
@@ -42,7 +43,7 @@ async def test_dead_letters_on_both_sides_of_a_gap_are_counted_and_resent():
 async def open_orders(*runs, queues=1):
     """Yield a cluster whose topic Orders has these numbers of messages, each followed by a gap."""
     async with open_cluster() as cluster, connect(cluster.address, timeout_s=30) as client:
-        await client.create_topic("Orders", queues=queues)
+        await create_in_one_group(cluster.address, "Orders", queues)
         for count in runs:
             for _ in range(count):
                 await client.send("Orders", "order")
@@ -92,11 +93,11 @@ async def test_the_offsets_of_a_group_that_has_consumed_nothing_are_not_cloned()
 
 
 async def test_an_offset_is_not_reported_as_the_number_of_messages_ahead():
-    async with open_orders(0, queues=2) as (_, client, admin):
+    async with open_orders(0, queues=2) as (cluster, client, admin):
         await groups.update(admin, "billing", {})
         receipt = await client.send("Orders", "order", queue=1)
         await client.commit_offset("billing", "Orders", 1, receipt.queue_offset + 1)
-        await admin.update_topic("Orders", read_queues=1, write_queues=1)
+        await create_in_one_group(cluster.address, "Orders", 1)
 
         found = await run(admin, f"queryMsgById -t Orders -i {receipt.offset_message_id}")
 

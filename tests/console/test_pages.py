@@ -18,7 +18,7 @@ QUEUE = "topic=Orders&broker=broker-a&queue=0"
 
 
 async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
-    async with open_orders() as (visitor, admin):
+    async with open_orders(one_group=True) as (visitor, admin):
         fields = {"body": MARKUP, "tag": MARKUP, "keys": "o-1", "properties": f"{MARKUP}={MARKUP}"}
         address = (await visitor.submit("/topic/send", topic="Orders", **fields)).headers[
             "Location"
@@ -39,7 +39,7 @@ async def test_a_sent_message_is_logged_found_and_shown_as_text(changes):
 
 async def test_a_dead_letter_can_be_traced_and_resent_to_its_group():
     async with (
-        open_orders() as (visitor, admin),
+        open_orders(one_group=True) as (visitor, admin),
         connect(admin.name_servers, timeout_s=30) as client,
     ):
         first = (await client.send("Orders", b"unpaid")).queue_offset
@@ -122,7 +122,7 @@ async def test_each_user_can_view_and_change_only_what_its_policies_allow(
     ClusterKeys.create(tmp_path / "key")
     monkeypatch.setenv("DLEDGER_ACCESS_KEY", "root")  # Visitors must not get this key.
     monkeypatch.setenv("DLEDGER_SECRET_KEY", "a secret")
-    async with open_orders(tmp_path / "key") as (visitor, admin):
+    async with open_orders(tmp_path / "key", one_group=True) as (visitor, admin):
         await admin.create_user("ada", "a secret")
         await admin.allow("ada", ["Topic:Orders"], ["Get"])
         await admin.create_user("root", "a secret", super_user=True)

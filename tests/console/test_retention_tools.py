@@ -26,6 +26,7 @@ from dledger_py.remoting.commands.progress import QueueEntries, QueueEntry
 from tests.console.scenes import open_orders, run
 from tests.console.visitor import Visitor, change, confirm, open_console, preview
 from tests.losses import first_offset
+from tests.placement import create_in_one_group
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -51,8 +52,9 @@ async def open_history():
 
 
 async def rule_of(admin):
-    (row,) = await retention.status(admin, "Orders")
-    return format_retention(row.rule)
+    """Return the rule of Orders, on which all broker groups must agree."""
+    (rule,) = {format_retention(row.rule) for row in await retention.status(admin, "Orders")}
+    return rule
 
 
 async def invoke(admin, command, *arguments, text=None):
@@ -80,8 +82,9 @@ async def test_no_tool_shortens_a_rule_without_consent():
         assert "forever" == await rule_of(admin)
 
         assert "deletes no messages" in await run(admin, "updateTopic -t Orders --retention 7d")
-        (row,) = json.loads(await run(admin, "topicRetention -t Orders --json"))
-        assert ("7d", 10, 0) == (row["retention"], row["logMessages"], row["archiveBytes"])
+        rows = json.loads(await run(admin, "topicRetention -t Orders --json"))
+        assert {("7d", 0)} == {(row["retention"], row["archiveBytes"]) for row in rows}
+        assert 10 == sum(row["logMessages"] for row in rows)
         assert 0 == (await invoke(admin, import_definitions, "-", "--force", text=text)).exit_code
         assert "20KiB" == await rule_of(admin)
 
@@ -116,7 +119,9 @@ async def test_export_and_import_carry_rules_and_quotas():
 
         assert "until consumed, 30d" == await rule_of(admin)
         assert quotas == await admin.quotas()
-        assert [None, 10 << 20] == [quota.bytes_per_second for quota in quotas]
+        assert {("group", None), ("topic", 10 << 20)} == {
+            (quota.kind, quota.bytes_per_second) for quota in quotas
+        }
 
 
 @pytest.mark.slow
@@ -137,7 +142,7 @@ async def test_the_console_previews_rules_and_edits_quotas():
         await change(visitor, "/group/settings", name="billing", **{MESSAGES: "50"})
         assert "Receiving broker-a 50" in (await visitor.get("/group?name=billing")).text
         await change(visitor, "/group/settings", name="billing", **{MESSAGES: ""})
-        assert ["topic"] == [quota.kind for quota in await admin.quotas()]
+        assert {"topic"} == {quota.kind for quota in await admin.quotas()}
 
         await change(visitor, "/topic/create", name="State", retention="compacted")
         assert (
@@ -156,7 +161,7 @@ async def test_a_compacted_topic_is_browsed_and_printed_across_its_gaps(monkeypa
         connect(cluster.address, timeout_s=30) as client,
     ):
         admin, visitor = Admin(cluster.address, 30), Visitor(port)
-        await run(admin, "updateTopic -t State -r 1 -w 1 -a +cleanup.policy=COMPACTION")
+        await create_in_one_group(cluster.address, "State", 1, "+cleanup.policy=COMPACTION")
         for offset, key in enumerate("abbbbcdddeee"):
             await client.send("State", f"{key}{offset}", keys=key)
         first = await first_offset(admin, "State")

@@ -26,7 +26,7 @@ def _patient_states(monkeypatch):
 @pytest.mark.slow
 async def test_every_page_shows_the_states_that_the_brokers_report(monkeypatch):
     async with (
-        open_orders() as (visitor, admin),
+        open_orders(one_group=True) as (visitor, admin),
         connect(admin.name_servers, timeout_s=30) as client,
     ):
         await client.send("Orders", b"later", keys="later", delay=HOUR)
@@ -75,7 +75,7 @@ async def test_pages_show_offsets_if_the_brokers_cannot_count_states(monkeypatch
     for request in (message_states.GetMessageCounts, message_states.GetRecordStates):
         unknown = type(request.__name__, (request,), {"code": 59_999, "__slots__": ()})
         monkeypatch.setattr(message_states, request.__name__, unknown)
-    async with open_orders() as (visitor, admin):
+    async with open_orders(one_group=True) as (visitor, admin):
         assert "may be scheduled" in (await visitor.get("/topic?name=Orders")).text
         await visitor.submit("/topic/send", topic="Orders", body="one", keys="k")
         await visitor.submit("/group/reset?group=billing&topic=Orders&to=oldest")

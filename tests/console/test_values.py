@@ -38,8 +38,8 @@ async def test_typed_values_are_shown_as_they_were_understood():
         text = (await visitor.get("/topic?name=Orders")).text
         assert "Sending broker-a 5000 10 MB" in text
         assert "messages sent/s 5000 Quota: bytes sent/s 10 MB" in text
-        (quota,) = await admin.quotas()
-        assert (5000, 10**7) == (quota.messages_per_second, quota.bytes_per_second)
+        limits = [(row.messages_per_second, row.bytes_per_second) for row in await admin.quotas()]
+        assert [(5000, 10**7)] * len(await admin.masters(None, None)) == limits
 
         assert "{" not in (await visitor.get("/group?name=billing")).text
         await change(visitor, "/group/settings", name="billing", groupRetryPolicy="10 s,90 min")
@@ -98,7 +98,7 @@ def test_the_advice_for_delays_without_units_does_not_turn_them_into_one_decimal
 
 
 async def test_pages_show_sizes_disks_and_how_long_the_default_retention_is():
-    async with open_orders() as (visitor, admin):
+    async with open_orders(one_group=True) as (visitor, admin):
         async with connect(admin.name_servers, timeout_s=30) as client:
             await client.send("Orders", bytes(3 << 20), compression=None)
         assert "Orders 1 1 0 3 MiB default (3d)" in (await visitor.get("/topics")).text

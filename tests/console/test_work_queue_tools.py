@@ -15,6 +15,7 @@ from dledger_py.remoting.commands.send_back import SendBack
 from tests.broker.pop.pop_harness import pop
 from tests.console.scenes import MARKUP, open_orders, run
 from tests.losses import first_offset
+from tests.placement import create_in_one_group, first_group
 
 pytestmark = pytest.mark.usefixtures("patient_console")
 
@@ -22,13 +23,12 @@ pytestmark = pytest.mark.usefixtures("patient_console")
 @asynccontextmanager
 async def open_work_queues():
     """Yield a cluster with a lite group, and a group with a priority topic and a blocked key."""
-    async with open_orders() as (visitor, admin):
-        await admin.update_topic(
-            "Sessions", attributes="+message.type=LITE,+lite.topic.expiration=60"
-        )
-        await admin.update_topic(
-            "Jobs", read_queues=3, write_queues=3, attributes="+message.type=PRIORITY"
-        )
+    async with open_orders(one_group=True) as (visitor, admin):
+        for topic, queues, attributes in (
+            ("Sessions", 8, "+message.type=LITE,+lite.topic.expiration=60"),
+            ("Jobs", 3, "+message.type=PRIORITY"),
+        ):
+            await create_in_one_group(admin.name_servers, topic, queues, attributes)
         await run(admin, "updateSubGroup -g agents --attributes +lite.bind.topic=Sessions")
         await run(admin, "send Sessions hello --lite-topic s1")
         await run(admin, "send Jobs urgent --priority 2")
@@ -37,7 +37,7 @@ async def open_work_queues():
         async with connect(admin.name_servers[0]) as client:
             for key in (MARKUP, MARKUP, "order-7"):
                 await client.send("Orders", b"x", group=key)
-        (address,) = await admin.masters(None, None)
+        address = await first_group(admin)
         one = {"consumer_group": "billing", "max_msg_nums": 1, "init_mode": FROM_FIRST}
         await admin.ask(address, pop(topic="Jobs", **one))
         for _ in range(2):
@@ -103,7 +103,7 @@ async def test_attributes_are_edited_exported_and_imported_and_dead_letters_are_
 
         async with connect(admin.name_servers[0]) as client:
             receipt = await client.send("Sessions", b"bad", lite_topic="s2")
-            (address,) = await admin.masters(None, None)
+            address = await first_group(admin)
             position = int(receipt.offset_message_id[-16:], 16)
             await admin.ask(address, SendBack(offset=position, group="agents", delay_level=-1))
             assert ["s2"] == [letter.lite_topic async for letter in dead_letters(client, "agents")]

@@ -36,7 +36,7 @@ async def test_an_ordered_consumer_counts_a_failure_against_the_failed_message(
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:
             for body in (b"bad", b"good"):
-                await mq.send("Orders", body, queue=0)
+                await mq.send("Orders", body, group="a")
             async with mq.pop_consumer("shop", "Orders", from_="first", ordered=True) as messages:
                 for fails in (True, True, False, False):
                     message = await anext(messages)
@@ -53,7 +53,7 @@ async def test_a_resent_dead_letter_does_not_displace_waiting_ordered_messages(r
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:
             for body in (b"bad", b"first", b"second"):
-                await mq.send("Orders", body, queue=0)
+                await mq.send("Orders", body, group="a")
             async with mq.pop_consumer("shop", "Orders", from_="first", ordered=True) as messages:
                 (await anext(messages)).reject()
                 first = await anext(messages)

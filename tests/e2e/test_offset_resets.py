@@ -23,7 +23,7 @@ async def take(messages: Consumer, count: int) -> list[int]:
 async def test_consumers_follow_offset_resets_and_can_seek(rocketmq_cluster: AsyncRocketMQ) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq_cluster.address, timeout_s=30) as mq:
-            receipts = [await mq.send(TOPIC, b"%d" % number, queue=0) for number in range(4)]
+            receipts = [await mq.send(TOPIC, b"%d" % number, group="a") for number in range(4)]
             offsets = [receipt.queue_offset for receipt in receipts]
             async with mq.consumer("movers", TOPIC, from_="first") as messages:
                 taken = [await take(messages, 4)]
@@ -33,7 +33,7 @@ async def test_consumers_follow_offset_resets_and_can_seek(rocketmq_cluster: Asy
                 await messages.seek(queue, offsets[2])
                 taken.append(await take(messages, 2))
                 await mq.reset_offset("movers", TOPIC, datetime.now(UTC))
-                receipt = await mq.send(TOPIC, b"later", queue=0)
+                receipt = await mq.send(TOPIC, b"later", group="a")
                 taken.append(await take(messages, 1))
 
     assert offsets[0] == moved[queue]

@@ -74,9 +74,9 @@ async def test_consumers_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
 
     A message whose acknowledgement was lost may be redelivered.
     """
-    queues = 3
-    last = dict.fromkeys(range(queues), -1)
-    out: Counter[int] = Counter()
+    keys = "234"  # Each has its own queue, and two broker groups share them.
+    last = dict.fromkeys(keys, -1)
+    out: Counter[str] = Counter()
     wrong: list[str] = []
     complete = trio.Event()
 
@@ -93,18 +93,18 @@ async def test_consumers_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
                 handlers.start_soon(handle, message)
 
     async def handle(message: Message) -> None:
-        queue, number = message.queue.queue_id, int(message.body)
+        key, number = message.group, int(message.body)
         async with message.ack_on_success(retry_after=0.02):
-            out[queue] += 1
+            out[key] += 1
             try:
-                if out[queue] > 1 or number > last[queue] + 1:
-                    wrong.append(f"{number} of queue {queue} after {last[queue]}: {out[queue]} out")
+                if out[key] > 1 or number > last[key] + 1:
+                    wrong.append(f"{number} of key {key} after {last[key]}: {out[key]} out")
                 await trio.lowlevel.checkpoint()
                 if number % 5 == 4 and message.reconsume_times == 0:
                     raise ValueError("not yet")
-                last[queue] = max(last[queue], number)
+                last[key] = max(last[key], number)
             finally:
-                out[queue] -= 1
+                out[key] -= 1
         if set(last.values()) == {JOBS - 1}:
             complete.set()
 
@@ -118,8 +118,8 @@ async def test_consumers_pop_in_order(rocketmq_cluster: AsyncRocketMQ) -> None:
                 if number == JOBS // 2:
                     await rocketmq_cluster.kill_leader()
                     await rocketmq_cluster.wait_leader()
-                for queue in range(queues):
-                    await mq.send(TOPIC, b"%d" % number, queue=queue)
+                for key in keys:
+                    await mq.send(TOPIC, b"%d" % number, group=key)
             await complete.wait()
             nursery.cancel_scope.cancel()
 

@@ -44,6 +44,12 @@ def lines(path):
     return path.read_text().split() if path.exists() else []
 
 
+def stored(mq, topic):
+    """Return the messages in queue 0 of every broker group."""
+    brokers = {queue.broker for queue in mq.queues(topic)}
+    return [message for name in brokers for message in mq.pull(topic, 0, 0, broker=name).messages]
+
+
 def process_options(url):
     env = {**os.environ, "CELERY_BROKER_URL": url, "PYTHONFAULTHANDLER": "1"}
     return {"cwd": Path(__file__).parent, "env": env}
@@ -209,6 +215,7 @@ def test_rejected_tasks_and_foreign_messages_become_dead_letters(app, address):
 
 
 @pytest.mark.slow
+@pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 def test_priorities_order_a_backlog_also_after_a_countdown(app, address, tmp_path):
     path = tmp_path / "order"
     for priority in (None, 3, 9, 1):
@@ -272,7 +279,8 @@ def test_a_broadcast_needs_no_listener(address):
     with create_app(f"dledger://{address}/silent") as app:
         app.send_task("now", queue="everyone", retry=False, ignore_result=True)
     with connect(address) as mq:
-        assert "now" in mq.pull("silent%everyone-exchange", 0, 0).messages[0].body.decode()
+        (message,) = stored(mq, "silent%everyone-exchange")
+    assert "now" in message.body.decode()
 
 
 @pytest.mark.slow
@@ -297,7 +305,7 @@ def test_processes_share_bindings_and_their_removal(address):
         queue(first.default_channel).declare()
         send()
         with connect(address) as mq:
-            assert 0 == mq.pull("bound%jobs", 0, 0).messages[0].priority
+            assert [0] == [message.priority for message in stored(mq, "bound%jobs")]
         queue(first.default_channel).queue_unbind()
         assert [] == second.default_channel._process.bindings.current("work")
 
@@ -309,8 +317,7 @@ def test_a_binding_is_stored_again_after_its_record_is_gone(address):
         owner = bindings.BindingTable(mq, "kept-bindings")
         owner.bind(binding)
         mq.send("kept-bindings", b"[not a binding", tag="bound", queue=0)
-        end = mq.min_offset("kept-bindings", 0) + 2
-        assert ([binding], end) == (owner.current("work"), mq.max_offset("kept-bindings", 0))
+        assert ([binding], 2) == (owner.current("work"), len(stored(mq, "kept-bindings")))
         anyio.run(Admin(address).delete_topic, "kept-bindings")
         block_until(
             lambda: (
@@ -327,13 +334,18 @@ def test_a_binding_is_stored_again_only_when_its_record_is_trimmed(address, monk
             owner = bindings.BindingTable(mq, "trimmed-bindings")
             owner.bind(binding)
             block_until(lambda: "trimmed-bindings" in anyio.run(Admin(address).topic_list))
-        end = mq.min_offset("trimmed-bindings", 0) + 1
-        assert end == mq.max_offset("trimmed-bindings", 0)
+        (record,) = stored(mq, "trimmed-bindings")
         pull = mq.pull
-        monkeypatch.setattr(mq, "pull", lambda *a, **k: evolve(pull(*a, **k), min_offset=end))
+
+        def pull_trimmed(*arguments, broker):
+            result = pull(*arguments, broker=broker)
+            is_trimmed = broker == record.queue.broker
+            return evolve(result, min_offset=record.queue_offset + 1) if is_trimmed else result
+
+        monkeypatch.setattr(mq, "pull", pull_trimmed)
         for _ in range(2):
             owner.current("work")
-        assert end + 1 == mq.max_offset("trimmed-bindings", 0)
+        assert 2 == len(stored(mq, "trimmed-bindings"))
 
 
 def test_an_eta_without_a_time_zone_is_in_utc():
@@ -393,6 +405,7 @@ def test_a_broadcast_queue_with_priorities_has_no_topic(url, address):
 
 
 @pytest.mark.slow
+@pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 @pytest.mark.parametrize("highest", [3, 9])
 def test_a_maximum_priority_takes_effect_on_an_existing_queue(url, highest):
     name, priorities = f"existing{highest}", [highest, highest - 1, highest - 2]

@@ -62,7 +62,9 @@ def gunicorn(rocketmq, mode, workers, tmp_path):
 def test_a_shared_client_stores_the_messages_of_concurrent_requests(rocketmq, mode, tmp_path):
     with gunicorn(rocketmq, mode, 2, tmp_path) as url, ThreadPoolExecutor(12) as threads:
         list(threads.map(fetch, [f"{url}/send/{number}" for number in range(120)]))
-    assert list(range(120)) == sorted(int(order.body) for order in rocketmq.messages("Orders"))
+    # After a timeout, a second broker group may store the same message again.
+    orders = {order.message_id: int(order.body) for order in rocketmq.messages("Orders")}
+    assert list(range(120)) == sorted(orders.values())
 
 
 @pytest.mark.slow

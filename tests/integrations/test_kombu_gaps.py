@@ -14,6 +14,7 @@ from dledger_py.integrations.kombu import formats, work_queues
 from dledger_py.integrations.kombu.bindings import BindingTable, StoredBinding
 from dledger_py.remoting.commands.operations import GetTopicStats
 from tests.losses import leave_gap
+from tests.placement import create_in_one_group
 
 in_thread = trio.to_thread.run_sync
 
@@ -26,7 +27,7 @@ async def open_topic(topic):
         connection = sync.connect(cluster.address, timeout_s=30)
         client = await in_thread(connection.__enter__)
         try:
-            await in_thread(lambda: client.create_topic(topic, queues=1))
+            await create_in_one_group(cluster.address, topic)
             yield cluster.group, client
         finally:
             await in_thread(connection.__exit__, None, None, None)

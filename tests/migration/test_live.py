@@ -384,6 +384,7 @@ async def test_the_commands_lead_from_step_to_step(tmp_path, capsys):
         async def run_json(command):
             _code, output = await run(command)
             assert "Next: " not in output
+            assert "{\n" in output, output
             # The brokers run in this process, so their log lines can surround the document.
             return json.JSONDecoder().raw_decode(output, output.index("{\n"))[0]
 

@@ -77,7 +77,8 @@ async def renew(site, after_s=renewals.RENEW_AFTER_S):
 
 
 async def in_flight(site):
-    return sum(state.in_flight for _key, state in (await site.broker()).state.pops.queues())
+    leaders = [await group.broker() for group in site.sites]
+    return sum(state.in_flight for leader in leaders for _key, state in leader.state.pops.queues())
 
 
 def held_count(site):

@@ -16,19 +16,19 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import PATH, open_service
-from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UserInfo
+from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UpdateUser, UserInfo
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
 from dledger_py.remoting.local_socket import LocalServers
 from dledger_py.remoting.wire.message import decode_records
 from tests.access.acls import acl
-from tests.awkward.in_process import adapt_proxy, open_group
+from tests.awkward.in_process import adapt_proxy, open_group, wait_reported
 from tests.awkward.situations import SWITCH, Situation
 from tests.broker.running_brokers import dial, pull
 from tests.polling import PATIENCE_S
 
-DEFINITIONS = (CreateAcl, CreateGroup, CreateTopic, CreateUser)
+DEFINITIONS = (CreateAcl, CreateGroup, CreateTopic, CreateUser, DeleteTopic, UpdateUser)
 
 
 def message(topic="orders", body=b"x", properties=None, **system):
@@ -200,17 +200,28 @@ class Site:
         return Client(self.nursery, service or self.service, metadata, (host, 4711))
 
     @property
+    def sites(self):
+        """This site and its twin, if it has one."""
+        return [self, self.twin] if self.twin else [self]
+
+    @property
+    def broker_names(self):
+        return [site.group.config("n0").broker_name for site in self.sites]
+
+    @property
     def members(self):
-        """The broker contexts of all members."""
-        return [member.broker.context for member in self.group.members.values()]
+        """The broker contexts of all members, including the twin's."""
+        return [
+            member.broker.context for site in self.sites for member in site.group.members.values()
+        ]
 
     async def broker(self):
         """Return the leader's broker context."""
         return (await self.group.wait_leader()).broker.context
 
-    async def ask(self, request, body=b""):
+    async def ask(self, request, body=b"", *, one_group=False):
         """Send an admin request to the leader, and return the response once it is applied."""
-        if self.twin is not None and isinstance(request, DEFINITIONS):
+        if self.twin is not None and isinstance(request, DEFINITIONS) and not one_group:
             await self.twin.ask(request, body)
         async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
             body = body if isinstance(body, bytes) else encode_body(body)
@@ -219,15 +230,24 @@ class Site:
         return reply
 
     async def stored(self, topic="orders", queue_id=0, offset=0):
-        async with dial(await self.group.wait_leader(), credentials=self.credentials) as admin:
-            reply = await pull(admin, topic, offset, queue_id=queue_id)
-        elsewhere = await self.twin.stored(topic, queue_id, offset) if self.twin else []
-        return [*decode_records(reply.body), *elsewhere]
+        """Return the records of this queue in all the broker groups that have the topic."""
+        hosts = [site for site in self.sites if topic in (await site.broker()).state.topics]
+        records = []
+        for site in hosts or [self]:
+            async with dial(await site.group.wait_leader(), credentials=self.credentials) as admin:
+                reply = await pull(admin, topic, offset, queue_id=queue_id)
+            records += decode_records(reply.body)
+        return records
 
-    async def create_topic(self, name="orders", queues=1, message_type=None, **fields):
+    async def create_topic(
+        self, name="orders", queues=1, message_type=None, *, one_group=False, **fields
+    ):
+        """Create a topic. With `one_group`, an awkward cluster's twin does not get it."""
         fields = {"read_queue_nums": queues, "write_queue_nums": queues, "perm": 6} | fields
         attributes = f"+message.type={message_type}" if message_type else ""
-        await self.ask(CreateTopic(topic=name, attributes=attributes, **fields))
+        await self.ask(
+            CreateTopic(topic=name, attributes=attributes, **fields), one_group=one_group
+        )
 
     async def create_group(self, name, **fields):
         await self.ask(CreateGroup(), GroupConfig(group_name=name, **fields))
@@ -252,7 +272,8 @@ async def open_site(folder, size=1, *, secured=False, **settings):
         )
         if Situation.GROUPS in SWITCH:
             site.twin = await stack.enter_async_context(open_other_group(site, "twin", **settings))
-        site.service = await site.start_service(local_servers=LocalServers(site.members))
+        local = [member.broker.context for member in site.group.members.values()]
+        site.service = await site.start_service(local_servers=LocalServers(local))
         yield site
         nursery.cancel_scope.cancel()
 
@@ -266,6 +287,7 @@ async def open_other_group(site, name, **settings):
     async with _open_group(
         site.nursery, folder, 1, site.name_server, site.access, settings
     ) as other:
+        await wait_reported(*(known.group for known in site.sites), other.group)
         other.service = site.service
         yield other
 

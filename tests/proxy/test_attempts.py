@@ -20,17 +20,18 @@ async def test_only_the_failing_message_becomes_a_dead_letter(site, queues, auto
     for number, body in enumerate(bodies):
         await send(client, body, message_group=f"customer {number % 4}")
     attempted = []
-    any_queue = {"topic": TOPIC, "id": -1, "broker": {"name": "broker-a"}}
-    while batch := await receive(
-        client, batch_size=16, auto_renew=auto_renew, message_queue=any_queue
-    ):
-        while batch:
-            attempted += seen(batch[:1])
-            if batch[0].body == b"bad":
-                break
-            await ack(client, *handles([batch.pop(0)]))
-        for handle in handles(batch):
-            await change(client, handle, 0)
+    for broker in site.broker_names:
+        any_queue = {"topic": TOPIC, "id": -1, "broker": {"name": broker}}
+        while batch := await receive(
+            client, batch_size=16, auto_renew=auto_renew, message_queue=any_queue
+        ):
+            while batch:
+                attempted += seen(batch[:1])
+                if batch[0].body == b"bad":
+                    break
+                await ack(client, *handles([batch.pop(0)]))
+            for handle in handles(batch):
+                await change(client, handle, 0)
 
     expected = [(b"bad", 1), (b"bad", 2), (b"bad", 3), *((body, 1) for body in bodies[1:])]
     assert expected == sorted(attempted)
@@ -85,7 +86,8 @@ async def test_resent_dead_letter_reaches_its_consumer_group(site, is_fifo, is_c
         await site.group.wait_until(lambda: broker.client_table.consumer_group("shop"))
     await send(client, b"a")
     await forward(client, *handles(await receive(client)))
-    await site.group.wait_registered()
+    for group in site.sites:
+        await group.group.wait_registered()
     async with connect(site.name_server) as operator:
         async for letter in dead_letters(operator, "shop"):
             await resend_dead_letter(operator, letter, "shop", None)
@@ -93,4 +95,6 @@ async def test_resent_dead_letter_reaches_its_consumer_group(site, is_fifo, is_c
     again = await receive(client, 20)
     assert [(b"a", 1)] == seen(again)
     await ack(client, *handles(again))
-    assert 0 == broker.state.pops.count
+    assert [0] * len(site.sites) == [
+        (await group.broker()).state.pops.count for group in site.sites
+    ]

@@ -99,7 +99,7 @@ async def test_a_wrong_clock_is_logged_once_and_the_median_of_the_groups_is_used
 
 @pytest.mark.parametrize("is_fifo", [False, True])
 async def test_handles_expire_by_the_brokers_clock(site, shift_proxy_clock, monkeypatch, is_fifo):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     await site.create_group("shop", consume_message_orderly=is_fifo)
     client, brokers = site.client(), site.service.proxy.brokers
     await send(client, b"a", b"b")

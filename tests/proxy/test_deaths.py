@@ -38,7 +38,7 @@ async def test_the_delivery_to_a_consumer_that_dies_is_not_an_attempt(
 ):
     monkeypatch.setattr(renewals, "HEARTBEAT_TIMEOUT_S", inf)
     async with open_site(tmp_path, size, secured=secured) as site:
-        await site.create_topic()
+        await site.create_topic(one_group=True)
         await site.create_group("shop")
         user = "alice" if secured else None
         if secured:
@@ -56,7 +56,7 @@ async def test_the_delivery_to_a_consumer_that_dies_is_not_an_attempt(
 
 
 async def test_a_silent_push_consumer_keeps_its_lease_while_it_is_connected(site):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     client = site.client()
     await send(client, b"a")
     await client.telemetry(subscribing("shop", "orders"))
@@ -66,7 +66,7 @@ async def test_a_silent_push_consumer_keeps_its_lease_while_it_is_connected(site
 
 
 async def test_a_consumer_that_shuts_down_has_not_died(site):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     client, owners = site.client(), (await site.group.wait_leader()).broker.pop_owners
     await send(client, b"a")
     await receive(client)
@@ -80,7 +80,7 @@ async def test_a_consumer_that_shuts_down_has_not_died(site):
 
 
 async def test_a_consumer_that_holds_a_suspect_does_not_keep_the_others_waiting(site):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     await send(site.client(), b"suspect")
     for number in range(2):
         client = site.client(host=f"10.0.0.{number}")

@@ -35,7 +35,7 @@ async def owners_at(site, limit):
 
 
 @pytest.mark.slow
-@pytest.mark.not_awkward("follower", reason="all members would share the process's descriptors")
+@pytest.mark.not_awkward("follower", "groups", reason="all brokers share one descriptor limit")
 async def test_a_user_who_leaks_connections_does_not_lock_out_other_users_or_servers(tmp_path):
     async with open_site(tmp_path, secured=True) as site, AsyncExitStack() as stack:
         await site.create_topic()
@@ -87,7 +87,7 @@ async def test_a_standalone_proxy_logs_the_limits_that_are_reached(site, monkeyp
 
 async def test_leases_are_shared_between_groups_even_if_one_overshoots(site, monkeypatch):
     monkeypatch.setattr(renewals, "LEASES_MAX", 8)
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     client, other_group = site.client(), {"name": "billing"}
     for group in (GROUP, other_group):
         assert [] == await receive(client, group=group)
@@ -178,7 +178,7 @@ async def test_long_polls_do_not_fill_the_connection_of_other_owners(
 ):
     for module in ("long_polls", "pull_handler"):
         monkeypatch.setattr(f"dledger_py.proxy.consume.{module}.SUSPEND_TIMEOUT_S", 20)
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     await site.create_topic("idle")
     await send(site.client(), b"x")
 

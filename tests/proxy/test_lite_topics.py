@@ -132,7 +132,9 @@ async def test_a_failing_message_blocks_only_its_lite_topic_until_it_is_a_dead_l
     await change(client, *handles(again), 0)
 
     assert [(b"next", 1)] == seen(await receive(client, 20))
-    assert [b"forwarded", b"bad"] == [record.body for record in await site.stored("%DLQ%shop")]
+    assert [b"bad", b"forwarded"] == sorted(
+        record.body for record in await site.stored("%DLQ%shop")
+    )
 
 
 async def test_a_batch_has_one_lite_topic_and_is_repeated_for_the_same_attempt_id(site):
@@ -171,7 +173,8 @@ async def test_an_evicted_client_is_notified_on_its_telemetry_stream(site):
 
     for name in ("room", "hall"):
         new = await subscriber(site, name, client_id="new")
-        assert name == (await stream.read()).notify_unsubscribe_lite_command.lite_topic
+        for _broker_group in site.sites:
+            assert name == (await stream.read()).notify_unsubscribe_lite_command.lite_topic
         await sync(old, "hall")
         await receive(old)  # The next notice arrives on the connection for pops.
 
@@ -204,7 +207,9 @@ async def test_settings_routes_and_assignments_suit_lite_consumers(site, quota, 
 
     assert [pb.LITE] == (await client.route()).message_queues[0].accept_message_types
     answer = await client.call(rpc.QueryAssignmentRequest(group=GROUP, topic=TOPIC))
-    assert [-1] == [assignment.message_queue.id for assignment in answer.assignments]
+    assert [-1] * len(site.sites) == [
+        assignment.message_queue.id for assignment in answer.assignments
+    ]
 
 
 async def test_invalid_sends_get_the_same_statuses_as_in_apache(tmp_path):
@@ -265,7 +270,9 @@ async def test_a_subscription_covers_every_broker_group(site):
         batches = [await receive(client, 20) for _ in names]
 
         assert [[(name.encode(), 1)] * 2 for name in names] == sorted(map(seen, batches))
-        assert {"broker-a", "broker-b"} == {handles(batch)[0].split()[5] for batch in batches}
+        assert {*site.broker_names, "broker-b"} == {
+            handles(batch)[0].split()[5] for batch in batches
+        }
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ PLACE = {"group": GROUP, "message_queue": queue()}
 
 
 async def test_pull_waits_filters_and_returns_the_next_offset(site):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     client, broker = site.client(), await site.broker()
     start = broker.state.queues.lowest_new_offset
 
@@ -35,7 +35,7 @@ async def test_pull_waits_filters_and_returns_the_next_offset(site):
 
 
 async def test_offsets_can_be_committed_and_queried(site):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     await site.create_group("shop")
     call = site.client().call
     await send(site.client(), b"a", b"b")

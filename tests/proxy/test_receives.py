@@ -51,9 +51,11 @@ async def test_fifo_groups_get_one_assignment_per_queue_and_other_groups_one_per
             )
         )
 
-    (only,) = (await query("shop")).assignments
-    assert (-1, endpoints) == (only.message_queue.id, only.message_queue.broker.endpoints)
-    assert [*range(8)] == [
+    queues = [assignment.message_queue for assignment in (await query("shop")).assignments]
+    assert [(name, -1, endpoints) for name in site.broker_names] == sorted(
+        (queue.broker.name, queue.id, queue.broker.endpoints) for queue in queues
+    )
+    assert [*range(8)] * len(site.sites) == [
         assignment.message_queue.id for assignment in (await query("fifo")).assignments
     ]
     assert pb.FORBIDDEN == (await query("shop", "closed")).status.code
@@ -71,7 +73,7 @@ async def test_a_message_is_received_as_it_was_sent(client):
 
 
 async def test_batches_drain_all_queues_and_another_proxy_accepts_their_handles(site):
-    await site.create_topic(queues=4)
+    await site.create_topic(queues=4, one_group=True)
     client, other = site.client(), site.client(service=await site.start_service())
     await send(client, *(b"%d" % n for n in range(102)))
 
@@ -111,8 +113,7 @@ async def test_one_retry_means_two_deliveries_and_a_dead_letter(site, client, is
         await change(client, *handles(got), 0)
 
     assert [] == await receive(client)
-    broker = await site.broker()
-    await site.group.wait_until(lambda: not broker.state.pops.count)
+    await site.group.wait_until(lambda: not any(member.state.pops.count for member in site.members))
     assert ["ID"] == [record.property("UNIQ_KEY") for record in await site.stored("%DLQ%shop")]
 
 
@@ -132,7 +133,9 @@ async def test_fifo_queue_is_blocked_except_for_the_same_attempt_id(site, client
         await ack(client, first, (await change(client, second, 60)).receipt_handle)
 
 
-async def test_a_forwarded_message_is_acknowledged_only_once_it_is_stored(site, client):
+async def test_a_forwarded_message_is_acknowledged_only_once_it_is_stored(site):
+    await site.create_topic(one_group=True)
+    client = site.client()
     await site.create_group("shop", consume_message_orderly=True, retry_queue_nums=0)
     await send(client, b"a")
     (handle,) = handles(await receive(client, auto_renew=True))
@@ -197,7 +200,7 @@ async def test_waiting_receives_share_one_request_and_pop_nothing_once_cancelled
             nursery.start_soon(receive, site.client(str(n)), 20)
         await site.group.wait_until(lambda: broker.rates.pulls_missed.total >= 100)
         await wait_held(site)
-        assert held_count(site) <= 1
+        assert held_count(site) <= len(site.sites)
         nursery.cancel_scope.cancel()
 
     await send(client, b"a")
@@ -245,7 +248,7 @@ async def test_termination_ends_only_that_clients_long_polls(site, client):
 @pytest.mark.slow
 async def test_long_poll_and_receipt_handle_survive_a_leader_change(tmp_path):
     async with open_site(tmp_path, size=3) as site, trio.open_nursery() as nursery:
-        await site.create_topic()
+        await site.create_topic(one_group=True)
         await site.create_group("shop", consume_message_orderly=True)
         client = site.client()
         await send(client, b"a", b"b", message_group="g")
@@ -263,8 +266,8 @@ async def test_long_poll_and_receipt_handle_survive_a_leader_change(tmp_path):
 
 async def test_a_consumer_needs_sub_and_cannot_forward_another_topics_message(tmp_path):
     async with open_site(tmp_path, secured=True) as site:
-        await site.create_topic()
-        await site.create_topic("secret")
+        for topic in ("orders", "secret"):  # A position has a meaning only in its own log.
+            await site.create_topic(topic, one_group=True)
         await site.add_user("writer", "Allow Pub Topic:*", "Allow Sub Group:shop")
         await site.add_user("reader", "Allow Sub Topic:orders", "Allow Sub Group:shop")
         writer, reader = site.client(user="writer"), site.client(user="reader")

@@ -22,7 +22,7 @@ from tests.proxy.consumers import (
 
 
 async def pushed(site, *bodies, client_id="client"):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     await send(site.client(), *bodies, message_group="g")
     return handles(await receive(site.client(client_id), auto_renew=True))
 

@@ -44,7 +44,9 @@ async def test_the_first_send_creates_its_topic_and_keeps_all_fields(site):
     assert rpc.SendMessageResponse(status=OK, entries=[entry]) == answer == await client.send(sent)
     assert route == await client.route()
 
-    (record,) = await site.stored(queue_id=consistent_hash(tags_code("order-1"), 4))
+    (record,) = await site.stored(
+        queue_id=consistent_hash(tags_code("order-1"), 4 * len(site.sites)) % 4
+    )
     got = to_grpc_message(record)
     for field, value in sent.system_properties.ListFields():
         assert value == getattr(got.system_properties, field.name)
@@ -147,7 +149,7 @@ async def test_messages_of_one_message_group_are_stored_in_order_until_one_fails
 async def test_clients_can_start_on_a_missing_topic_that_a_send_would_create(site):
     route = await site.client().route("missing")  # Clients fail to start without a route.
 
-    assert (OK, 4) == (route.status, len(route.message_queues))
+    assert (OK, 4 * len(site.sites)) == (route.status, len(route.message_queues))
     assert b'"missing"' not in bytes((await site.ask(GetAllTopics())).body)
 
 
@@ -160,12 +162,13 @@ async def test_routes_and_sends_follow_topic_settings(tmp_path):
         await site.create_topic(queues=2, read_queue_nums=3)
         endpoints = pb.Endpoints(addresses=[{"host": "a", "port": 1}, {"host": "b", "port": 2}])
         queues = (await client.route(endpoints=endpoints)).message_queues
-        assert [pb.READ_WRITE, pb.READ_WRITE, pb.READ] == [queue.permission for queue in queues]
+        permissions = [pb.READ_WRITE, pb.READ_WRITE, pb.READ] * len(site.sites)
+        assert permissions == [queue.permission for queue in queues]
         assert endpoints == queues[2].broker.endpoints
         assert [pb.NORMAL] == queues[2].accept_message_types
         first = (await site.broker()).state.queues.lowest_new_offset
-        offsets = [(await client.send(message())).entries[0].offset for _ in range(3)]
-        assert [first, first, first + 1] == offsets
+        expected = [first] * 2 * len(site.sites) + [first + 1]
+        assert expected == [(await client.send(message())).entries[0].offset for _ in expected]
         huge = {"addresses": [{"host": "h" * 5000}]}
         assert pb.ILLEGAL_ACCESS_POINT == (await client.route(endpoints=huge)).status.code
 
@@ -190,7 +193,7 @@ async def test_a_delayed_message_waits_and_can_be_recalled(site):
 @pytest.mark.slow
 async def test_sends_and_transactions_continue_in_order_when_the_leader_stops(tmp_path):
     async with open_site(tmp_path, 3) as site:
-        await site.create_topic()
+        await site.create_topic(one_group=True)
         client, leader = site.client(), await site.group.wait_leader()
         (half,) = (await client.send(message(body=b"20", message_type=pb.TRANSACTION))).entries
         async with trio.open_nursery() as nursery:

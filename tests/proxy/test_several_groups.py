@@ -78,7 +78,7 @@ def patient(monkeypatch):
 
 async def create_topic(site, name="orders", perm=6):
     """Create or update the topic, and wait until the proxy can see the change."""
-    await site.create_topic(name, perm=perm)
+    await site.create_topic(name, perm=perm, one_group=True)
     broker = (await site.broker()).config.broker_name
     while True:
         queues = (await site.service.proxy.metadata.current_topic(name)).queues

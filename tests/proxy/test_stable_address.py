@@ -2,6 +2,8 @@
 
 from contextlib import closing
 
+import pytest
+
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
@@ -9,6 +11,7 @@ from tests.proxy.consumers import GROUP, TOPIC, ack, handles, receive, seen, sen
 from tests.proxy.harness import open_site, subscribing
 
 
+@pytest.mark.not_awkward("groups", reason="the groups could not report through the dead balancer")
 async def test_the_proxy_bypasses_the_balancer_and_clients_keep_their_endpoints(tmp_path):
     endpoints = pb.Endpoints(scheme=pb.DOMAIN_NAME, addresses=[{"host": "localhost", "port": 443}])
     with closing(PortReservations()) as ports:

@@ -21,7 +21,7 @@ def _keep_metadata_fresh(monkeypatch):
 
 
 async def warm_client(site, **options):
-    await site.create_topic(queues=2)
+    await site.create_topic(queues=2, one_group=True)
     client = site.client(**options)
     await send(client, b"first", b"second")
     return client

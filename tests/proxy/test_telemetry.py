@@ -64,7 +64,7 @@ async def test_a_heartbeat_needs_neither_settings_nor_a_name_server(nursery, res
 
 
 async def test_operators_can_list_and_query_a_consumer_until_it_leaves(site):
-    await site.create_topic()
+    await site.create_topic(one_group=True)
     client, table = site.client(host="127.0.0.9"), (await site.broker()).client_table
     await client.send(message(body=b"try this"))
     replaced = await client.telemetry(subscribing("shop", "orders"))

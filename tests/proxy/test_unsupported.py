@@ -20,8 +20,8 @@ async def test_routes_list_only_message_types_that_every_client_knows(site):
     all_four = [pb.NORMAL, pb.FIFO, pb.DELAY, pb.TRANSACTION]
     for message_type, listed in ((None, all_four), ("FIFO", [pb.FIFO]), ("UNSPECIFIED", [])):
         await site.create_topic(f"of-{message_type}", message_type=message_type)
-        (queue,) = (await site.client().route(f"of-{message_type}")).message_queues
-        assert listed == queue.accept_message_types, message_type
+        queues = (await site.client().route(f"of-{message_type}")).message_queues
+        assert [listed] * len(site.sites) == [queue.accept_message_types for queue in queues]
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ from tests.proxy.harness import message
 
 
 async def create_keyed_group(site, **fields):
-    await site.create_topic(message_type="FIFO")
+    await site.create_topic(message_type="FIFO", one_group=True)
     attributes = {"+order.scope": "message_group"}
     await site.create_group("shop", consume_message_orderly=True, attributes=attributes, **fields)
     return site.client()
@@ -18,7 +18,7 @@ async def create_keyed_group(site, **fields):
 
 @pytest.mark.parametrize("auto_renew", [False, True])
 async def test_the_next_receive_returns_the_highest_priority(site, auto_renew):
-    await site.create_topic(queues=4, message_type="PRIORITY")
+    await site.create_topic(queues=4, message_type="PRIORITY", one_group=True)
     client = site.client()
     assert [pb.PRIORITY] == (await client.route()).message_queues[0].accept_message_types
     assert pb.MESSAGE_PROPERTY_CONFLICT_WITH_TYPE == (await client.send(message())).status.code

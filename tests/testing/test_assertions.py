@@ -23,13 +23,13 @@ def failure(assertion, *arguments, **options):
 
 
 def test_a_failure_shows_the_history_of_the_message(rocketmq, mq):
-    mq.send("Orders", b"broken", keys=["o-1"], queue=0, delay=timedelta(hours=2))
+    receipt = mq.send("Orders", b"broken", keys=["o-1"], queue=0, delay=timedelta(hours=2))
     rocketmq.clock.advance(hours=2)
     with mq.consumer("billing", "Orders") as messages:
         messages.receive(30).nack()
         rocketmq.clock.advance(minutes=1)
         text = failure(rocketmq.assert_delivered, "Orders", key="o-1", to="billing")
-    first = mq.min_offset("Orders", 0)
+    first = mq.min_offset("Orders", 0, broker=receipt.broker)
     steps = [re.sub(r"\+\S+", "TIME", line.split("  ")[2]) for line in text.splitlines()[2:-1]]
     assert [
         "delayed, scheduled for TIME in Orders",
@@ -42,7 +42,7 @@ def test_a_failure_shows_the_history_of_the_message(rocketmq, mq):
 def test_a_failure_names_the_likely_mistake(rocketmq, mq):
     assert "No messages are stored" in failure(rocketmq.assert_dead_letter, "billing")
     for tag in ("new", "paid"):
-        mq.send("Orders", b"x", tag=tag, queue=0)
+        mq.send("Orders", b"x", tag=tag, group="0")
     with mq.consumer("billing", {"Orders": "paid"}) as messages:
         messages.receive(30).ack()
     delivered = rocketmq.assert_delivered
@@ -62,11 +62,11 @@ def test_a_failure_names_the_likely_mistake(rocketmq, mq):
 
 @pytest.mark.slow
 def test_an_external_cluster_shows_only_the_messages_of_the_current_test(rocketmq, mq):
-    mq.send("Orders", b"earlier", queue=0)
+    mq.send("Orders", b"earlier", group="0")
     with running(open_external(rocketmq.address, None), timeout_s=30) as given:
         given.create_topic("Orders", queues=1)
         for body in (b"good", b"bad", b"retried"):
-            mq.send("Orders", body, queue=0)
+            mq.send("Orders", body, group="0")
         with mq.consumer("billing", "Orders") as messages:
             for outcome in ("ack", "ack", "reject", "nack"):
                 getattr(messages.receive(30), outcome)()

@@ -115,7 +115,7 @@ async def test_a_popped_message_is_redelivered_once_if_only_the_test_receives(ro
 async def test_an_expired_prefetched_message_is_not_delivered(rocketmq):
     async with client(rocketmq) as mq:
         for body in (b"1", b"2"):
-            await mq.send("Orders", body, queue=0)
+            await mq.send("Orders", body, group="a")
         async with mq.pop_consumer("g", "Orders", invisible_s=300) as messages:
             (await anext(messages)).ack()
             await rocketmq.clock.advance(HOUR)
@@ -157,10 +157,12 @@ def test_a_transaction_without_a_producer_expires(rocketmq):
 async def test_retention_deletes_only_old_messages(rocketmq_cluster):
     async with client(rocketmq_cluster) as mq:
         for body in (b"old", b"new"):
-            receipt = await mq.send("Orders", body, queue=0)
+            receipt = await mq.send("Orders", body, group="a")
             await rocketmq_cluster.clock.advance(hours=2)
             await rocketmq_cluster.restart(await rocketmq_cluster.wait_leader())
-        assert receipt.queue_offset == await mq.min_offset("Orders", 0)
+        assert receipt.queue_offset == await mq.min_offset(
+            "Orders", receipt.queue_id, broker=receipt.broker
+        )
     assert [b"new"] == [message.body for message in await rocketmq_cluster.messages("Orders")]
 
 

@@ -5,11 +5,12 @@ import trio
 from dledger_py.client import connect
 from dledger_py.embedded import open_cluster
 from tests.losses import leave_gap
+from tests.placement import create_in_one_group
 
 
 async def test_a_consumer_that_acknowledges_in_batches_reads_past_gaps():
     async with open_cluster() as cluster, connect(cluster.address, timeout_s=30) as client:
-        await client.create_topic("Orders", queues=1)
+        await create_in_one_group(cluster.address, "Orders")
         for body in (b"a", b"b", b"c"):
             await client.send("Orders", body)
             await leave_gap(cluster.group)

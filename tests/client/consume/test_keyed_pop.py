@@ -11,6 +11,7 @@ from dledger_py.client.consume.pop_acks import Acknowledger
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import IN_ORDER, AckMessages, BatchAcks, Handle, Origin
 from tests.client.fake_broker import connected
+from tests.placement import create_in_one_group
 
 KEYED = {"ordered": True, "order_by": "message_group"}
 POP = 200050
@@ -19,7 +20,7 @@ POP = 200050
 @asynccontextmanager
 async def client(rocketmq, *bodies):
     """Connect, and send each body to a topic with one queue. Its first letter is its group."""
-    await rocketmq.create_topic("t", queues=1)
+    await create_in_one_group(rocketmq.address, "t")
     with trio.fail_after(30):
         async with connect(rocketmq.address, timeout_s=30) as mq:
             for body in bodies:
@@ -91,7 +92,7 @@ def test_the_synchronous_client_keeps_order_per_message_group(rocketmq):
         for group in "aab":
             mq.send("t", b"job", group=group)
         with mq.pop_consumer("g", "t", **KEYED) as messages:
-            assert ["a", "b"] == [messages.receive(30).group for _ in range(2)]
+            assert ["a", "b"] == sorted(messages.receive(30).group for _ in range(2))
 
 
 @pytest.mark.parametrize(

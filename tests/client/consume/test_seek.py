@@ -2,6 +2,7 @@
 
 import json
 from datetime import UTC, datetime
+from functools import partial
 
 import anyio
 import pytest
@@ -142,8 +143,11 @@ async def test_a_reset_through_the_consumers_moves_running_and_stopped_ones(rock
                 await mq.reset_offset("billing", "Orders", "first")
                 message = await anext(messages)
                 message.ack()
-            queue_id = message.queue.queue_id
-            assert await mq.committed_offset("billing", "Orders", queue_id) == first + 1
+            queue = message.queue
+            committed = partial(
+                mq.committed_offset, "billing", "Orders", queue.queue_id, broker=queue.broker
+            )
+            assert await committed() == first + 1
 
             await mq.reset_offset("billing", "Orders", "first")
-            assert await mq.committed_offset("billing", "Orders", queue_id) == first
+            assert await committed() == first

@@ -3,13 +3,15 @@
 from datetime import timedelta
 
 import pytest
+import trio
 
 from dledger_py.client import sync
 from tests.client.fake_broker import connected
+from tests.placement import create_in_one_group
 
 
 def test_an_urgent_message_is_delivered_by_the_next_receive(rocketmq):
-    rocketmq.create_topic("t", queues=3, type="PRIORITY")
+    trio.run(create_in_one_group, rocketmq.address, "t", 3, "+message.type=PRIORITY")
     with sync.connect(rocketmq.address, timeout_s=30) as mq:
         for _ in range(20):
             mq.send("t", b"routine", priority=0)

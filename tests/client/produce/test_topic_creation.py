@@ -5,6 +5,7 @@ import pytest
 from dledger_py.client.sync import connect
 
 
+@pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 def test_a_created_priority_topic_delivers_urgent_messages_first_and_is_not_changed(rocketmq):
     with connect(rocketmq.address) as mq:
         mq.create_topic("Jobs", queues=6, message_type="PRIORITY")
