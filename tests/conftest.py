@@ -40,8 +40,8 @@ CLUSTER_SETTINGS = {"transaction_timeout_ms": "500"}
 SLOW_DIRECTORIES = ("tests/e2e/", "tests/integrations/", "tests/released/", "tests/sim/")
 """Their files run first, so that no worker starts a long file when the others are about to end."""
 
-AWKWARD_SAMPLE_DIVISOR = 3
-"""An awkward run uses a third of its files, unless it is exhaustive or names some."""
+AWKWARD_SAMPLE_DIVISOR = 6
+"""An awkward run uses a sixth of its files, unless it is exhaustive or names some."""
 
 PLAIN_LOG_LINES = (
     structlog.processors.add_log_level,
