@@ -25,7 +25,7 @@ from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import ADOPTION, FIRST
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
 from dledger_py.broker.state.recorded_settings import Change
-from dledger_py.ledger.errors import LedgerError
+from dledger_py.ledger.errors import Indefinite, LedgerError, NotLeader
 from dledger_py.remoting.commands.definitions import GROUP, USER, Definition, DefinitionSummary
 from dledger_py.remoting.definition_tables import Table, Tables, decide
 from dledger_py.remoting.router import Refused
@@ -98,6 +98,8 @@ class Adopter(SupervisedTask):
         try:
             for command in _commands(chosen, self._agreed(summaries), self.broker.now_ms()):
                 await self.broker.proposer.commit(command)
+        except (NotLeader, Indefinite) as error:  # The next leader repeats the adoption.
+            log.debug("definitions.adoption_interrupted", reason=str(error))
         except (LedgerError, MalformedCommand) as error:
             log.warning("definitions.not_adopted", reason=str(error))
         else:

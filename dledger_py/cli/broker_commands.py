@@ -1,5 +1,7 @@
 """The `dledger admin` commands for broker settings, permissions and expired transactions."""
 
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -35,12 +37,16 @@ def broker_config(
     RocketMQ names.
     """
     from dledger_py.admin import settings
+    from dledger_py.client.errors import ConnectionLost
 
     check_single_target(broker, cluster)
-    broker_settings = run_admin(
-        name_servers,
-        lambda admin: settings.read_settings(admin, cluster=cluster, broker_address=broker),
-    )
+
+    async def read(admin: "Admin") -> "tuple[tuple[str, Mapping[str, str]], ...]":
+        with suppress(ConnectionLost):  # The second attempt finds the new leader, or its absence.
+            return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
+        return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
+
+    broker_settings = run_admin(name_servers, read)
     if as_json:
         print_json(
             [{"address": address, "settings": dict(table)} for address, table in broker_settings]

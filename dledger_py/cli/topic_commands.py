@@ -313,9 +313,11 @@ async def warn_if_missing(admin: "Admin", topic: str) -> None:
 
 async def _similar_topic(admin: "Admin", topic: str) -> str | None:
     """Return the existing topic whose name is most like this one, if any is close."""
-    from dledger_py.admin import partial_results
+    from dledger_py.admin.missing_groups import missing_so_far, partial_results
     from dledger_py.client.errors import ClientError
 
+    if missing_so_far():  # The name may be right, and the topic in a missing broker group.
+        return None
     try:
         with partial_results():  # A suggestion need not be complete.
             topics = await admin.topic_list()

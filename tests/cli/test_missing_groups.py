@@ -7,8 +7,9 @@ import click
 import pytest
 import structlog
 
-from dledger_py.admin import all_groups
+from dledger_py.admin import all_groups, settings
 from dledger_py.cli.main import cli
+from dledger_py.client.errors import ConnectionLost
 from tests.admin.two_groups import OUTAGES, SECRET, USER, without_broker_b
 
 pytestmark = [
@@ -245,3 +246,23 @@ def test_a_partial_change_does_not_name_a_group_that_had_nothing_to_change(run):
     assert "no change was confirmed; failed in broker-b" in (
         run("admin quota set -t OnlyB --messages 5").err
     )
+
+
+@pytest.mark.parametrize("outage", ["forgotten"], indirect=True)
+def test_no_other_name_is_suggested_for_a_topic_that_a_missing_group_may_have(run):
+    result = run("admin consumerProgress -t OnlyB")
+
+    assert (3, False) == (result.code, "did you mean" in result.err), result.err
+
+
+@pytest.mark.parametrize("outage", ["killed"], indirect=True)
+def test_reading_the_settings_survives_a_lost_connection(run, monkeypatch):
+    read_settings = settings.read_settings
+
+    async def fail_once(*arguments, **options):
+        monkeypatch.setattr(settings, "read_settings", read_settings)
+        raise ConnectionLost("the leader closed the connection")
+
+    monkeypatch.setattr(settings, "read_settings", fail_once)
+
+    assert 0 == run("admin getBrokerConfig -b {address_a}").code

@@ -2,12 +2,14 @@
 
 import pytest
 import trio
+from structlog.testing import capture_logs
 
 from dledger_py.admin import partial_results, settings
 from dledger_py.admin.missing_groups import NO_USERS
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
 from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.access import DeleteUser
 from dledger_py.remoting.commands.definitions import AWAITING_USERS
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, GroupConfig
@@ -204,3 +206,20 @@ async def test_a_group_that_waits_for_its_users_says_so_and_counts_as_missing(
         await cluster.wait_adopted("broker-b")
         with pytest.raises(AccessDenied):
             await cluster.signed_by("nobody").ask(new.config.advertised, GetBrokerRuntime())
+
+
+async def test_an_adoption_that_loses_the_leadership_is_repeated_quietly(tmp_path, monkeypatch):
+    commands = adoption._commands
+
+    def fail_once(*arguments):
+        monkeypatch.setattr(adoption, "_commands", commands)
+        raise NotLeader("n1")
+
+    monkeypatch.setattr(adoption, "_commands", fail_once)
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        with capture_logs() as lines:
+            await cluster.add("broker-b")
+            await cluster.wait_adopted("broker-b")
+
+    assert commands is adoption._commands
+    assert "definitions.not_adopted" not in [line["event"] for line in lines]
