@@ -61,7 +61,7 @@ class TwoGroups:
                     self.ids.setdefault(receipt.broker, receipt.message_id)
                     await client.commit_offset("billing", topic, 0, 1, broker=receipt.broker)
         for group, other in ((self.second, "broker-a"), (self.cluster.group, "broker-b")):
-            await wait_until(partial(group.leader().broker.peer_reporter.has_reported_to, other))
+            await wait_until(partial(_has_reported, group, other))
         table = self.cluster.name_server.table
         await wait_until(lambda: table.topic_route("Rooms").queue_list, "the lists are registered")
 
@@ -88,6 +88,11 @@ class TwoGroups:
             return 0 not in addresses and len(addresses) == len(self.second.members) - count
 
         await wait_until(is_noticed, "the name server has dropped the members")
+
+
+def _has_reported(group, other):
+    leader = group.leader()  # There is none during a handover to the preferred leader.
+    return leader is not None and leader.broker.peer_reporter.has_reported_to(other)
 
 
 @asynccontextmanager
