@@ -208,13 +208,12 @@ def check(history: History, *, findings: Sequence[str], figures: Sequence[str] =
 
 @asynccontextmanager
 async def feature_workloads(
-    cluster: Cluster, recorder: Recorder, say: Say, *, far: bool, keyed_at: str | None = None
+    cluster: Cluster, recorder: Recorder, say: Say, *, far: bool
 ) -> AsyncIterator[trio.Event]:
     """Run the feature workloads for the duration of the block.
 
     Set the yielded event to stop the producers earlier. Leaving the block waits until all pending
-    work has completed, and then reads every topic. `keyed_at` is the address of the only broker
-    group that gets the topics with keys. By default, every broker group gets them.
+    work has completed, and then reads every topic.
     """
     namesrv, brokers = cluster.namesrv_address, cluster.layout.broker_names
     admin = Admin(namesrv)
@@ -222,7 +221,7 @@ async def feature_workloads(
         await admin.update_topic(
             topic, cluster=cluster.cluster_name, read_queues=queues, write_queues=queues
         )
-    await create_topics_and_groups(admin, cluster.cluster_name, keyed_at)
+    await create_topics_and_groups(admin, cluster.cluster_name)
     check_sender, checks = trio.open_memory_channel[Frame](10_000)
     async with (
         connect(namesrv) as client,

@@ -93,17 +93,16 @@ class KindWorkload:
         """The name of the topic, the consumer group and the consumer."""
         return self.stream.name
 
-    async def create(self, keyed_at: str) -> None:
-        """Create the topic and the group. An ordered kind exists only at the address `keyed_at`."""
+    async def create(self) -> None:
+        """Create the topic and the consumer group in every broker group."""
         admin, name = self.cluster.admin(), self.name
-        address = keyed_at if self.kind in ORDERED_KINDS else None
         topic_type = TOPIC_TYPES.get(self.kind) if self.protocol == "grpc" else None
         topic_type = "PRIORITY" if self.kind == "priority" else topic_type
         await admin.update_topic(
             name,
-            broker_address=address,
             read_queues=QUEUES,
             write_queues=QUEUES,
+            order=self.kind == "ordered",
             attributes=f"+{MESSAGE_TYPE}={topic_type}" if topic_type else "",
         )
         attributes = {"grouped": f"+{ORDER_SCOPE}=message_group", "lite": f"+{LITE_PARENT}={name}"}
@@ -112,9 +111,7 @@ class KindWorkload:
             "retry_max_times": RETRIES_MAX.get(self.kind, DEFAULT_RETRIES_MAX),
             "group_retry_policy": {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [1000]}},
         }
-        await groups.update(
-            admin, name, changes, attributes=attributes.get(self.kind, ""), broker_address=address
-        )
+        await groups.update(admin, name, changes, attributes=attributes.get(self.kind, ""))
         if CONSUMER_KINDS[self.protocol][self.kind] == "pop":  # The driver tells only one group.
             mode = encode_body(RequestMode(topic=name, consumer_group=name, mode="POP"))
             for master in await admin.masters(None, None):
@@ -298,7 +295,7 @@ def _decision(number: int) -> str:
 
 @asynccontextmanager
 async def open_java_clients(
-    cluster: LocalCluster, recorder: Recorder, folder: Path, keyed_at: str
+    cluster: LocalCluster, recorder: Recorder, folder: Path
 ) -> AsyncIterator[list[KindWorkload]]:
     """Start both programs, and open their clients. The programs must already be built."""
     async with AsyncExitStack() as stack:
@@ -321,7 +318,7 @@ async def open_java_clients(
                 for kind in kinds
             ]
         for workload in workloads:
-            await workload.create(keyed_at)
+            await workload.create()
         async with trio.open_nursery() as nursery:
             for workload in workloads:
                 if workload.kind == "transactional":

@@ -9,8 +9,9 @@ import trio
 from attrs import define, field
 
 from chaos.load import Load
-from chaos.mixed.schedule import Fault, Kind, Span
+from chaos.mixed.schedule import ROUND_S, Fault, Kind, Span
 from chaos.nemesis.bucket import BucketProxy, Failure
+from chaos.nemesis.groups import restart_name_server, without_group
 from chaos.nemesis.network import Network
 from chaos.nemesis.server import set_clock, set_release
 from chaos.workloads.attempts import now_ms
@@ -50,6 +51,18 @@ class Nemesis:
             for fault in faults:
                 nursery.start_soon(self._run_fault, fault, descriptions)
         return descriptions
+
+    async def run_outage(self) -> str:
+        """Take one broker group away for a round, and restart the name server meanwhile."""
+        cluster, crash = self.cluster, self.random.random() < 0.5
+        group = self.random.choice(cluster.layout.broker_names)
+        what = f"{'killed' if crash else 'stopped'}, and started without {group}"
+        description = self._record(what, list(cluster.members))
+        async with without_group(cluster, group, crash=crash):
+            await trio.sleep(ROUND_S / 2)
+            await restart_name_server(cluster, absent=group)
+            await trio.sleep(ROUND_S / 2)
+        return description
 
     async def _run_fault(self, fault: Fault, descriptions: list[str]) -> None:
         injectors: dict[Kind, Callable[[Fault], AbstractAsyncContextManager[str]]] = {

@@ -2,13 +2,15 @@
 
 import sys
 import tempfile
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
 from attrs import evolve, frozen
 
 from chaos.apache.programs import BuildFailed, call
-from chaos.checkers.history import Fault, History, OffsetRead, Timed
+from chaos.checkers.history import Enqueued, Fault, History, Leased, OffsetRead, Returned, Timed
+from chaos.checkers.sequences import GROUP_TOPICS
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -72,3 +74,21 @@ def excuse_known_faults(history: History, *, until_ms: int) -> History:
             if not (isinstance(event, OffsetRead) and event.began_ns < until_ns)
         )
     )
+
+
+def excuse_moved_keys(history: History, last_numbers: Mapping[str, int]) -> History:
+    """Give each message up to its topic's last number its own key, so that it only has to arrive.
+
+    Both releases move keys to other queues while a broker group is missing from a route.
+    """
+    events = list(history.events)
+    for index, event in enumerate(events):
+        if not isinstance(event, Enqueued | Leased | Returned):
+            continue
+        topic = event.topic if isinstance(event, Enqueued) else GROUP_TOPICS[event.group]
+        number = event.numbers[0] if isinstance(event, Leased) else event.number
+        if number <= last_numbers.get(topic, -1):
+            if isinstance(event, Leased):
+                event = evolve(event, sent_keys=tuple(f"{key}/{number}" for key in event.sent_keys))
+            events[index] = evolve(event, key=f"{event.key}/{number}")
+    return History(tuple(events))

@@ -7,7 +7,7 @@ See also: docs/development/chaos.md
 
 import logging
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from random import Random
@@ -19,7 +19,7 @@ from attrs import frozen
 from chaos import semantics
 from chaos.apache.kinds import KindWorkload, java_load, open_java_clients
 from chaos.checkers import order, pops, retries, sequences, timers, transactions
-from chaos.checkers.history import History
+from chaos.checkers.history import Enqueued, History
 from chaos.checkers.kinds import KindStream, batches_torn, kind_findings
 from chaos.load import QUEUES, TOPIC, Say, under_load
 from chaos.mixed import release, schedule, situations
@@ -112,8 +112,6 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         archive = seaweed.settings | {"endpoint": bucket.endpoint}
         settings = SETTINGS | {f"archive.{key}": value for key, value in archive.items()}
         settings["retention_bytes"] = str(LOG_BYTES // plan.groups)
-        if plan.groups > 1:  # No producer may add a topic with keys to the second group.
-            settings["auto_create_topics"] = "false"
         cluster = LocalCluster(
             directory,
             nodes=plan.nodes,
@@ -148,6 +146,8 @@ class _Result:
     backlog: Backlog
     coverage: Coverage
     upgraded_ms: int
+    unordered: Mapping[str, int]
+    """For each of our client's topics, the number of the last message whose key may have moved."""
 
 
 async def _run_workloads(
@@ -159,14 +159,10 @@ async def _run_workloads(
     say: Say,
 ) -> _Result:
     duration_s = len(plan.rounds) * schedule.ROUND_S
-    # Topics with keys stay in one broker group, because keys move while a group is down.
-    keyed_at = cluster.layout.stable_addresses[cluster.broker_name]
     async with (
         connect(cluster.namesrv_address) as client,
-        open_java_clients(cluster, recorder, cluster.directory / "clients", keyed_at) as java,
-        semantics.feature_workloads(
-            cluster, recorder, say, far=True, keyed_at=keyed_at
-        ) as features_stopped,
+        open_java_clients(cluster, recorder, cluster.directory / "clients") as java,
+        semantics.feature_workloads(cluster, recorder, say, far=True) as features_stopped,
         java_load(java, client, duration_s=duration_s) as java_stopped,
         trio.open_nursery() as background,
     ):
@@ -181,7 +177,7 @@ async def _run_workloads(
             say(f"all clients are running on release {plan.first_release.version}")
             sends, forwarded = len(recorder.acknowledged), await situations.count_forwarded(cluster)
             async with _filling(client, java):
-                await _run_rounds(plan, nemesis, backlog, background)
+                unordered = await _run_rounds(plan, nemesis, backlog, background, java)
             features_stopped.set()
             java_stopped.set()
             downloads = bucket.served["GET"]  # The final inspection reads the bucket too.
@@ -206,6 +202,7 @@ async def _run_workloads(
         backlog=backlog,
         coverage=coverage,
         upgraded_ms=nemesis.upgraded_ms,
+        unordered=unordered,
     )
 
 
@@ -213,6 +210,7 @@ def _check(history: History, plan: Plan, result: _Result, errors: Sequence[str])
     history = with_trimmed_reads_as_final(history, TOPICS_WITHOUT_RULE)
     if plan.first_release == release.OLDEST:
         history = release.excuse_known_faults(history, until_ms=result.upgraded_ms)
+    history = release.excuse_moved_keys(history, result.unordered)
     return semantics.check(
         history,
         findings=[
@@ -233,14 +231,30 @@ def _log_client_warnings(directory: Path) -> None:
 
 
 async def _run_rounds(
-    plan: Plan, nemesis: Nemesis, backlog: Backlog, background: trio.Nursery
-) -> None:
+    plan: Plan,
+    nemesis: Nemesis,
+    backlog: Backlog,
+    background: trio.Nursery,
+    java: Sequence[KindWorkload],
+) -> Mapping[str, int]:
+    """Run the rounds. With two broker groups, keys must keep their order only after the upgrade."""
+    load, unordered = nemesis.load, {}
+    upgrades = [n for n, faults in enumerate(plan.rounds, 1) for f in faults if f.kind == "upgrade"]
     for number, faults in enumerate(plan.rounds, 1):
         if number - 1 == schedule.resume_round(len(plan.rounds)):
             background.start_soon(backlog.resume)
         descriptions = await nemesis.run_round(faults)
-        nemesis.load.say(f"round {number} of {len(plan.rounds)}: {', '.join(descriptions)}")
-        await nemesis.load.wait_for_sends()
+        load.say(f"round {number} of {len(plan.rounds)}: {', '.join(descriptions)}")
+        await load.wait_for_sends()
+        if plan.groups > 1 and number == upgrades[-1]:
+            await situations.wait_for_queue_lists(nemesis.cluster)
+            unordered = {sent.topic: sent.number for sent in load.recorder.history().of(Enqueued)}
+            for workload in java:
+                workload.stream.ordered_since_s = time.time()
+    if plan.groups > 1:
+        load.say(f"outage: {await nemesis.run_outage()}")
+        await load.wait_for_sends()
+    return unordered
 
 
 async def _set_rules(admin: Admin) -> None:

@@ -6,10 +6,11 @@ from typing import Final
 
 import trio
 
+from chaos.apache.limits import ROUTE_REFRESH_INTERVAL_S
 from chaos.checkers.history import GapLeft, History, Stored
 from chaos.load import RECOVERY_TIMEOUT_S
 from chaos.recorder import Recorder
-from dledger_py.broker.state.feature_level import GAPS
+from dledger_py.broker.state.feature_level import GAPS, PEERS
 from dledger_py.client import connect
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
@@ -18,6 +19,8 @@ from dledger_py.remoting.commands.operations import GetFeatureLevel
 PROBABILITY: Final = 0.5
 PROBE_TOPIC: Final = "ChaosGap"
 POLL_INTERVAL_S: Final = 0.2
+EXCHANGE_S: Final = 3.0
+"""The time in which the leaders tell each other and the name server about their topics."""
 
 
 class Situation(StrEnum):
@@ -37,9 +40,7 @@ async def leave_gaps(cluster: LocalCluster, recorder: Recorder) -> None:
     flush, cluster.flush = cluster.flush, "async"
     async with cluster.running():
         await cluster.wait_leaders()
-        with trio.fail_after(RECOVERY_TIMEOUT_S):
-            while min((await feature_levels(cluster)).values()) < GAPS:  # noqa: ASYNC110 - the state of other processes
-                await trio.sleep(POLL_INTERVAL_S)
+        await _wait_for_level(cluster, GAPS)
         for node in cluster.members:
             cluster.pause(node)  # No member may be elected between two kills.
         for node in cluster.members:
@@ -58,6 +59,18 @@ async def leave_gaps(cluster: LocalCluster, recorder: Recorder) -> None:
     cluster.flush = flush
     for broker, offset in first_offsets.items():
         recorder.add(GapLeft(broker=broker, next_offset=offset))
+
+
+async def wait_for_queue_lists(cluster: LocalCluster) -> None:
+    """Wait until the upgraded broker groups know each other, and all clients have new routes."""
+    await _wait_for_level(cluster, PEERS)
+    await trio.sleep(EXCHANGE_S + ROUTE_REFRESH_INTERVAL_S)
+
+
+async def _wait_for_level(cluster: LocalCluster, level: int) -> None:
+    with trio.fail_after(RECOVERY_TIMEOUT_S):
+        while min((await feature_levels(cluster)).values()) < level:  # noqa: ASYNC110 - the state of other processes
+            await trio.sleep(POLL_INTERVAL_S)
 
 
 async def feature_levels(cluster: LocalCluster) -> dict[str, int]:

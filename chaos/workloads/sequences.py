@@ -57,18 +57,17 @@ HELD_MS: Final = 500
 """How long a handler can rely on holding its message. Prefetching uses up some invisible time."""
 
 
-async def create_topics_and_groups(admin: Admin, cluster: str, keyed_at: str | None) -> None:
+async def create_topics_and_groups(admin: Admin, cluster: str) -> None:
     """Create the workload's topics, and the consumer groups that need attributes."""
     for topic, message_type in TOPIC_TYPES.items():
         await admin.update_topic(
             topic,
             cluster=cluster,
-            broker_address=None if topic == PRIORITY_TOPIC else keyed_at,
             read_queues=QUEUES,
             write_queues=QUEUES,
             attributes=f"+{MESSAGE_TYPE}={message_type}",
         )
-    for address in await admin.masters(cluster, keyed_at):
+    for address in await admin.masters(cluster, None):
         for config in LITE_GROUPS:
             await admin.ask(address, CreateGroup(), encode_body(config))
 

@@ -3,11 +3,13 @@
 import pytest
 from attrs import evolve
 
-from chaos.checkers import positions, timers
+from chaos.checkers import positions, sequences, timers
 from chaos.checkers.history import (
+    Enqueued,
     Fault,
     Found,
     History,
+    Leased,
     OffsetCommitted,
     OffsetRead,
     Outcome,
@@ -242,3 +244,19 @@ def test_a_java_stream_reports_missing_and_forbidden_deliveries(change, text) ->
     findings = kind_findings(KindStream(client="grpc-delayed", ordered=False, **fields))
 
     assert ([True] if text else []) == [text in finding for finding in findings]
+
+
+@pytest.mark.parametrize(("last_number", "count"), [(-1, 1), (0, 0)])
+def test_a_key_may_move_only_before_the_upgrade_is_complete(last_number, count) -> None:
+    sends = [Enqueued(topic=sequences.KEYED_TOPIC, key="k", number=number) for number in (0, 1)]
+    times = {"began_ms": 0, "popped_ms": 0, "until_ms": 1}
+    lease = Leased(
+        group=sequences.KEYED_GROUP, consumer="c", key="k", numbers=(1,), sent_keys=("k",), **times
+    )
+
+    history = release.excuse_moved_keys(
+        History((*sends, lease)), {sequences.KEYED_TOPIC: last_number}
+    )
+
+    assert count == len(sequences.sequences_reordered(history))
+    assert len(sequences.sequences_lost(history)) == 2
