@@ -133,7 +133,8 @@ async def read_tables(groups: Mapping[str, Ask], request: GetDefinitions) -> Tab
 def _rejection_note(name: str, leaderless: Sequence[str]) -> Finding:
     """Explain a rejection. A group without users cannot tell this user what it waits for."""
     if others := " and ".join(leaderless):
-        return _note(f"if {name} is new, it has no users until {others} can respond", name)
+        text = f"if {name} is new, it has no users until {others} can respond"
+        return _note(f"{text}, or is removed with `dledger admin removeBrokerGroup`", name)
     advice = "run `dledger admin repairDefinitions --key-file FILE`"
     return _note(f"if {name} still lacks this user in a few seconds, {advice}", name)
 

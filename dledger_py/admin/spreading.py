@@ -2,7 +2,7 @@
 
 Invariants:
 - Nothing that a broker group already has is overwritten, so a spread can be repeated.
-- A copy counts as the newest change, so a deleted name or an outdated consumer group is not copied.
+- A copy counts as the newest change, so a deleted name or an outdated version is not copied.
 - Consumer groups are stored before the topics, because a broker group would otherwise create them
   with default settings. The leaders copy the subscriptions themselves.
 """
@@ -16,7 +16,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin import definitions, groups
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.config_tables import read_groups
+from dledger_py.admin.config_tables import read_groups, read_topics
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.definition_files import GROUP, TOPIC, Definitions, Settings
 from dledger_py.admin.definition_health import describe_deleted_topics, read_tables
@@ -125,11 +125,11 @@ async def plan(
         groups={name: existing.groups[name] for name in consumer_groups & existing.groups.keys()},
     )
     imported = (await definitions.plan(admin, wanted, cluster)).changes
-    newest = await _newest_groups(admin, versions)
+    newest = await _newest(admin, versions)
     changes = {
         address: [
-            evolve(change, new=newest.get(change.name, change.new))
-            if change.kind is GROUP
+            evolve(change, new={**change.new, **newest.get((change.kind.noun, change.name), {})})
+            if change.old is None
             else change
             for change in await _lacking(admin, address, imported[address])
         ]
@@ -235,16 +235,20 @@ def _without(table: Mapping[str, Settings], names: Collection[str]) -> dict[str,
     return {name: settings for name, settings in table.items() if name not in names}
 
 
-async def _newest_groups(admin: Admin, versions: _Versions) -> dict[str, Settings]:
-    """Return the cluster's version of the consumer groups that differ between broker groups."""
-    tables = versions.groups
-    sources = {name: decide(name, tables) for name in differences(compared.GROUP, tables)}
-    return {
-        name: plain(config)
-        for source in set(filter(None, sources.values()))
-        for name, config in (await read_groups(admin, versions.addresses[source])).items()
-        if sources.get(name) == source
-    }
+async def _newest(admin: Admin, versions: _Versions) -> dict[tuple[str, str], Settings]:
+    """Return the cluster's version of each definition that differs, by noun and name."""
+    newest: dict[tuple[str, str], Settings] = {}
+    for kind, noun, tables, read in (
+        (compared.TOPIC, TOPIC.noun, versions.topics, read_topics),
+        (compared.GROUP, GROUP.noun, versions.groups, read_groups),
+    ):
+        sources = {name: decide(name, at) for name, at in differences(kind, tables).items()}
+        for source in set(filter(None, sources.values())):
+            for name, settings in plain(await read(admin, versions.addresses[source])).items():
+                if sources.get(name) == source:
+                    keys = ("order", "attributes") if kind == compared.TOPIC else settings
+                    newest[noun, name] = {key: settings[key] for key in keys}
+    return newest
 
 
 async def _details(admin: Admin, topic: str) -> tuple[set[str], int]:

@@ -111,3 +111,15 @@ async def test_lag_counts_only_where_the_consumer_group_still_reads_the_topic(tm
         for group, expected in (("billing", ["b"]), ("stranger", ["a", "b"])):
             progress = await site.admin.consumer_progress(group, topic="T")
             assert expected == [queue.broker_name for queue in progress.queues]
+
+
+async def test_the_newest_version_of_a_topic_is_spread(tmp_path):
+    async with open_cluster(tmp_path, A, B, C) as cluster:
+        await cluster.create_topic("T", B, attributes="+reserve.time=720,+message.type=FIFO")
+        age(cluster.leader(B))
+        await cluster.create_topic("T", A, attributes="+reserve.time=48", order=True)
+
+        spread = await spreading.plan(cluster.admin, {"T"}, cluster=None, broker_name=C)
+
+        ((change,),) = spread.plan.changes.values()
+        assert (True, {"reserve.time": "48"}) == (change.new["order"], change.new["attributes"])

@@ -81,9 +81,9 @@ async def test_a_new_group_waits_for_the_only_group_that_knows_a_deletion(tmp_pa
         assert note.startswith("broker-c has yet to obtain")
         assert "it waits for broker-b" in note
         monitor = cluster.signed_by("monitor")
-        assert ["if broker-c is new, it has no users until broker-b can respond"] == (
-            await cluster.notes(monitor)
-        )
+        (note,) = await cluster.notes(monitor)
+        assert note.startswith("if broker-c is new, it has no users until broker-b can respond")
+        assert "removeBrokerGroup" in note
 
         await third.stop((await third.wait_leader()).node)
         await cluster.groups["broker-b"].start()
