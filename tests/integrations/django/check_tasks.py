@@ -81,6 +81,7 @@ def test_a_task_receives_its_arguments_and_sends_the_signals(jobs, work, events,
         result.refresh()
 
 
+@pytest.mark.not_awkward("groups", reason="priorities apply only within one broker group")
 def test_every_priority_is_distinct_also_after_a_delay(jobs, work, rocketmq):
     later = rocketmq.clock.now() + timedelta(hours=1)
     for priority in (0, -100, 99, 1, -99):
