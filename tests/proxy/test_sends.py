@@ -166,9 +166,9 @@ async def test_routes_and_sends_follow_topic_settings(tmp_path):
         assert permissions == [queue.permission for queue in queues]
         assert endpoints == queues[2].broker.endpoints
         assert [pb.NORMAL] == queues[2].accept_message_types
-        first = (await site.broker()).state.queues.lowest_new_offset
-        expected = [first] * 2 * len(site.sites) + [first + 1]
-        assert expected == [(await client.send(message())).entries[0].offset for _ in expected]
+        firsts = [(await group.broker()).state.queues.lowest_new_offset for group in site.sites] * 2
+        *offsets, last = [(await client.send(message())).entries[0].offset for _ in (*firsts, 0)]
+        assert (sorted(firsts), offsets[0] + 1) == (sorted(offsets), last)
         huge = {"addresses": [{"host": "h" * 5000}]}
         assert pb.ILLEGAL_ACCESS_POINT == (await client.route(endpoints=huge)).status.code
 
