@@ -15,7 +15,7 @@ import anyio
 from dledger_py.admin.membership import by_group, leader_among
 from dledger_py.admin.records import MemberState
 from dledger_py.admin.requester import Requester, decode_response, map_concurrently
-from dledger_py.admin.settings_health import differing_settings
+from dledger_py.admin.settings_health import Runtimes, differing_settings
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ClientError, MalformedAnswer
 from dledger_py.monitoring.health import Finding, Severity
@@ -86,12 +86,26 @@ async def _compare(
     if any(summary.has_topics for summary in summaries.values()):
         text = "has no topics, so it gets no traffic; run `dledger admin spreadTopics`"
         findings += [_note(f"{n} {text}", n) for n, s in summaries.items() if not s.has_topics]
+    findings += _unheard_groups({name: leaders[name].runtime for name in summaries})
     findings.sort(key=lambda finding: finding.broker_name)
     findings += differing_settings({name: leaders[name].runtime for name in summaries})
     for kind in NOUNS:
         if len({summary.digests.get(kind) for summary in summaries.values()}) > 1:
             findings += await _differences(kind, {name: partial(ask, name) for name in summaries})
     return findings
+
+
+def _unheard_groups(runtimes: Runtimes) -> list[Finding]:
+    """Name the running groups that have not recorded each other, and so cannot keep keys."""
+    return [
+        _note(
+            f"{name} has had no report from {', '.join(unheard)}, so keys can move in an outage; "
+            "check that the leaders can reach each other's client addresses",
+            name,
+        )
+        for name, runtime in runtimes.items()
+        if (unheard := sorted(runtimes.keys() - {name, *runtime.get("peerGroups", "").split(",")}))
+    ]
 
 
 async def _differences(kind: str, groups: Mapping[str, Ask]) -> list[Finding]:

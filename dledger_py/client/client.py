@@ -198,7 +198,7 @@ class Client:
           Their order is preserved as long as each send completes before the next one starts.
         - *properties*: string names and values that consumers can read and filter by.
         - *queue*: the id of the queue to send to. By default the client chooses one. If several
-          broker groups have that id, the client takes turns between them.
+          broker groups have that id, the client uses the first one that is available.
         - *delay*: a number of seconds, a `timedelta` or a timezone-aware `datetime`. Consumers see
           the message only after that delay or at that time. Until then, you can cancel the message
           with `recall`.

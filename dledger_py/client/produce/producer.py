@@ -439,7 +439,9 @@ class Producer:
             if queue.broker in route.unwritable_brokers:
                 raise queue_choice.unwritable_error(route, queue)
             return queue
-        if len(queues) == 1:
+        # A chosen queue stays in one broker group until that fails. Apache's may lack a feature.
+        is_pinned = encoded.queue_id is not None and not self._pool.has_met_apache
+        if len(queues) == 1 or (is_pinned and broker_to_avoid is None):
             return queues[0]
         round_robin = self._round_robins.get(encoded.topic)
         if round_robin is None:

@@ -78,6 +78,15 @@ async def test_the_first_send_waits_until_every_group_is_in_the_route(tmp_path, 
     assert [[A, B]] == routes
 
 
+async def test_a_chosen_queue_of_a_new_topic_is_one_queue(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        client = await cluster.client()
+
+        assert {A} == {(await client.send("orders", b"x", queue=1)).broker for _ in range(4)}
+        await cluster.stop(A)
+        assert B == (await client.send("orders", b"x", queue=1)).broker
+
+
 async def test_a_plan_does_not_revive_a_deleted_topic(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.stop(B)

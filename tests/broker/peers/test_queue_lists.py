@@ -124,6 +124,18 @@ async def test_an_absent_group_does_not_concern_a_topic_that_it_never_had(tmp_pa
         assert 4 == len(await cluster.admin.topic_status("orders"))
 
 
+async def test_health_names_a_running_group_whose_reports_do_not_arrive(tmp_path):
+    async def notes():
+        return [f.text for f in (await cluster.admin.health()).findings if "no report" in f.text]
+
+    async with open_cluster(tmp_path) as cluster:
+        await wait_until(lambda: not cluster.leader(B).state.adoption.is_pending)
+        assert [] == await notes()
+        await cluster.leader(B).proposer.commit(RemovePeer(stamped_ms=1, name=A))
+
+        assert ["broker-b has had no report from broker-a"] == [n[:40] for n in await notes()]
+
+
 async def test_an_idle_link_notices_that_the_peer_has_lost_its_record(tmp_path, monkeypatch):
     monkeypatch.setattr(reporter, "PROBE_INTERVAL_S", 0.05)
     async with open_cluster(tmp_path) as cluster:
