@@ -1,7 +1,7 @@
 """Tests of starting, monitoring and stopping a server process, and of its errors."""
 
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -16,11 +16,11 @@ Make = Callable[..., ServerProcess]
 
 
 @pytest.fixture
-def make(tmp_path: Path) -> Make:
+def make(tmp_path: Path) -> Iterator[Make]:
+    reservations = PortReservations()
+
     def make(behave: str = "") -> ServerProcess:
-        reservations = PortReservations()
         port = reservations.reserve_any()
-        reservations.close()
         (tmp_path / "s.toml").write_text(f'listen = "127.0.0.1:{port}"\n')
         options = ["--set", f"behave={behave}"] if behave else []
         return ServerProcess(
@@ -30,7 +30,8 @@ def make(tmp_path: Path) -> Make:
             log_path=tmp_path / "logs" / "s.log",
         )
 
-    return make
+    yield make
+    reservations.close()
 
 
 @pytest.fixture
