@@ -3,6 +3,7 @@
 from dledger_py.cli import (  # noqa: F401 (importing them registers their commands)
     broker_commands,
     chunk_commands,
+    client_commands,
     dead_letter_commands,
     group_commands,
     member_commands,
