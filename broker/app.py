@@ -382,7 +382,7 @@ class Broker:
         if is_leader != self._was_leading:
             self._was_leading = is_leader
             context.long_polls.wake_all()  # Consumers may need to switch to another member.
-            self.settings_survey.run_soon()
+            self.settings_survey.members_changed()
             self.pop_queues.selection.forget()
             context.new_subscriptions.forget()
             self.peer_reporter.restart()

@@ -19,7 +19,7 @@ from dledger_py.broker.settings.live import files_from_shown_settings
 from dledger_py.broker.state import cbor
 from dledger_py.broker.state.commands.settings import RecordMemberFiles
 from dledger_py.broker.state.errors import MalformedCommand
-from dledger_py.broker.state.feature_level import SETTINGS
+from dledger_py.broker.state.feature_level import FIRST, SETTINGS
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
@@ -52,7 +52,7 @@ class SettingsSurvey(SupervisedTask):
         self._wakeup.set()
 
     def members_changed(self) -> None:
-        """Derive the settings again. The voters may have changed, or a snapshot was restored."""
+        """Derive the settings again. The voters, the role or the whole state may have changed."""
         members = self.broker.ledger.members
         # A founding member that has never run has no files that ever applied.
         self.broker.settings.voters = [
@@ -60,6 +60,9 @@ class SettingsSurvey(SupervisedTask):
             for node in members.voters
             if members.directory_id_of(node) or node == self.broker.config.node
         ]
+        state = self.broker.state
+        is_new = state.feature_level.number == FIRST or state.adoption.founded_ms is not None
+        self.broker.settings.has_unrecorded_past = not is_new
         self.broker.settings.refresh()
         self.run_soon()
 

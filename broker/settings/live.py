@@ -142,6 +142,10 @@ class LiveSettings:
     is_survey_late: bool = field(default=False, init=False)
     """Whether a member that has never responded has had enough time to do so."""
     voters: Collection[str] = field(init=False)
+    has_unrecorded_past: bool = field(default=True, init=False)
+    """Whether an earlier release ran the group. Otherwise, files that the log does not record have
+    never applied, so a voter that has not responded yet delays nothing.
+    """
     config: BrokerConfig = field(init=False)
     unknown_limits: frozenset[str] = field(default=frozenset(), init=False)
     is_file_unreadable: bool = field(default=False, init=False)
@@ -199,7 +203,8 @@ class LiveSettings:
         members = dict(self.recorded.members)
         for files in (*self.surveyed.values(), self.own_files()):
             members[files.node] = merge_files(self.recorded.members, files)
-        return Agreement(changes=self.recorded.changes, members=members, voters=self.voters)
+        voters = [node for node in self.voters if self.has_unrecorded_past or node in members]
+        return Agreement(changes=self.recorded.changes, members=members, voters=voters)
 
     def refresh(self) -> None:
         """Derive `config` and `unknown_limits`, and notify the listeners if `config` changes."""

@@ -12,7 +12,7 @@ from dledger_py.admin.settings_health import settings_findings
 from dledger_py.broker.leadership import feature_levels, settings_survey
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state.feature_level import HIGHEST, SETTINGS
-from dledger_py.client.errors import ResponseError
+from dledger_py.client.errors import ClientError, ResponseError
 from dledger_py.monitoring.health import Severity
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.operations import (
@@ -313,6 +313,20 @@ async def test_below_the_level_a_leader_waits_for_a_member_that_it_has_not_heard
 
         assert 0 == await deleted_by(leader)
         assert Severity.DEGRADED is await wait_finding(leader, "until n2 has reported")
+
+
+async def test_a_new_group_does_not_wait_for_a_member_whose_files_never_applied(
+    tmp_path, monkeypatch
+):
+    async def no_response(connection, node):
+        raise ClientError("it stopped before the first survey")
+
+    monkeypatch.setattr(settings_survey, "_request_files", no_response)
+    async with small_log(tmp_path) as group:
+        leader = await start(group)
+        await group.wait_initialised()
+
+        assert await deleted_by(leader) > 0
 
 
 @pytest.mark.usefixtures("support_level")
