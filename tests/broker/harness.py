@@ -311,6 +311,13 @@ class Members:
     def names(self) -> tuple[str, ...]:
         return ("n0", *self.leadership.others)
 
+    @property
+    def voters(self) -> tuple[str, ...]:
+        return self.names
+
+    def directory_id_of(self, node: str) -> int:
+        return 0
+
     def site_of(self, node: str) -> str:
         return self.own_site
 
