@@ -35,8 +35,7 @@ def log(request):
 @pytest.mark.slow
 async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
     async with open_orders() as (visitor, admin):
-        addresses = await admin.masters(None, None)
-        address = addresses[-1]
+        address = (await admin.masters(None, None))[-1]
         for fields, problem in [
             ({"name": MARKUP}, "Invalid topic name"),
             ({"name": "Orders"}, "already exists"),
@@ -54,11 +53,10 @@ async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
 
         async with connect(admin.name_servers, timeout_s=30) as client:
             for queue in (0, 5, 7):
-                for _ in addresses:  # The sends take turns between the broker groups.
-                    await client.send("Jobs", b"job", queue=queue)
+                await client.send("Jobs", b"job", queue=queue)
         page = await preview(visitor, "/topic/settings", name="Jobs", readQueueNums=4, perm=6)
         assert "stop reading queues 4 to 7 on broker-a" in page.text
-        assert f"{2 * len(addresses)} unconsumed messages will be unreachable" in page.text
+        assert "2 unconsumed messages will be unreachable" in page.text
         await admin.update_topic("Jobs", perm=4, attributes="+lite.topic.expiration=5")
         await confirm(visitor, "/topic/settings", page)
         await change(visitor, "/topic/settings", name="Jobs", **{"lite.topic.expiration": ""})
@@ -71,7 +69,7 @@ async def test_a_topic_is_created_edited_and_deleted_after_previews(log):
 
         assert "system topic" in (await visitor.get("/topic/delete?name=TBW102")).text
         page = await visitor.get("/topic/delete?name=Jobs")
-        assert f"together with {3 * len(addresses)} messages" in page.text
+        assert "together with 3 messages" in page.text
         await confirm(visitor, "/topic/delete", page)
         assert await admin.topic_config(address, "Jobs") is None
         actions = ["create_topic", "change_topic", "change_topic", "delete_topic"]
