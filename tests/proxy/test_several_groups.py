@@ -183,7 +183,7 @@ async def test_a_push_consumer_receives_only_from_the_assigned_group(site, other
 async def test_silent_group_gets_one_pop_and_its_late_messages_are_released(
     site, other, network, monkeypatch
 ):
-    monkeypatch.setattr(pops.random, "shuffle", list.sort)
+    monkeypatch.setattr(pops, "_shuffled", lambda brokers, _attempt_id: sorted(brokers))
     client = site.client()
     assert [] == await receive(client)
     await store(site, b"late")

@@ -69,8 +69,7 @@ class PopSender:
         brokers = list(receive.poll.brokers)
         if len(brokers) == 1 and await self._pop(receive, brokers[0]):
             return
-        random.shuffle(brokers)
-        for broker in brokers:
+        for broker in _shuffled(brokers, receive.poll.attempt_id):
             if not (self._is_avoided(broker, brokers) and self._health[broker].pops):
                 receive.schedule(broker)
 
@@ -160,3 +159,8 @@ class PopSender:
             hedge_delay_s = max(HEDGE_DELAY_S_MIN, 2 * (trio.current_time() - started_at))
             self._health[broker].hedge_delay_s = min(hedge_delay_s, HEDGE_DELAY_S_MAX)
         return deliveries
+
+
+def _shuffled(brokers: Collection[str], attempt_id: str) -> list[str]:
+    """Return a random order that is the same for a repeated call, which must find its messages."""
+    return random.Random(attempt_id).sample(sorted(brokers), len(brokers))
