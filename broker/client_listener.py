@@ -111,6 +111,7 @@ class ClientListener:
         await broker.ledger.wait_replayed()
         with trio.move_on_after(broker.config.join_wait_ms / 1000):
             await broker.ledger.wait_current()
+        await broker.users.read_unapplied(broker.environment.host)
         broker.renew_server()
         self._use_routes()
         async with trio.open_nursery() as nursery:

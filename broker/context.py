@@ -15,7 +15,7 @@ import structlog
 from attrs import evolve
 
 from dledger_py.access.accounts import Accounts
-from dledger_py.access.cluster_keys import SERVER_USER
+from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.forwarding import BORN_HOST, CLIENT_USER
 from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
@@ -29,6 +29,7 @@ from dledger_py.broker.consume.lost_pulls import LostPulls
 from dledger_py.broker.consume.offset_commits import OffsetCommits
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
+from dledger_py.broker.known_users import KnownUsers
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.owners import owner_name
 from dledger_py.broker.pop.batch import PopBatch
@@ -141,7 +142,9 @@ class BrokerContext:
         self._make_client_tables()
 
         # Access control, quotas and TLS.
-        self.guard = self._make_guard()
+        keys = config.access.read_keys()
+        self.users = KnownUsers(state, ledger, Accounts(state.users, config.cluster_name, keys))
+        self.guard = self._make_guard(keys)
         self.quotas = Throttles(
             state, queues, monotonic_ms, config.metrics.names_max, has_users=self.guard.checks
         )
@@ -165,6 +168,7 @@ class BrokerContext:
         self.registrar = Registrar(
             config=config,
             state=state,
+            users=self.users,
             broker=self,
             dialer=self.dialer,
         )
@@ -216,14 +220,11 @@ class BrokerContext:
         proposer.batches.append(self.half_messages)
         proposer.batches += (self.put_batch, self.pop_batch, self.offset_commits)
 
-    def _make_guard(self) -> Guard:
-        config = self.config
-        keys = config.access.read_keys()
-        accounts = Accounts(self.state.users, config.cluster_name, keys)
+    def _make_guard(self, keys: ClusterKeys | None) -> Guard:
         return Guard(
-            config.access,
+            self.config.access,
             keys,
-            accounts,
+            self.users,
             is_current=lambda: self.has_caught_up() and not self.ledger.sites.is_fenced,
             monotonic_ns=self.environment.host.monotonic_ns,
             awaits_users=self._awaits_users,

@@ -20,7 +20,7 @@ The response to either request tells a member if it has missed the promotion of 
 Source: docs/development/protocol/name-servers.md.
 """
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Any, Final, Never
 
@@ -102,6 +102,7 @@ class Registrar:
 
     config: BrokerConfig
     state: Tables
+    users: Iterable[User]
     broker: LocalMember
     dialer: Dialer
     on_request: OnRequest | None = None
@@ -326,8 +327,8 @@ class Registrar:
         while not connection.closed:
             changes, changed = self._changes, self._changed
             wait_s: float = self.config.register_period_s
-            # Name servers reject a first registration with one topic.
-            if len(self.state.topics) > 1:
+            # Name servers reject a first registration with one topic. A standby member sends none.
+            if len(self.state.topics) > 1 or self.broker.ledger.sites.is_at_inactive_site:
                 is_routed = bool(self._is_routed)
                 request, body = (
                     self._registration(updates)
@@ -343,8 +344,8 @@ class Registrar:
                     has_all_topics=bool(reply.ledger_has_all_topics)
                 ):
                     continue
-                if self.dialer.keys is not None and sent_users != list(self.state.users):
-                    sent_users = list(self.state.users)
+                if self.dialer.keys is not None and sent_users != list(self.users):
+                    sent_users = list(self.users)
                     await self._register_users(connection, sent_users)
                 if self._accepted_changes.get(name_server) != changes:
                     log.info(

@@ -110,7 +110,7 @@ class LagMeter(SupervisedTask):
             await trio.sleep(POLL_INTERVAL_S)
 
     def _is_needed(self) -> bool:
-        return self.broker.ledger.members.is_standby or self.broker.ledger.sites.is_fenced
+        return self.broker.ledger.sites.is_at_inactive_site
 
     async def _poll(self, leader: str) -> None:
         async with connect_to_member(self.broker, leader) as connection:

@@ -89,6 +89,8 @@ class Members:
     """The log index of the current configuration."""
     standbys: tuple[NodeId, ...] = field(default=(), init=False)
     """The members at a site that has no voters (see `sites`)."""
+    admission_index: int = field(default=0, init=False)
+    """The entry that recorded this member's directory, or 0 if it did so before startup."""
     _details: dict[str, Details] = field(factory=dict, init=False)
     _reported_details: dict[str, Details] = field(factory=dict, init=False)
     """The metadata that each member reported in its latest hello."""
@@ -104,6 +106,7 @@ class Members:
         self._reported_details[self.config.node] = self.own
         self._admitted = self.directory.predates_id
         self.use(self._configuration, self._index)
+        self.admission_index = 0
 
     # ---- membership according to the log
 
@@ -117,6 +120,8 @@ class Members:
         **Raises** ValueError if the member metadata was written by a newer release.
         """
         previously_unrecorded = {name for name in self.names if not self.directory_id_of(name)}
+        if not self.is_recorded:
+            self.admission_index = index
         self._configuration = configuration
         self._index = index
         self._details = {node: decode(raw) for node, raw in configuration.details}

@@ -21,6 +21,7 @@ from dledger_py.raft.membership import encode
 from dledger_py.raft.promotion import LogSummary
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Fence, NodeId, Switch, TakeOver, TermLearned
+from dledger_py.storage import Log
 from dledger_py.terms import EPOCH_MAX, epoch_of
 
 log = structlog.get_logger()
@@ -38,6 +39,7 @@ class SiteControl:
     _core: Raft
     _driver: Driver
     _members: Members
+    _log: Log
 
     @property
     def is_fenced(self) -> bool:
@@ -53,6 +55,11 @@ class SiteControl:
         return self._driver.is_superseded_by(self._core.term)
 
     @property
+    def is_at_inactive_site(self) -> bool:
+        """Whether this member may need a promotion before it can apply the rest of its log."""
+        return self._members.is_standby or self.is_fenced
+
+    @property
     def state(self) -> SiteState:
         """This member's part in its group, as far as sites are concerned."""
         members, configuration = self._members, self._core.configuration
@@ -62,7 +69,10 @@ class SiteControl:
             return "superseded" if self.is_superseded else "fenced"
         if len(set(map(members.site_of, configuration.all_voters))) > 1:
             return "switching"
-        return "standby" if members.is_standby else "active"
+        if not members.is_standby:
+            return "active"
+        # A power failure must not turn a member that was reported as promotable into a newcomer.
+        return "standby" if self._log.durable_index >= members.admission_index else "joining"
 
     def log_summary(self) -> LogSummary:
         """Describe the local log for `choose_log`."""
