@@ -106,7 +106,7 @@ class StandbyChunks(SupervisedTask):
         archive.health.succeeded("standby")
 
     def _leader(self) -> str:
-        if (leader := self.broker.ledger.view.leader) in (None, self.broker.config.node):
+        if (leader := self.broker.ledger.sites.leader) in (None, self.broker.config.node):
             raise FetchFailed("no other member is known to be the leader")
         return leader
 

@@ -77,10 +77,10 @@ class SiteHandler:
         return self._status_response()
 
     @handles(RejoinSite)
-    def rejoin(self, request: RejoinSite, context: RequestContext) -> Response[None]:
+    async def rejoin(self, request: RejoinSite, context: RequestContext) -> Response[None]:
         """Give up the local log if this member is superseded. Otherwise, do nothing."""
-        if self.broker.ledger.sites.is_superseded:
-            self.broker.ledger.sites.rejoin()
+        with _translated_errors():
+            await self.broker.ledger.sites.rejoin()
         return Response()
 
     def _require_member(self, context: RequestContext) -> None:
@@ -97,6 +97,7 @@ class SiteHandler:
             node=broker.config.node,
             site=ledger.members.own_site,
             state=ledger.sites.state,
+            rejoining=ledger.sites.is_rejoining,
             leads=broker.leadership.leads,
             electable=broker.disk.statistics().electable,
             term=ledger.view.term,

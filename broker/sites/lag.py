@@ -67,7 +67,10 @@ class LagMeter(SupervisedTask):
         self._changed.set()
 
     def lag(self) -> StandbyLag | None:
-        """Return the current lag, or None if the site is active or the log has no command yet."""
+        """Return the current lag, or None if this is not a standby member or it has no command.
+
+        A superseded member has no lag, because it may have accepted writes long after the fork.
+        """
         broker, last, now = self.broker, self._last, trio.current_time()
         if self._complete_at is None or not self._is_needed():
             return None
@@ -110,7 +113,7 @@ class LagMeter(SupervisedTask):
             await trio.sleep(POLL_INTERVAL_S)
 
     def _is_needed(self) -> bool:
-        return self.broker.ledger.sites.is_at_inactive_site
+        return self.broker.ledger.members.is_standby
 
     async def _poll(self, leader: str) -> None:
         async with connect_to_member(self.broker, leader) as connection:

@@ -147,6 +147,8 @@ def promote(
             return _Outcome(f"{name} is already active", {"promoted": False})
         verb = "would be" if dry_run else "was"
         loss = describe_loss(chosen.lag)
+        if (before := group.statuses.get(chosen.node)) and before.state == "superseded":
+            loss = "everything that the other site has stored since its own promotion"
         return _Outcome(
             f"{name} {verb} promoted with the log of {chosen.node}, losing {loss}",
             {"promoted": not dry_run, "member": chosen.node}
@@ -227,9 +229,8 @@ def _rows(group: "GroupSites") -> list[_Row]:
         state, lag = "down", None
         if (reported := group.statuses.get(member.node)) is not None:
             lag = reported.lag
-            state = (
-                "leader" if reported.leads else "copying" if lag and lag.copying else reported.state
-            )
+            is_copying = reported.rejoining or (lag is not None and lag.copying)
+            state = "leader" if reported.leads else "copying" if is_copying else reported.state
         rows.append(
             _Row(
                 broker_name=group.broker_name,
@@ -251,7 +252,7 @@ def _summary(group: "GroupSites") -> str:
             if reported.state in ("fenced", "switching"):
                 return "a change of site is incomplete; if it stays so, run 'dledger site promote'"
     for reported in group.statuses.values():
-        if reported.state == "superseded":
+        if reported.state == "superseded" and not reported.rejoining:
             return f"{reported.site} was superseded; export its messages, and then let it rejoin"
     best = group.best_standby
     if best is None or best.lag is None:

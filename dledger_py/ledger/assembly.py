@@ -183,7 +183,7 @@ def assemble(
         ticker=ticker,
         links=links,
         members=members,
-        sites=SiteControl(core, driver, members, log),
+        sites=SiteControl(core, driver, members, log, background_copy),
         background_copy=background_copy,
         snapshots=snapshots,
         snapshotter=snapshotter,

@@ -7,6 +7,9 @@ stops only when the copy is complete, and needs no other member to install it.
 A fenced member also keeps running, because it has acknowledged no entry of the promoted site, whose
 leader may need its vote. That leader may even be unable to commit until this member has its copy.
 
+A superseded member copies the log only once an operator has let it rejoin. Until the copy is
+complete, its old log can still be exported or promoted.
+
 See also: `log_installer` for the copy and the conditions under which it may replace the log.
 """
 
@@ -28,6 +31,8 @@ from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host
 from dledger_py.storage import FileSystem, Identity
+from dledger_py.storage.incoming import abandon_incoming
+from dledger_py.storage.rejoin_mark import is_marked_for_rejoin, mark_for_rejoin
 from dledger_py.terms import epoch_of
 
 CHECK_INTERVAL_S: Final = 0.5
@@ -47,10 +52,37 @@ class BackgroundCopy(SupervisedTask):
     is_running: bool = field(default=False, init=False)
     complete: LogInstaller | None = field(default=None, init=False)
     """The copy to install once the ledger has closed the data directory."""
+    _marking: trio.Lock = field(factory=trio.Lock, init=False)
+    _given_up_term: int | None = field(default=None, init=False)
+    """The last term of the log that an operator has given up."""
+
+    @property
+    def is_rejoining(self) -> bool:
+        """Whether this member is superseded, and may replace its log."""
+        core = self._core
+        is_given_up = self._given_up_term == core.log.last_term
+        return is_given_up and self._driver.is_superseded_by(core.term)
+
+    async def rejoin(self) -> None:
+        """Give up this superseded member's log. The copy starts at the next heartbeat.
+
+        **Durability**: the decision is on disk on return. **Raises** OSError if I/O fails.
+        """
+        directory, term = self._members.config.data_dir, self._core.log.last_term
+        async with self._marking:
+            await self._host.run_in_thread(mark_for_rejoin, self._files, directory, term)
+        self._given_up_term = term
 
     async def work(self) -> None:
+        directory, term = self._members.config.data_dir, self._core.log.last_term
+        if self._core.is_fenced and await self._host.run_in_thread(
+            is_marked_for_rejoin, self._files, directory, term
+        ):
+            self._given_up_term = term
         while self.complete is None:
             await self._driver.wait_fallen_behind()
+            if self._driver.is_superseded_by(self._core.term) and not self.is_rejoining:
+                continue
             installer, self.is_running = self._new_installer(), True
             try:
                 await self._copy(installer)
@@ -81,7 +113,9 @@ class BackgroundCopy(SupervisedTask):
                     self._driver.fail(Reopen(f"{core.node} has copied the log and installs it"))
             nursery.cancel_scope.cancel()
         if self.complete is None:
-            await installer.discard()
+            installer.close()
+            directory = self._members.config.data_dir
+            await self._host.run_in_thread(abandon_incoming, self._files, directory)
             await trio.sleep(CHECK_INTERVAL_S)
 
     def _progress(self) -> tuple[int, int, int]:

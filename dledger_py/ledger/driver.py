@@ -147,6 +147,8 @@ class Driver:
         self._first_append: tuple[int, int] | None = None
         self._joining = True
         self._next_epoch_term = 0  # Messages of earlier terms cannot supersede this member.
+        self.superseding_leader: str | None = None
+        """The last leader whose messages were withheld from the core (see `is_superseded_by`)."""
         self._fallen_behind = trio.Event()
         self.joined = trio.Event()
         """An event that is set when this member has caught up after startup (see `current`)."""
@@ -349,6 +351,9 @@ class Driver:
             for header, body in frames:
                 message = decode_message(header, body)
                 if message.term >= self._next_epoch_term and self._is_superseding(message.term):
+                    if type(message) in (raft.AppendEntries, raft.TooFarBehind):
+                        self.superseding_leader = sender
+                        self._fallen_behind.set()
                     continue
                 if type(message) is raft.AppendEntries:
                     if self._members.standbys and self._must_wait_for(message.entries):
@@ -398,7 +403,7 @@ class Driver:
         return not self._standby_guard.accepts(entries)
 
     async def wait_fallen_behind(self) -> None:
-        """Wait until a leader reports that this standby or fenced member must copy the log."""
+        """Wait until a leader shows that this standby or fenced member needs a copy of the log."""
         self._fallen_behind = trio.Event()
         self._core.fell_behind_term = 0  # Otherwise the core reports it only once per term.
         await self._fallen_behind.wait()

@@ -12,8 +12,9 @@ import trio
 from attrs import frozen
 
 from dledger_py.ledger import sites
+from dledger_py.ledger.background_copy import BackgroundCopy
 from dledger_py.ledger.driver import Driver
-from dledger_py.ledger.errors import ChangeRefused, FellBehind
+from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.member_info import Fork
 from dledger_py.ledger.members import Members
 from dledger_py.raft import promotion
@@ -40,6 +41,7 @@ class SiteControl:
     _driver: Driver
     _members: Members
     _log: Log
+    _copy: BackgroundCopy
 
     @property
     def is_fenced(self) -> bool:
@@ -53,6 +55,16 @@ class SiteControl:
     def is_superseded(self) -> bool:
         """Whether this member is a fenced voter of the old site, which waits for `rejoin`."""
         return self._driver.is_superseded_by(self._core.term)
+
+    @property
+    def is_rejoining(self) -> bool:
+        """Whether this superseded member is copying the promoted site's log."""
+        return self._copy.is_rejoining
+
+    @property
+    def leader(self) -> str | None:
+        """The leader, if it is known. Unlike `Ledger.view`, a superseded member knows it too."""
+        return self._driver.superseding_leader if self.is_superseded else self._core.leader
 
     @property
     def is_at_inactive_site(self) -> bool:
@@ -116,8 +128,7 @@ class SiteControl:
         if not promotion.may_fence(core, term):
             raise ChangeRefused(f"{core.node} is in term {core.term}, and cannot enter term {term}")
         self._driver.post(Fence(term=term))
-        while core.statistics().writes_in_flight:  # noqa: ASYNC110
-            await trio.sleep(POLL_INTERVAL_S)
+        await self._wait_written()
         if not promotion.may_take_over(core, term):
             raise ChangeRefused(f"{core.node} is stopping, or another promotion is in progress")
 
@@ -135,7 +146,19 @@ class SiteControl:
         configuration = encode(sites.promoted(core.configuration, voters, fork))
         self._driver.post(TakeOver(term=term, configuration=configuration))
 
-    def rejoin(self) -> None:
-        """Stop this superseded member's ledger, so that it reopens with the promoted site's log."""
-        assert self.is_superseded
-        self._driver.fail(FellBehind(f"{self._core.node} rejoins its group as a standby member"))
+    async def rejoin(self) -> None:
+        """Let this member replace its log with the promoted site's, if it is superseded.
+
+        **Durability**: the decision is on disk on return. **Raises** ChangeRefused if I/O fails.
+        """
+        if self.is_superseded:
+            await self._wait_written()  # A restart must find the member superseded.
+        if self.is_superseded:
+            try:
+                await self._copy.rejoin()
+            except OSError as error:
+                raise ChangeRefused(f"{self._core.node} cannot rejoin: {error}") from error
+
+    async def _wait_written(self) -> None:
+        while self._core.statistics().writes_in_flight:  # noqa: ASYNC110
+            await trio.sleep(POLL_INTERVAL_S)

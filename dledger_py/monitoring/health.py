@@ -248,7 +248,7 @@ def describe_outdated(site_state: str) -> str:
     if site_state == "superseded":
         return (
             "was superseded by the promotion of the other site; see 'dledger site export' and "
-            "'dledger site rejoin'"
+            "'dledger site rejoin', unless 'dledger site status' shows that it is copying"
         )
     return "is waiting for the log of a promoted leader; if there is none, repeat the promotion"
 

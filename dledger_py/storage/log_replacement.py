@@ -11,7 +11,7 @@ starts:
 4. The hard state is updated. If the copy's last entry has a higher term, the member adopts that
    term and clears its vote. Otherwise the term and vote are kept. The commit hint is set to the end
    of the copy, because every copied entry is committed.
-5. The `install` file is removed.
+5. The `rejoin` file, if there is one, and the `install` file are removed.
 
 A crash before step 1 is durable leaves the old log intact, and copying can resume. All later steps
 are idempotent, and every startup first calls `finish_switch`, which repeats them.
@@ -28,6 +28,7 @@ from dledger_py.storage.files import FileSystem, replace_file
 from dledger_py.storage.formats import Corrupt, segment_name, segment_start
 from dledger_py.storage.hard_state import HARD_STATE_NAME, HardStateFile, read_hard_state
 from dledger_py.storage.install_format import Marker, Phase, decode_marker, encode_marker
+from dledger_py.storage.rejoin_mark import REJOIN_NAME
 from dledger_py.storage.snapshot_format import snapshot_index, snapshot_name
 from dledger_py.storage.start_configuration import configuration_index, configuration_name
 from dledger_py.storage.summaries import summary_start
@@ -97,6 +98,8 @@ def finish_switch(files: FileSystem, directory: str) -> None:
     _remove_others(files, directory, names)
     _remove_others(files, f"{directory}/{SNAPSHOTS_NAME}", snapshots)
     _raise_term(files, directory, marker)
+    if REJOIN_NAME in files.list(directory):
+        files.remove(f"{directory}/{REJOIN_NAME}")
     drop_installation(files, directory)
 
 

@@ -18,14 +18,16 @@ class OtherGroup:
     steps: int
 
     async def run(self, inbox):
-        self.ledger.parts.driver.fail(FellBehind("n0 rejoins its group as a standby member"))
+        self.ledger.parts.driver.fail(FellBehind("n0 must copy the log"))
         for _ in range(self.steps):
             await trio.lowlevel.checkpoint()
-        raise Reopen("another broker group rejoins too")
+        raise Reopen("another broker group reopens too")
 
 
 @pytest.mark.parametrize("steps", [0, 4, 8])
-async def test_a_rejoin_is_recorded_although_another_group_stops_the_process(open_group, steps):
+async def test_the_need_for_a_copy_is_recorded_although_another_group_stops_the_process(
+    open_group, steps
+):
     async with open_group(1) as group:
         ledger = group.make("n0").ledger
         children = Child("a", lambda: ledger), Child("b", lambda: OtherGroup(ledger, steps))

@@ -9,8 +9,9 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.settings.config import GroupSettings
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.errors import ClientError
+from dledger_py.ledger.errors import Reopen
 from dledger_py.runtime.host import RealHost
-from dledger_py.storage import is_marked_for_replacement, mark_for_replacement
+from dledger_py.storage import is_marked_for_replacement, remove_all_summaries
 from tests.polling import wait_until
 from tests.sites.two_sites import two_sites
 
@@ -81,7 +82,7 @@ async def superseded_groups(folder, host):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "stalled_function",
-    [mark_for_replacement, is_marked_for_replacement],
+    [remove_all_summaries, is_marked_for_replacement],
     ids=["stopping", "opening"],
 )
 async def test_a_group_rejoins_while_the_rejoin_of_another_is_in_progress(
@@ -95,6 +96,8 @@ async def test_a_group_rejoins_while_the_rejoin_of_another_is_in_progress(
         supervisor = sites.nodes["n0"].supervisor
 
         assert ("n0",) == await sites.admin.rejoin_site(group_b, "main")
+        # No heartbeat starts this group's copy until the other group has opened its log.
+        sites.nodes["n0"].brokers[1].context.ledger.parts.driver.fail(Reopen("it reopens too"))
         await wait_until(lambda: not supervisor.statistics().running)  # It is cancelled.
         host.resumed.set()
 

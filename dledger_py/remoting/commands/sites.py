@@ -125,6 +125,8 @@ class SiteStatus:
     """One of `active`, `standby`, `switching`, `joining` (it has no usable log yet), `fenced` (a
     promotion has not reached its log yet) and `superseded` (it waits to rejoin after a promotion).
     """
+    rejoining: bool = False
+    """Whether a superseded member is copying the promoted log. It keeps its own until then."""
     leads: bool
     """Whether the member is the leader and accepts writes."""
     electable: bool = True
@@ -144,7 +146,7 @@ class SiteStatus:
     settings: Mapping[str, str] = Factory(dict)
     """The settings that should be the same at both sites."""
     lag: StandbyLag | None = None
-    """The member's lag, unless its site is active."""
+    """The member's lag, unless its site is active, or was when its log ended."""
     fork: LogPlace | None = None
     """The last entry that was kept in the latest promotion."""
     fork_commit_index: int = 0
