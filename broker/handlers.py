@@ -60,6 +60,7 @@ from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.sites.export import ExportHandler
 from dledger_py.broker.sites.handler import SiteHandler
 from dledger_py.broker.sites.lag import LagMeter
+from dledger_py.broker.sites.resend import ResendHandler
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.store.key_search import KeySearch
 from dledger_py.broker.transaction.end_handler import EndTransactionHandler
@@ -130,6 +131,7 @@ def request_handlers(
                 MemberHandler(broker),
                 SiteHandler(broker, lag_meter),
                 ExportHandler(broker),
+                ResendHandler(broker, topic_checks, encoder),
                 ReplicationStatusHandler(broker),
                 CleanupHandler(broker, retention),
                 StorageHandler(broker, retention),

@@ -20,6 +20,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.commands.lite import CleanUpLiteTopics
 from dledger_py.broker.state.lite_topics import split_row_key
 from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
@@ -136,8 +137,8 @@ class LiteCleanup(SupervisedTask):
     def _idle_cutoff_ms(self, parent: str) -> int:
         """Return the time before which a lite topic's last message makes it expire, or 0."""
         config = self.broker.state.topics.get(parent)
-        minutes = int(dict(config.attributes).get(LITE_EXPIRATION, 0)) if config else 0
-        return self._cutoff_ms(max(minutes, EXPIRATION_MINUTES_MIN) * 60_000) if minutes > 0 else 0
+        age_ms = expiration_ms(config) if config else 0
+        return self._cutoff_ms(age_ms) if age_ms else 0
 
     def _cutoff_ms(self, age_ms: int) -> int:
         return self.broker.now_ms() - self.broker.clock.age_limit_ms(age_ms)
@@ -148,6 +149,12 @@ class LiteCleanup(SupervisedTask):
             command = CleanUpLiteTopics(stamped_ms=self.broker.now_ms(), **expired)
             await self.broker.proposer.commit(command)
         await trio.lowlevel.checkpoint()
+
+
+def expiration_ms(parent: TopicConfig) -> int:
+    """Return the idle time after which a parent's lite topics expire, or 0 if they never do."""
+    minutes = int(dict(parent.attributes).get(LITE_EXPIRATION, 0))
+    return max(minutes, EXPIRATION_MINUTES_MIN) * 60_000 if minutes > 0 else 0
 
 
 def _batches(items: Iterable[Any], size: int) -> Iterator[list[Any]]:

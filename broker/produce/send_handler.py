@@ -174,7 +174,7 @@ class _Send:
         if names.is_dead_letter_topic(target.topic.name):
             group = target.topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             rates.dead_letters_by_group.of((names.retry_topic_name(group), group)).total += 1
-        response = _success_response(
+        response = success_response(
             replies,
             broker.store_host,
             target.queue_id,
@@ -198,7 +198,7 @@ class _Send:
                 target.topic.name, original.deliver_ms, unique_id
             )
         self.deferred.respond(
-            _success_response(replies, original.store_host, original.queue_id, unique_id, handle)
+            success_response(replies, original.store_host, original.queue_id, unique_id, handle)
         )
 
     def failed(self, error: Exception) -> None:
@@ -207,7 +207,7 @@ class _Send:
         self.deferred.refuse(error)
 
 
-def _success_response(
+def success_response(
     replies: Sequence[MessageReply],
     store_host: bytes,
     queue_id: int,

@@ -66,6 +66,9 @@ class ExportHandler:
         page = ExportPage()
         if index < log.first_index:
             page.trimmed, index = (index, log.first_index - 1), log.first_index
+        elif not request.from_index:
+            position = await self.broker.run_in_thread(self.broker.log_reader.position_of, index)
+            page.fork_position = self.broker.state.log_losses.position_of(position)
         if index <= log.last_index:
             try:
                 await self.broker.run_in_thread(self._read, page, index)

@@ -497,6 +497,9 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.TAKE_OVER: _UPDATES_CLUSTER,
     Code.REJOIN_SITE: _UPDATES_CLUSTER,
     Code.EXPORT_MESSAGES: (*_UPDATES_CLUSTER, _all_messages),
+    Code.CHECK_LOST_MESSAGES: _UPDATES_CLUSTER,
+    Code.LIST_FINGERPRINTS: _UPDATES_CLUSTER,
+    Code.SEND_IF_UNCHANGED: _UPDATES_CLUSTER,
     # Servers send these requests to clients and do not handle them.
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,

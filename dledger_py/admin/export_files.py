@@ -36,6 +36,8 @@ class ExportEnd(msgspec.Struct, frozen=True, kw_only=True, rename="camel"):
     site: str
     missing: tuple[str, ...] = ()
     """Describes the messages that could not be exported."""
+    fork_positions: dict[str, int] = msgspec.field(default_factory=dict)
+    """The log position at which each broker group's logs diverge, where it is known."""
 
 
 @contextmanager

@@ -52,6 +52,7 @@ class GroupExport:
     recalled: int = 0
     warnings: list[str] = field(factory=list)
     missing: list[str] = field(factory=list)
+    fork_position: int | None = None
 
 
 async def export_site(
@@ -83,7 +84,9 @@ async def export_site(
         missing = (
             f"{result.broker_name}: {text}" for result, _ in plans for text in result.missing
         )
-        file.write(encode_line(ExportEnd(site=site, missing=tuple(missing))))
+        forks = {r.broker_name: r.fork_position for r, _ in plans if r.fork_position is not None}
+        end = ExportEnd(site=site, missing=tuple(missing), fork_positions=forks)
+        file.write(encode_line(end))
     return [result for result, _ in plans]
 
 
@@ -154,6 +157,8 @@ async def _fetch(
         rows = ((key, m.transaction == "undecided", encode_line(m)) for key, m in page.messages)
         database.executemany("INSERT INTO messages VALUES (?, ?, ?)", rows)
         database.executemany("INSERT OR IGNORE INTO withdrawn VALUES (?)", zip(page.withdrawn))
+        if page.fork_position is not None:
+            result.fork_position = page.fork_position
         if page.trimmed:
             result.missing.append(_describe_trimmed(*page.trimmed, page.first_stamped_ms))
         if page.next_index is None:

@@ -1,5 +1,6 @@
 """The `dledger site export` and `resend` commands, which recover a superseded site's messages."""
 
+import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -8,13 +9,15 @@ import click
 from dledger_py.cli.admin_group import common_options, run_admin
 from dledger_py.cli.connection import key_file_option
 from dledger_py.cli.exits import fail
-from dledger_py.cli.output import Field, hint, print_json, print_records, printable, say
+from dledger_py.cli.output import Field, as_document, hint, print_json, print_records, say
 from dledger_py.cli.progress import progress_reporter
 from dledger_py.cli.site_commands import BROKER_GROUP
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
+    from dledger_py.admin.resend_plan import TopicSummary
     from dledger_py.admin.site_export import GroupExport
+    from dledger_py.admin.site_resend import Resender
 
 EXPORTED = (
     Field("brokerName", "Broker Name", "broker_name"),
@@ -24,6 +27,17 @@ EXPORTED = (
     Field("recalled", ">Recalled", "recalled"),
     Field("warnings", "", "warnings"),
     Field("missing", "", "missing"),
+)
+
+RESENT = (
+    Field("topic", "Topic", "topic"),
+    Field("toSend", ">To Send", "to_send"),
+    Field(
+        "skipped",
+        "Skipped",
+        "skipped",
+        lambda topic: "; ".join(f"{count:,}: {reason}" for reason, count in topic.skipped.items()),
+    ),
 )
 
 
@@ -70,38 +84,79 @@ def export_messages(
     is_flag=True,
     help="Also send undecided transactions. The broker asks their producers for the outcome.",
 )
+@click.option(
+    "--force",
+    "forced_topics",
+    metavar="TOPIC",
+    multiple=True,
+    help="Also send the skipped messages of this topic, unless they are already stored. Repeat "
+    "the option for more topics, or pass '*' for all.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the summary, and send nothing.")
 def resend_messages(
-    name_servers: str, as_json: bool, path: Path, from_line: int, undecided: bool
+    name_servers: str,
+    as_json: bool,
+    path: Path,
+    from_line: int,
+    undecided: bool,
+    forced_topics: tuple[str, ...],
+    dry_run: bool,
 ) -> None:
     """Send the messages of an export again.
 
-    The messages keep their order, queues, ids and delivery times. Sending a file twice can deliver
-    them twice.
+    The messages keep their order, ids and delivery times. The command skips and lists those that
+    are transient, or that contradict what the promoted site has decided. It is safe to repeat.
     """
     from dledger_py.admin.site_resend import Resender
 
     if not path.is_file():
-        raise click.UsageError(f"{path} must be a regular file, because it is read twice")
-    resender = Resender(path=path, from_line=from_line, with_undecided=undecided)
-
-    def report() -> None:
-        sent, skipped, line = resender.sent, resender.skipped_undecided, resender.next_line
-        if as_json:
-            print_json({"sent": sent, "skippedUndecided": skipped, "nextLine": line})
-        else:
-            say(f"sent {sent:,} message{'s' * (sent != 1)}")
-        for text in resender.missing:
-            hint(printable(f"the export is incomplete: {text}"))
-        if line is not None:
-            hint(f"stopped at line {line} of {path}; to continue, add --from-line {line}")
-        elif skipped:
-            hint(f"skipped {skipped:,} undecided transaction{'s' * (skipped != 1)}")
-
+        raise click.UsageError(f"{path} must be a regular file, because it is read several times")
+    resender = Resender(
+        path=path,
+        from_line=from_line,
+        with_undecided=undecided,
+        forced_topics=frozenset(forced_topics),
+        dry_run=dry_run,
+        on_skipped=lambda m: hint(f"skipping line {m.line} ({m.topic}, id {m.id}): {m.reason}"),
+        on_planned=lambda topics: _print_summary(topics, as_json=as_json),
+    )
     try:
         with progress_reporter(as_json=as_json) as progress:
             run_admin(name_servers, lambda admin: resender.run(admin, progress))
     except BaseException:
         if resender.next_line is not None:
-            report()
+            _report(resender, as_json=as_json)
         raise
-    report()
+    _report(resender, as_json=as_json)
+    unchecked = [topic.topic for topic in resender.topics or () if resender.is_unchecked(topic)]
+    if unchecked:
+        fail(f"some messages of {', '.join(unchecked)} could not be checked; run the command again")
+
+
+def _print_summary(topics: "list[TopicSummary]", *, as_json: bool) -> None:
+    if not as_json:
+        print_records(topics, RESENT, as_json=False)
+        sys.stdout.flush()
+
+
+def _report(resender: "Resender", *, as_json: bool) -> None:
+    sent, line, topics = resender.sent, resender.next_line, resender.topics or ()
+    if as_json:
+        print_json(
+            {
+                "sent": sent,
+                "skippedUndecided": resender.skipped_undecided,
+                "nextLine": line,
+                "topics": [as_document(topic, RESENT) for topic in topics],
+            }
+        )
+    elif resender.dry_run:
+        say("nothing was sent, because this is a dry run")
+    else:
+        say(f"sent {sent:,} message{'s' * (sent != 1)}")
+    for text in resender.missing:
+        hint(f"the export is incomplete: {text}")
+    for name, error in resender.failures.items():
+        hint(f"broker group {name} could not be checked: {error}")
+    if line is not None:
+        hint(f"stopped at line {line} of {resender.path}; to continue, add --from-line {line}")

@@ -243,7 +243,7 @@ class Driver:
         for payload, complete in proposals:
             if self._failure is not None:
                 pending.refuse(complete, errors.NotLeader(None))
-            elif (ticket := pending.admit(len(payload), complete)) is not None:
+            elif (ticket := pending.admit(len(payload), complete, payload)) is not None:
                 admitted.append(raft.Propose(ticket=ticket, payload=payload))
         if admitted:
             self._post_for_caller(raft.ProposeAll(proposals=tuple(admitted)))

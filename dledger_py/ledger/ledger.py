@@ -513,6 +513,11 @@ class Ledger:
         return bool(self._pending_proposals.waiting)
 
     @property
+    def pending_payloads(self) -> list[bytes]:
+        """The payloads of this member's proposals that are still waiting for their outcome."""
+        return self._pending_proposals.payloads
+
+    @property
     def current(self) -> bool:
         """Whether the local state machine has caught up after startup and can be read.
 

@@ -32,6 +32,7 @@ CompleteFn = Callable[[Any], None]
 class _Proposal(Struct):
     complete: CompleteFn
     size: int
+    payload: bytes
     index: int = 0
     term: int = 0
 
@@ -66,12 +67,17 @@ class PendingProposals:
         """The number of proposals that have no outcome yet."""
         return len(self._proposals)
 
+    @property
+    def payloads(self) -> list[bytes]:
+        """The payloads of the proposals that have no outcome yet."""
+        return [proposal.payload for proposal in self._proposals.values()]
+
     def on_iteration_end(self, callback: Callable[[], None]) -> None:
         self._iteration_callbacks.append(callback)
 
     # ---- new requests
 
-    def admit(self, size: int, complete: CompleteFn) -> int | None:
+    def admit(self, size: int, complete: CompleteFn, payload: bytes = b"") -> int | None:
         """Register a proposal and return its ticket.
 
         If too much data is already pending, fail the proposal with `Busy` and return None.
@@ -83,7 +89,7 @@ class PendingProposals:
             )
             return None
         self._ticket += 1
-        self._proposals[self._ticket] = _Proposal(complete, size)
+        self._proposals[self._ticket] = _Proposal(complete, size, payload)
         self.waiting_bytes += size
         return self._ticket
 

@@ -1,129 +1,28 @@
 """Exporting the messages that only a superseded site has, and sending them again."""
 
-import json
 import zlib
-from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
-import structlog
-import trio
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.permissions import RULES, SUB, UPDATE
 from dledger_py.access.policies import EVERY_TOPIC
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, Severity
-from dledger_py.admin.export_files import read_export
 from dledger_py.broker.sites.export import last_shared_index
-from dledger_py.cli.main import main
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.site_exports import ExportMessages
 from dledger_py.remoting.commands.sites import FenceMember
-from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK, EndTransaction
+from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props
-from dledger_py.storage import Identity, RealFiles, recover
 from dledger_py.terms import first_term_of
-from tests.broker.running_brokers import pull, send
+from tests.broker.running_brokers import send
 from tests.polling import wait_until
+from tests.sites.exports import END, HALF, LINE, contents, end, exported, only_at, put, write
 from tests.sites.two_sites import TOPIC, two_sites
-
-HALF = {"TRAN_MSG": "true", "PGROUP": "pg"}
-LINE = {
-    "brokerName": "broker-a",
-    "topic": TOPIC,
-    "queueId": 0,
-    "bornTimestamp": 1,
-    "properties": {},
-    "bodyBase64": "eA==",
-}
-END = {"exportVersion": 1, "site": "main"}
-
-
-@pytest.fixture
-def file(tmp_path):
-    return tmp_path / "lost.jsonl"
-
-
-@pytest.fixture
-def run(capsys):
-    """Return a function that runs `dledger site`, and returns its JSON and its standard error."""
-
-    def call(arguments):
-        with pytest.raises(SystemExit) as end:
-            main(arguments)
-        return end.value.code or 0
-
-    async def run(sites, *arguments, code=0):
-        line = ("site", *map(str, arguments), "--json", "-n", sites.addresses["west"])
-        capsys.readouterr()
-        actual = await trio.to_thread.run_sync(call, line)
-        out, err = capsys.readouterr()
-        assert actual == code, err
-        return json.loads(out or "null"), err
-
-    with structlog.testing.capture_logs():
-        yield run
-
-
-@asynccontextmanager
-async def only_at(sites, old="n0", new="n1", *, unapplied=False):
-    """Yield a connection to `old` while `new` is down. Then promote `new`, and restart `old`."""
-    await sites.send(b"shared")
-    await sites.wait_replicated()
-    await sites.stop(new)
-    config, commit = sites.context(old).config, sites.context(old).ledger.applied_index
-    async with sites.dial(old) as connection:
-        yield connection
-    await sites.stop(old)
-    await sites.start(new)
-    await sites.wait_state("standby", new)
-    await sites.promote("west" if new in sites.west else "main")
-    if unapplied:  # The member crashed before it saved its commit index.
-        identity = Identity(cluster=config.cluster_id, group=config.broker_name, member=old)
-        for snapshot in config.data_dir.glob("snapshots/*"):
-            snapshot.unlink()
-        stopped = recover(RealFiles(), str(config.data_dir), identity)
-        stopped.hard_state_file.save(first_term_of(1), None, commit)
-        stopped.close()
-    await sites.start(old)
-    await sites.wait_state("superseded", old)
-    assert not unapplied or sites.context(old).ledger.applied_index == commit
-
-
-async def put(connection, body, properties, topic=TOPIC, **fields):
-    text = props.encode({"UNIQ_KEY": body.hex(), **properties})
-    return (await send(connection, topic, body, properties=text, **fields)).header
-
-
-async def end(connection, half, verdict):
-    request = EndTransaction(
-        producer_group="pg",
-        tran_state_table_offset=half.queue_offset,
-        commit_log_offset=records.parse_offset_message_id(half.msg_id)[2],
-        commit_or_rollback=verdict,
-    )
-    await connection.call(request)
-
-
-def exported(file):
-    return [message for _, message in read_export(file)][:-1]
-
-
-def write(file, *lines):
-    file.write_text("".join(f"{json.dumps(line)}\n" for line in lines))
-
-
-async def contents(connection, topic, queue_id):
-    reply = await pull(connection, topic, 0, queue_id=queue_id)
-    if not reply.body:  # A promotion leaves a gap.
-        reply = await pull(connection, topic, reply.header.next_begin_offset, queue_id=queue_id)
-    return [
-        (r.body, r.flag, r.sys_flag, r.born_timestamp_ms, props.decode(r.properties))
-        for r in records.decode_records(reply.body)
-    ]
 
 
 @pytest.mark.slow
@@ -144,7 +43,8 @@ async def test_messages_arrive_as_their_producers_sent_them(tmp_path, run, file)
             await put(old, b"dead", {}, "%RETRY%g", reconsume_times=99)
             expected = [await contents(old, *queue) for queue in queues]
         await run(sites, "export", "main", file)
-        assert (await run(sites, "resend", file))[0]["sent"] == 7
+        assert (await run(sites, "resend", file, "--force", "new"))[0]["sent"] == 7
+        assert (await run(sites, "resend", file))[0]["sent"] == 0
         async with sites.dial("n1") as new:
             assert all(expected)
             assert [await contents(new, *queue) for queue in queues] == expected
@@ -183,8 +83,9 @@ async def test_timers_and_transactions_are_exported_once(
             assert before_ms <= int(message.properties["TIMER_DELIVER_MS"]) - 3_600_000 <= after_ms
             assert message.properties.keys().isdisjoint({"DELAY", "TIMER_DELAY_SEC"})
         assert (await run(sites, "resend", file))[0]["skippedUndecided"] == 1
-        assert len(sites.context("n1").state.transactions) == 0
+        assert len(sites.context("n1").state.transactions) == 0  # The early one was committed.
         await run(sites, "resend", file, "--undecided", "--from-line", 7)
+        await run(sites, "resend", file, "--undecided")
         assert len(sites.context("n1").state.transactions) == 1
         assert await sites.read("n1") == [b"shared", b"fired", b"committed", b"early"]
 
@@ -276,12 +177,11 @@ async def test_resend_checks_the_file_first_and_says_where_it_stopped(tmp_path, 
             ([LINE | {"queue": 1}, END], "line 2: Object contains unknown field"),
             ([LINE | {"properties": HALF}, END], "disagree"),
             ([LINE | {"topic": "orders "}, END], "line 2: Expected `str` matching"),
-            ([LINE | {"brokerName": "other"}, END], "'other' is not registered"),
             ([END | {"exportVersion": 2}], "exportVersion"),
         ]:
             write(file, LINE, *lines)
             assert reason in (await run(sites, "resend", file, code=1))[1]
-        write(file, LINE, LINE | {"queueId": 99}, LINE | {"bodyBase64": "eQ=="}, END)
+        write(file, LINE, LINE | {"bodyBase64": ""}, LINE | {"bodyBase64": "eQ=="}, END)
         result, err = await run(sites, "resend", file, code=1)
         assert (result["sent"], result["nextLine"], "--from-line 2" in err) == (1, 2, True)
         await run(sites, "resend", file, "--from-line", 3)

@@ -62,3 +62,5 @@ class ExportPage(Struct, kw_only=True, rename="camel"):
     """The first and last of the requested entries that are no longer in the log."""
     first_stamped_ms: int | None = None
     """The time of the page's first command."""
+    fork_position: int | None = None
+    """In the first page, the log position at which the export starts, if that is known."""

@@ -152,6 +152,9 @@ class RequestCode(IntEnum):
     GET_DEFINITION_SUMMARY = 59130  # extension: from admin tools and brokers to brokers
     GET_DEFINITIONS = 59131  # extension: from admin tools and brokers to brokers
     COPY_USERS = 59132  # extension: from admin tools to brokers
+    CHECK_LOST_MESSAGES = 59160  # extension: from admin tools to brokers
+    LIST_FINGERPRINTS = 59161  # extension: from admin tools to brokers
+    SEND_IF_UNCHANGED = 59162  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052

@@ -1,0 +1,119 @@
+"""Decides whether the promoted site still wants a message that only the old site has.
+
+Invariants: A reason contains nothing that varies between the messages of a topic, so that the tool
+can count the messages by reason. A message is skipped if the evidence has been deleted.
+
+See also: `dledger_py.admin.resend_plan` adds the rules that compare messages with each other, and
+docs/operations/site-export.md lists all rules.
+"""
+
+from attrs import frozen
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.errors import IllegalMessage
+from dledger_py.broker.pop.lite_cleanup import expiration_ms
+from dledger_py.broker.produce import message_types
+from dledger_py.broker.produce.routing import check_lite_message
+from dledger_py.broker.state import recalls
+from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
+from dledger_py.broker.state.topics import TopicConfig
+from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
+from dledger_py.remoting.commands.site_exports import ExportedMessage
+from dledger_py.remoting.commands.site_resends import Decision
+from dledger_py.remoting.wire import properties as props
+
+
+@frozen(eq=False)
+class ResendRules:
+    """The rules that depend on a broker group's replicated state."""
+
+    broker: BrokerContext
+    fork_position: int
+
+    def decide(self, message: ExportedMessage) -> Decision:
+        """Return what to do with a message. Its body is not needed."""
+        state = self.broker.state
+        topic, queue_id = state.topics.get(message.topic), message.queue_id
+        if state.deletions.deleted_after(message.topic, self.fork_position):
+            return Decision(
+                skip_reason="the topic was deleted after the promotion", queue_id=queue_id
+            )
+        if topic is None:
+            return Decision(skip_reason="the topic does not exist", queue_id=queue_id)
+        is_due = _number(message, props.TIMER_DELIVER_MS) <= self.broker.now_ms()
+        return Decision(
+            skip_reason=self._refusal(topic, message)
+            or self._withdrawal(message)
+            or (self._expiry(topic, message) if is_due else ""),
+            queue_id=queue_id % (topic.write_queues or 1),
+            replaces_value=is_due and message_types.is_compacted(topic),
+        )
+
+    @property
+    def _promoted_ms(self) -> int:
+        """The time of the latest gap, from which its offset was derived."""
+        return (self.broker.state.queues.lowest_new_offset - OFFSET_GAP_MIN) // OFFSETS_PER_MS
+
+    def _refusal(self, topic: TopicConfig, message: ExportedMessage) -> str:
+        broker, properties = self.broker, message.properties
+        if broker.state.closure.is_closed:
+            return "the broker group is closed"
+        if not (topic.writable and topic.write_queues):
+            return "the topic is read-only"
+        try:
+            if props.LITE_TOPIC in properties:
+                check_lite_message(broker, topic, properties)
+            if message_types.checks_types(broker.config, topic):
+                message_types.check_type(topic, properties)
+            if message_types.is_compacted(topic):
+                message_types.check_key(topic, properties, broker.state.feature_level)
+        except IllegalMessage:
+            return "the topic does not accept this type of message"
+        if message_types.is_compacted(topic) and message.queue_id >= topic.write_queues:
+            return "the key's queue was removed"  # In another queue, nothing would replace it.
+        return ""
+
+    def _withdrawal(self, message: ExportedMessage) -> str:
+        state, due_ms = self.broker.state, _number(message, props.TIMER_DELIVER_MS)
+        moves = state.moves
+        if moves.recalled(message.topic, message.properties.get(props.UNIQ_KEY, ""), due_ms):
+            return "the message was recalled"
+        forgotten_ms = moves.delivered_up_to_ms - recalls.RETENTION_MS
+        if moves.recalls_count and max(0, self._promoted_ms) < due_ms < forgotten_ms:
+            return "it is too late to tell whether the message was recalled"
+        if (
+            message.transaction == "committed"
+            and message.born_timestamp <= self._promoted_ms
+            and state.log_losses.in_log(self.fork_position) < self.broker.ledger.first_position
+        ):
+            return "it is too late to tell whether the transaction was rolled back"
+        return ""
+
+    def _expiry(self, topic: TopicConfig, message: ExportedMessage) -> str:
+        state, now_ms = self.broker.state, self.broker.now_ms()
+        sent_ms = max(message.born_timestamp, _number(message, props.TIMER_DELIVER_MS))
+        if 0 < _number(message, props.TTL) < now_ms - sent_ms:
+            return "its time to live has passed"
+        age_ms = now_ms - max(sent_ms, self._promoted_ms)  # The producer's clock may be slow.
+        if lite_name := message.properties.get(props.LITE_TOPIC):
+            is_deleted = state.lite_topics.get(topic.name, lite_name) is None
+            if is_deleted and 0 < expiration_ms(topic) < age_ms:
+                return "the lite topic has expired"
+        rule = state.retention_rule(topic.name)
+        age_max_ms = rule.age_ms if rule else self.broker.config.retention_hours * 3_600_000
+        first_offset = state.first_readable_offset if rule else state.queues.min_offset
+        has_deleted_newer = not message_types.is_compacted(topic) and any(
+            0 < state.queues.lowest_new_offset < first_offset(topic.name, queue_id)
+            for queue_id in state.queues.queue_ids(topic.name)
+        )
+        if has_deleted_newer or 0 < (age_max_ms or 0) < age_ms:
+            return "the topic's retention has passed"
+        return ""
+
+
+def _number(message: ExportedMessage, name: str) -> int:
+    """Return a numeric property, or 0 if it is missing or invalid."""
+    try:
+        return int(message.properties.get(name, 0))
+    except ValueError:
+        return 0

@@ -1,0 +1,36 @@
+"""The fixtures for the `dledger site` commands."""
+
+import json
+
+import pytest
+import structlog
+import trio
+
+from dledger_py.cli.main import main
+
+
+@pytest.fixture
+def file(tmp_path):
+    return tmp_path / "lost.jsonl"
+
+
+@pytest.fixture
+def run(capsys):
+    """Return a function that runs `dledger site`, and returns its JSON and its standard error."""
+
+    def call(arguments):
+        with pytest.raises(SystemExit) as end:
+            main(arguments)
+        return end.value.code or 0
+
+    async def run(sites, *arguments, code=0):
+        address = sites if isinstance(sites, str) else sites.addresses["west"]
+        line = ("site", *map(str, arguments), "--json", "-n", address)
+        capsys.readouterr()
+        actual = await trio.to_thread.run_sync(call, line)
+        out, err = capsys.readouterr()
+        assert actual == code, err
+        return json.loads(out or "null"), err
+
+    with structlog.testing.capture_logs():
+        yield run
