@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from secrets import randbits
 from typing import TYPE_CHECKING, Any, NoReturn
@@ -26,6 +27,7 @@ from dledger_py.values.sizes import format_size
 if TYPE_CHECKING:
     from dledger_py.cli.backup_archive import BackupArchive
     from dledger_py.ledger.group_recovery import LogExtent
+    from dledger_py.ledger.log_source import LogSource
     from dledger_py.storage import Identity
     from dledger_py.storage.manifest import BackupFile, Manifest
 
@@ -78,6 +80,7 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
     """
     from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.group_recovery import members_of
+    from dledger_py.ledger.log_source import backup_source, source_note
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import back_up
 
@@ -88,15 +91,18 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
             _without_trailing_slash(to),
             taken=datetime.now(UTC).isoformat(timespec="seconds"),
             members_of=members_of,
+            source_note=partial(source_note, RealFiles(), _without_trailing_slash(directory)),
             keep_waiting=_waiter(0 if whole_log else patience_s),
             on_file=_file_reporter("copied", as_json=as_json),
             progress=progress,
             whole=whole_log,
         )
         archive = check_archive(_without_trailing_slash(to), None, progress)
+    source = backup_source(RealFiles(), _without_trailing_slash(to), result.manifest)
+    _print_warning(source.limitation(result.manifest.identity.member))
     damage = _incompleteness(result.missing_chunks) + (archive.problems if archive.missing else ())
     if as_json:
-        document = _as_document(to, result.manifest, damage)
+        document = _as_document(to, result.manifest, damage) | source_document(source)
         print_json(document | archive.as_document() | {"leftOut": result.left_out})
     if damage:
         fail("\n  ".join((f"{to} is incomplete: {damage[0]}", *damage[1:])), FAILED)
@@ -112,12 +118,13 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
             "to be committed",
             file=sys.stderr,
         )
-    say(f"complete: {_summary(result.manifest)}", style="green")
+    _print_summary("outdated" if source.is_outdated else "complete", result.manifest, source)
 
 
 def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> NoReturn:
     """Run `dledger log verify` on a backup."""
     from dledger_py.cli.backup_archive import check_archive
+    from dledger_py.ledger.log_source import backup_source
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import check_backup
 
@@ -125,12 +132,14 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
         path = _without_trailing_slash(directory)
         result = check_backup(RealFiles(), path, progress=progress)
         archive = None if result.damage else check_archive(path, config, progress)
+    source = backup_source(RealFiles(), path, result.manifest)
+    _print_warning(source.limitation(result.manifest.identity.member))
     damage = result.damage + _incompleteness(result.missing_chunks)
     if archive is not None:
         damage += archive.problems
         _print_warning(archive.warning)
     if as_json:
-        document = _as_document(directory, result.manifest, damage)
+        document = _as_document(directory, result.manifest, damage) | source_document(source)
         print_json(document | (archive.as_document() if archive else {}))
     else:
         manifest = result.manifest
@@ -143,8 +152,13 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
         if not damage:
             if archive and archive.summary:
                 say(archive.summary)
-            say(f"sound: {_summary(manifest)}", style="green")
+            _print_summary("sound", manifest, source)
     raise click.exceptions.Exit(FAILED if damage else DONE)
+
+
+def source_document(source: "LogSource") -> dict[str, Any]:
+    """Return the JSON fields that say what a log is a copy of."""
+    return {"source": {"state": source.state, "site": source.site}, "outdated": source.is_outdated}
 
 
 def _print_warning(warning: str | None) -> None:
@@ -203,8 +217,9 @@ def restore(
     """
     from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.group_recovery import restore_member
+    from dledger_py.ledger.log_source import backup_source
     from dledger_py.storage import RealFiles
-    from dledger_py.storage.backup import check_empty
+    from dledger_py.storage.backup import check_empty, read_manifest
 
     names = [name.strip() for name in members.split(",")]
     with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
@@ -213,6 +228,9 @@ def restore(
         _print_warning(archive.warning)
         _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
         original = archive.identity
+        manifest = read_manifest(RealFiles(), _without_trailing_slash(source))
+        origin = backup_source(RealFiles(), _without_trailing_slash(source), manifest)
+        _print_warning(origin.limitation(original.member))
         archive.copy_to(cluster or original.cluster, group or original.group, progress)
         result = restore_member(
             RealFiles(),
@@ -240,6 +258,7 @@ def restore(
                 "lastIndex": end.index,
                 "lastTerm": end.term,
             }
+            | source_document(origin)
         )
         return
     say(
@@ -310,6 +329,7 @@ def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) 
         )
     best = best_extent(extents)
     extents.sort(key=lambda log: (log is best, log.last_term, log.last_index), reverse=True)
+    _print_warning(best.source.limitation(best.identity.member))
     place = "" if best in local else f" on the machine of {best.identity.member}"
     advice = (
         f"Nothing was changed. To perform the rescue, run{place}: {program()} log rescue "
@@ -432,11 +452,12 @@ def _file_reporter(verb: str, *, as_json: bool) -> "Callable[[BackupFile], None]
     return report
 
 
-def _summary(manifest: "Manifest") -> str:
-    first = manifest.start.index + 1
-    return (
-        f"entries {first} to {manifest.end.index} of {manifest.identity.member}, term"
-        f" {manifest.end.term}; {len(manifest.files)} files, {format_size(manifest.size_bytes)}"
+def _print_summary(verdict: str, manifest: "Manifest", source: "LogSource") -> None:
+    member = manifest.identity.member + ("" if source.state == "active" else f" ({source.state})")
+    say(
+        f"{verdict}: entries {manifest.start.index + 1} to {manifest.end.index} of {member}, term"
+        f" {manifest.end.term}; {len(manifest.files)} files, {format_size(manifest.size_bytes)}",
+        style="yellow" if source.is_outdated else "green",
     )
 
 
@@ -480,4 +501,4 @@ def _extent_document(extent: "LogExtent") -> dict[str, Any]:
         "cluster": extent.identity.cluster,
         "group": extent.identity.group,
         "terms": extent.terms,
-    }
+    } | source_document(extent.source)

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.backup_commands import config_option, verify_backup
+from dledger_py.cli.backup_commands import config_option, source_document, verify_backup
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
-from dledger_py.cli.output import columns, print_json, print_table, say
+from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
 from dledger_py.cli.quantities import Integer
 from dledger_py.values.quantities import SIZE
@@ -58,6 +58,7 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
 
     The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """
+    from dledger_py.ledger.log_source import directory_source
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import is_backup
     from dledger_py.storage.inspection import inspect, inspect_archive
@@ -67,10 +68,16 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         inspection = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
         archive_damage = inspect_archive(RealFiles(), inspection.directory, progress)
-    is_sound = inspection.sound and not archive_damage
+    is_sound, described = inspection.sound and not archive_damage, {}
+    if inspection.sound and inspection.identity and inspection.hard_state and inspection.terms:
+        last_term, configuration = inspection.terms[-1][1], inspection.configuration
+        source = directory_source(RealFiles(), inspection.directory, last_term, configuration)
+        described = source_document(source)
+        if limitation := source.limitation(inspection.identity.member):
+            hint(limitation)
     if as_json:
         archive = {"sound": is_sound, "archiveDamage": list(archive_damage)}
-        print_json(_as_document(inspection) | archive)
+        print_json(_as_document(inspection) | archive | described)
     else:
         _print_inspection(inspection)
         for line in archive_damage:

@@ -7,6 +7,7 @@ import msgspec
 
 from dledger_py.cli.exits import fail
 from dledger_py.ledger.group_recovery import LogExtent
+from dledger_py.ledger.log_source import LogSource
 from dledger_py.readers.text_files import decode_text, read_file
 from dledger_py.storage import Identity
 
@@ -22,6 +23,7 @@ class _Log(msgspec.Struct, rename="camel"):
     committed: int
     members: tuple[str, ...]
     terms: Annotated[tuple[tuple[int, int], ...], msgspec.Meta(min_length=1)]
+    source: LogSource = msgspec.field(default_factory=LogSource)
 
     def as_extent(self) -> LogExtent:
         if self.committed > self.last_index:
@@ -34,6 +36,7 @@ class _Log(msgspec.Struct, rename="camel"):
             committed=self.committed,
             members=self.members,
             terms=self.terms,
+            source=self.source,
         )
 
 

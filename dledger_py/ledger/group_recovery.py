@@ -26,8 +26,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from attrs import evolve, frozen
+from attrs import evolve, field, frozen
 
+from dledger_py.ledger.log_source import LogSource, directory_source
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.ledger.member_info import Details
 from dledger_py.ledger.member_info import decode as decode_details
@@ -42,8 +43,7 @@ from dledger_py.storage.directory_id import DIRECTORY_ID_BITS, replace_directory
 from dledger_py.storage.formats import End
 from dledger_py.storage.incoming import abandon_incoming
 from dledger_py.storage.inspection import NoLog, inspect
-from dledger_py.storage.install_format import Phase
-from dledger_py.storage.log_replacement import INSTALL_NAME, read_marker
+from dledger_py.storage.log_replacement import check_not_switching
 from dledger_py.storage.manifest import BackupFile
 from dledger_py.storage.refusal import remove_refusal_file
 from dledger_py.storage.restore import restore
@@ -79,6 +79,7 @@ class LogExtent:
     """The members of the group according to this log, or empty if it has no configuration."""
     terms: tuple[tuple[int, int], ...] = ()
     """The first index and the number of each term."""
+    source: LogSource = field(factory=LogSource)
 
     @property
     def others(self) -> tuple[str, ...]:
@@ -151,10 +152,7 @@ def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = S
     if the damage would prevent the member from starting, and OSError if a read fails.
     """
     inspection = inspect(files, directory, progress)
-    marker = read_marker(files, directory)
-    if marker is not None and marker.phase is Phase.SWITCHING:
-        reason = "a copy of the log is partly installed; start and stop the member to complete it"
-        raise Corrupt(f"{directory}/{INSTALL_NAME}", 0, reason)
+    check_not_switching(files, directory)
     damage = inspection.first_damage
     if damage is not None:
         raise Corrupt(damage.file, damage.offset, damage.reason)
@@ -170,6 +168,7 @@ def log_extent(files: FileSystem, directory: str, progress: ProgressReporter = S
         committed=max(inspection.hard_state.commit, inspection.segments[0].first_index - 1),
         terms=inspection.terms,
         members=members_of(configuration) if configuration is not None else (),
+        source=directory_source(files, directory, inspection.terms[-1][1], configuration),
     )
 
 

@@ -4,6 +4,7 @@
     00000000000000000000.log …            segments, up to the last entry of the backup
     snapshots/00000000000000000829.snapshot
     configuration-00000000000000000000    only if the log was trimmed
+    source.json                           only if the log may be outdated (`ledger.log_source`)
     archive/                              the member's chunks and indexes, if it has any
 
 The files have the same format as in a data directory, and `inspection.dump` can read them. A member
@@ -64,10 +65,11 @@ from dledger_py.storage.formats import (
 )
 from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
 from dledger_py.storage.inspection import NoLog
-from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
+from dledger_py.storage.log_replacement import SNAPSHOTS_NAME, check_not_switching
 from dledger_py.storage.manifest import (
     MANIFEST_MAX_BYTES,
     MANIFEST_NAME,
+    SOURCE_NAME,
     UNFINISHED_NAME,
     BackupFile,
     BadBackup,
@@ -145,6 +147,7 @@ def back_up(
     *,
     taken: str,
     members_of: Callable[[bytes], tuple[str, ...]],
+    source_note: Callable[[int, bytes | None], bytes] = lambda last_term, configuration: b"",
     keep_waiting: Callable[[], bool] = lambda: False,
     on_file: Callable[[BackupFile], None] = lambda file: None,
     progress: ProgressReporter = SILENT,
@@ -152,10 +155,11 @@ def back_up(
 ) -> BackupResult:
     """Copy a member's committed log to a new or empty directory.
 
-    `members_of` extracts the members from the payload of a CONFIG entry. `keep_waiting` is called
-    while a running member has entries that are not yet known to be committed. The callback should
-    pause briefly, and return true to keep waiting. If `whole` is true, the member must be stopped,
-    and all intact entries are copied.
+    `members_of` extracts the members from the payload of a CONFIG entry. `source_note` receives the
+    backup's last term and configuration, and returns the content of `source.json`, if any.
+    `keep_waiting` is called while a running member has entries that are not yet known to be
+    committed. The callback should pause briefly, and return true to keep waiting. If `whole` is
+    true, the member must be stopped, and all intact entries are copied.
 
     **Durability**: the backup is on disk on return. **Raises** NoLog if the source has no log,
     NotEmpty if the target is not empty, BackupError if no valid backup can be made, Corrupt if the
@@ -180,6 +184,8 @@ def back_up(
                 f"directory {directory} is in use by a running member, which may still truncate "
                 "uncommitted entries; stop the member to copy the whole log"
             )
+        if not running:
+            check_not_switching(files, directory)
         job = _BackupJob(
             files=files,
             directory=directory,
@@ -187,6 +193,7 @@ def back_up(
             running=running,
             taken=taken,
             members_of=members_of,
+            source_note=source_note,
             on_file=on_file,
             progress=progress,
         )
@@ -320,6 +327,7 @@ class _BackupJob:
     _running: bool
     _taken: str
     _members_of: Callable[[bytes], tuple[str, ...]]
+    _source_note: Callable[[int, bytes | None], bytes]
     _on_file: Callable[[BackupFile], None]
     _progress: ProgressReporter
     _copied: list[BackupFile] = field(init=False, factory=list)
@@ -467,6 +475,10 @@ class _BackupJob:
                     f"{start.index}, but no snapshot covers the earlier entries"
                 )
             self._copy_start_configuration()
+        if note := self._source_note(end.term, self._configuration):
+            target = self._create(SOURCE_NAME)
+            target.write(note)
+            self._finish_file(target)
         return Manifest(
             identity=record.identity,
             taken=self._taken,

@@ -275,6 +275,15 @@ def open_incoming(
     return IncomingLog(files, copy_directory, identity, recovered)
 
 
+def is_copying(files: FileSystem, directory: str) -> bool:
+    """Check whether a directory has a partial copy, or the mark that requests one."""
+    names = files.list(directory)
+    copy_directory = f"{directory}/{INCOMING_NAME}"
+    return INSTALL_NAME in names or (
+        INCOMING_NAME in names and _configuration_of(files, copy_directory) is not None
+    )
+
+
 def abandon_incoming(files: FileSystem, directory: str) -> None:
     """Durably remove a partial copy and the mark that requests one, from a recovered directory."""
     names = files.list(directory)

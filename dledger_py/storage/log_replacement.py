@@ -76,6 +76,14 @@ def begin_switch(files: FileSystem, directory: str, marker: Marker) -> None:
     replace_file(files, directory, INSTALL_NAME, encode_marker(marker))
 
 
+def check_not_switching(files: FileSystem, directory: str) -> None:
+    """**Raises** Corrupt if the directory has files of both the old log and its replacement."""
+    marker = read_marker(files, directory)
+    if marker is not None and marker.phase is Phase.SWITCHING:
+        reason = "a copy of the log is partly installed; start and stop the member to complete it"
+        raise Corrupt(f"{directory}/{INSTALL_NAME}", 0, reason)
+
+
 def finish_switch(files: FileSystem, directory: str) -> None:
     """Complete a switch that has been started. The caller must have locked the directory.
 

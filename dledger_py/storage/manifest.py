@@ -22,6 +22,7 @@ from dledger_py.storage.formats import End, Identity
 
 MANIFEST_NAME: Final = "manifest.json"
 UNFINISHED_NAME: Final = "manifest.unfinished"
+SOURCE_NAME: Final = "source.json"
 VERSION: Final = 1
 MANIFEST_MAX_BYTES: Final = 64 << 20  # Enough for a million files of 64 MiB.
 
