@@ -15,8 +15,7 @@ from dledger_py.storage.install_format import Marker, Phase
 from dledger_py.storage.log_replacement import begin_switch
 from dledger_py.storage.manifest import SOURCE_NAME, encode_manifest
 from dledger_py.terms import first_term_of
-from tests.sites.test_rejoin import supersede_main
-from tests.sites.test_rescue import stall_a_copy
+from tests.sites.site_states import stall_a_copy, supersede_main
 from tests.sites.two_sites import two_sites
 
 pytestmark = pytest.mark.slow

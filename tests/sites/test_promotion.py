@@ -18,20 +18,8 @@ from dledger_py.runtime.host import RealHost
 from dledger_py.terms import epoch_of, first_term_of
 from tests.broker.running_brokers import pull, send
 from tests.polling import wait_until
+from tests.sites.site_states import lose_main
 from tests.sites.two_sites import TOPIC, interrupt_promotion, two_sites
-
-
-async def lose_main(sites, *, running=()):
-    """Store one message at both sites and two only at `main` and on `running`, and stop those."""
-    stopped = [name for name in sites.west if name not in running]
-    await sites.send(b"shared")
-    await sites.wait_replicated()
-    await sites.stop(*stopped)
-    await sites.send(b"lost 1", b"lost 2")
-    await sites.wait_replicated()
-    await sites.stop(*sites.main, *running)
-    await sites.start(*stopped)
-    await sites.wait_state("standby", *stopped)
 
 
 @pytest.mark.slow

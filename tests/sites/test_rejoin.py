@@ -14,8 +14,7 @@ from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.terms import first_term_of
 from tests.polling import wait_until
 from tests.sites.site_archives import SMALL_LOG, trim_log
-from tests.sites.test_export import run  # noqa: F401
-from tests.sites.test_promotion import lose_main
+from tests.sites.site_states import supersede_main
 from tests.sites.two_sites import TOPIC, two_sites
 
 pytestmark = pytest.mark.slow
@@ -49,14 +48,6 @@ def copies(monkeypatch):
     monkeypatch.setattr(log_installer, "RETRY_DELAY_S", 0.05)
     monkeypatch.setattr(background_copy, "CHECK_INTERVAL_S", 0.05)
     return copies
-
-
-async def supersede_main(sites):
-    await lose_main(sites)
-    await sites.promote()
-    await sites.send(b"new")
-    await sites.start(*sites.main)
-    return await sites.wait_state("superseded", *sites.main)
 
 
 async def start_rejoin(sites, copies, held):
@@ -133,7 +124,7 @@ async def test_a_finished_copy_is_preferred_to_the_old_logs(tmp_path, copies, fi
             assert await sites.read(name) == (OLD if finished_is_down else NEW)
 
 
-async def test_a_member_is_shown_as_copying_and_can_be_exported(tmp_path, copies, run):  # noqa: F811
+async def test_a_member_is_shown_as_copying_and_can_be_exported(tmp_path, copies, run):
     async with two_sites(tmp_path) as sites:
         await start_rejoin(sites, copies, ["n0"])
         assert "'copying'" in str((await run(sites, "status"))[0])

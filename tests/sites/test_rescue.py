@@ -5,7 +5,6 @@ from secrets import randbits
 import pytest
 import trio
 
-from dledger_py.ledger.fetch_client import FetchConnection
 from dledger_py.ledger.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.remoting.commands.sites import FenceMember
 from dledger_py.storage import RealFiles
@@ -13,6 +12,7 @@ from dledger_py.storage.backup import back_up
 from dledger_py.storage.log_replacement import mark_for_replacement
 from dledger_py.terms import first_term_of
 from tests.polling import wait_until
+from tests.sites.site_states import stall_a_copy
 from tests.sites.two_sites import two_sites
 
 
@@ -28,24 +28,6 @@ def restore(directory):
     directory.rename(f"{directory}.old")
     names = {"member": "n1", "members": ["n1"], "cluster": None, "group": None}
     restore_member(files, backup, str(directory), random_bits=randbits, **names)
-
-
-async def stall_a_copy(sites, monkeypatch):
-    stalled = trio.Event()
-
-    async def stall(*_):
-        stalled.set()
-        await trio.sleep_forever()
-
-    monkeypatch.setattr("dledger_py.broker.retention.retention.LAGGING_MEMBER_BYTES_MAX", 0)
-    monkeypatch.setattr(FetchConnection, "read_snapshot", stall)
-    await sites.stop("n1")
-    log = sites.context("n0").ledger.log
-    end = log.last_index
-    while log.first_index <= end + 1:
-        await sites.send(bytes(1000))
-    await sites.start("n1", retention_bytes=0)
-    await stalled.wait()
 
 
 @pytest.mark.slow
