@@ -12,6 +12,7 @@ from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
 from dledger_py.monitoring.endpoint import Endpoint, open_name_waiter
 from dledger_py.monitoring.limit_reports import LimitEvents
+from dledger_py.namesrv.apache_clients import JavaClients
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.handlers import (
     ConfigEntryHandler,
@@ -52,6 +53,7 @@ class NameServer:
     table: RouteTable = field(init=False)
     server: Server = field(init=False)
     monitor: NameServerMonitor = field(init=False)
+    _java_clients: JavaClients = field(factory=JavaClients, init=False)
 
     def __attrs_post_init__(self) -> None:
         clock = self._now_ms
@@ -79,6 +81,7 @@ class NameServer:
                 clock(),
                 self.config.loopback_brokers_as,
                 self.config.write_only_names,
+                self._java_clients.record_incomplete,
             ),
             entries,
             OperatorHandler(self.table),
@@ -107,6 +110,7 @@ class NameServer:
         async with trio.open_nursery() as nursery:
             addresses = await nursery.start(self.server.run)
             nursery.start_soon(self._expire)
+            nursery.start_soon(self._java_clients.run, self.server)
             task_status.started(addresses)
 
     def _settings(self) -> PolicySettings:

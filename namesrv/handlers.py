@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable
 import structlog
 from attrs import define, evolve, frozen
 
+from dledger_py.namesrv.apache_clients import should_ignore_go
+from dledger_py.namesrv.completeness import lacks_groups, lacks_hosts
 from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.loopback import for_client
@@ -62,7 +64,14 @@ from dledger_py.remoting.commands.routing import (
 from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
-from dledger_py.remoting.router import Connection, Refused, RequestContext, Response, handles
+from dledger_py.remoting.router import (
+    Connection,
+    DeferredResponse,
+    Refused,
+    RequestContext,
+    Response,
+    handles,
+)
 from dledger_py.remoting.wire.codes import LanguageCode, ResponseCode
 from dledger_py.runtime.addresses import join_address
 
@@ -257,18 +266,29 @@ class RouteQueryHandler:
     started_ms: int
     loopback_brokers_as: str = ""
     write_only_names: bool = False
+    on_incomplete: Callable[[RequestContext], None] = lambda context: None
+    """Called for a request to which another name server may have a better response."""
 
     @handles(GetRoute)
-    def route(self, request: GetRoute, context: RequestContext) -> Response[None]:
+    def route(
+        self, request: GetRoute, context: RequestContext
+    ) -> Response[None] | DeferredResponse[None]:
         policy = self.table.policy
         if policy.need_wait_for_service and self.clock() < self.started_ms + SERVICE_WAIT_MS:
             raise Refused("name server not ready")
         route = self.table.topic_route(request.topic)
         if route is None:
+            if not self.table.has_groups and should_ignore_go(context, request.topic):
+                return context.deferred()  # It is never completed.
+            if lacks_groups(self.table, now_ms=self.clock()):
+                self.on_incomplete(context)
             raise Refused(
                 f"No topic route info in name server for the topic: {request.topic}",
                 code=ResponseCode.TOPIC_NOT_EXIST,
             )
+        if lacks_hosts(self.table, route, now_ms=self.clock()):
+            self.on_incomplete(context)
+            route = evolve(route, incomplete=True)
         if route.order_topic_conf and context.language == LanguageCode.GO.name:
             route = with_listed_queues(route, join_address(*context.connection.local))
         if policy.order_message_enable and (
@@ -300,6 +320,9 @@ class RouteQueryHandler:
             lost_groups={group.broker_name: group for group in self.table.lost_groups()} or None,
             standby_groups=self.table.sites.groups(now_ms=self.clock()) or None,
         )
+        if lacks_groups(self.table, now_ms=self.clock()):
+            self.on_incomplete(context)
+            info = evolve(info, incomplete=True)
         return Response(body=encode_body(info))
 
     @handles(GetAllTopicNames)

@@ -100,6 +100,7 @@ class _Group:
     zone_name: str | None = None
     leaderless_scans: int = 0
     closed: bool | None = None
+    epoch: int = 0
 
     def id_of(self, address: str) -> int | None:
         return next((id_ for id_, assigned in self.addresses.items() if assigned == address), None)
@@ -112,6 +113,7 @@ class _Group:
             enable_acting_master=self.enable_acting_master,
             zone_name=self.zone_name,
             closed=self.closed or None,
+            epoch=self.epoch or None,
         )
 
 
@@ -193,6 +195,7 @@ class RouteTable:
         self._release_other_ids(group, registration)
         group.enable_acting_master = bool(registration.enable_acting_master)
         group.zone_name = registration.zone_name
+        group.epoch = epoch_of(registration.version.state_version)
         group.addresses[registration.broker_id] = registration.address
         if registration.broker_id == MASTER_ID:
             group.leaderless_scans = 0
@@ -359,6 +362,14 @@ class RouteTable:
             for name, cluster in sorted(clusters.items())
             if name not in self._groups and not (name in known and known[name].removed)
         )
+
+    @property
+    def has_groups(self) -> bool:
+        return bool(self._groups)
+
+    def leaderless_groups(self) -> set[str]:
+        """Return the groups that have been without a leader for longer than an election takes."""
+        return {name for name, g in self._groups.items() if g.leaderless_scans >= LEADERLESS_SCANS}
 
     def can_be_closed(self, broker_name: str) -> bool:
         """Check whether a registered group records in its log that it is closed."""

@@ -50,6 +50,7 @@ _OUT_OF_RESOURCES: Final = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENO
 _BROKEN_LISTENER: Final = {errno.EBADF, errno.EINVAL, errno.ENOTSOCK}
 
 STOPPED: Final = "server stopped"
+SENT_AWAY: Final = "the client should try another server"
 
 _RESET_AT_CLOSE: Final = struct.pack("ii", 1, 0)
 """The SO_LINGER value that resets a connection when the server stops or is killed.
@@ -331,7 +332,7 @@ class ConnectionTable(ABC):
     def close_idle(self) -> None:
         """Close the connections that have no outstanding requests."""
         for connection in list(self._connections.values()):
-            self._close_if_idle(connection)
+            self.close_if_idle(connection)
 
     def connection_by_id(self, connection_id: int) -> InboundConnection | None:
         """Return the connection with this id, if it is open."""
@@ -342,12 +343,13 @@ class ConnectionTable(ABC):
         if connection := self.connection_by_id(connection_id):
             self.close(connection, reason)
 
-    def _close_if_idle(self, connection: InboundConnection) -> None:
+    def close_if_idle(self, connection: InboundConnection, reason: str = STOPPED) -> None:
+        """Close a connection, unless a request is outstanding or waiting to be read."""
         if connection.closed or connection.outstanding_requests or connection.held_bytes():
             return
         assert self._epoll is not None
         if connection.socket.fileno() not in dict(self._epoll.poll(0, UNREAD_SOCKETS_MAX)):
-            self.close(connection, STOPPED)
+            self.close(connection, reason)
 
     def close_listeners(self) -> None:
         """Stop accepting connections."""
@@ -391,6 +393,7 @@ class ConnectionTable(ABC):
                 connection.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _ORDERLY_CLOSE)
         # A health check connects and then disconnects without any outstanding requests.
         is_routine = reason.endswith("by peer") and not connection.outstanding_requests
+        is_routine |= reason == SENT_AWAY
         log_method = log.warning if broken else log.debug if is_routine else log.info
         is_rate_limited = broken or (connection.unauthenticated and not is_routine)
         address = connection.remote[0]

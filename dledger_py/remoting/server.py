@@ -198,7 +198,7 @@ class Server(ConnectionTable):
         if connection.paused and not connection.queued and connection.can_resume():
             self._resume(connection)
         if self.closes_after_responses:
-            self._close_if_idle(connection)
+            self.close_if_idle(connection)
 
     def mark_dirty(self, connection: InboundConnection, *, wake: bool = True) -> None:
         """Schedule a connection for the next flush, which sends its data or resumes reading.

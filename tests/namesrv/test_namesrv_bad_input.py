@@ -20,7 +20,10 @@ CODES = (
 ROUNDS = 40
 
 
-async def test_requests_with_random_field_values_get_a_response(tmp_path: Path) -> None:
+async def test_requests_with_random_field_values_get_a_response(
+    tmp_path: Path, monkeypatch
+) -> None:
+    monkeypatch.setattr("dledger_py.namesrv.apache_clients.GRACE_S", 3600)  # Keep the connection.
     rng = random.Random(5)
     problems: list[Any] = []
     server = NameServer(NamesrvConfig(listen="127.0.0.1:0", data_dir=tmp_path))

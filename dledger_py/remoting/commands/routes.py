@@ -25,6 +25,8 @@ class BrokerData:
     """
     closed: bool | None = None
     """Whether an operator has closed the group to producers. This field is an extension, too."""
+    epoch: int | None = None
+    """The epoch of the group's latest forced promotion. This field is an extension, too."""
 
     @property
     def members(self) -> Mapping[int, str]:
@@ -60,6 +62,10 @@ class TopicRoute:
     clients would also obey for messages without keys. A group in which the topic is read-only has 0
     queues. This field is an extension to RocketMQ's protocol. See `queue_lists`.
     """
+    incomplete: bool | None = None
+    """Whether a broker group that may have the topic is absent, or has had no leader for a while.
+    Another name server may then know more. This field is an extension, too.
+    """
 
 
 @frozen(kw_only=True)
@@ -76,6 +82,8 @@ class ClusterInfo:
     """
     standby_groups: Mapping[str, BrokerData] | None = None
     """The registered members that are not in any route, in the same form as `lost_groups`."""
+    incomplete: bool | None = None
+    """Like `TopicRoute.incomplete`, but for any broker group."""
 
 
 @frozen(kw_only=True)
