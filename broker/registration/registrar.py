@@ -45,6 +45,7 @@ from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
+from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
@@ -120,6 +121,7 @@ class Registrar:
     _rejection_reasons: dict[NameServerAddress, str] = field(factory=dict)
     _any_registered: trio.Event = field(factory=trio.Event)
     _connections: dict[NameServerAddress, Connection] = field(factory=dict)
+    _queries: NameServerQueries = field(factory=NameServerQueries)
     _waiters: list[_Waiter] = field(factory=list)  # Ordered by deadline.
     _waiter_added: trio.Event = field(factory=trio.Event)
     # The name servers that did not respond in time.
@@ -178,19 +180,19 @@ class Registrar:
             await self._any_registered.wait()
 
     async def query_name_servers(self, request: Request[Any]) -> bytes:
-        """Send a request to the first reachable name server, and return the response body.
+        """Query the reachable name servers, and return the body of the combined response.
 
         **Raises** ClientError if no name server is reachable or the request is rejected.
         """
-        failure: ClientError = Unreachable("name servers", "no connection is open")
-        for connection in tuple(self._connections.values()):
-            try:
-                return (await connection.call(request, timeout_s=REQUEST_TIMEOUT_S)).body
-            except ResponseError:
-                raise
-            except ClientError as error:
-                failure = error
-        raise failure
+        connections = {str(server): connection for server, connection in self._connections.items()}
+        if not connections:
+            raise Unreachable("name servers", "no connection is open")
+        reply = await self._queries.query(
+            tuple(connections),
+            request,
+            lambda address: connections[address].call(request, timeout_s=REQUEST_TIMEOUT_S),
+        )
+        return reply.body
 
     async def broker_groups(self) -> dict[str, BrokerData]:
         """Return the groups with a leader that any reachable name server lists, keyed by name."""

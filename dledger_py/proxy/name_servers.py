@@ -1,12 +1,14 @@
 """Queries the name servers for routes and for the members of all broker groups."""
 
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import structlog
 import trio
 
-from dledger_py.client.errors import ClientError
+from dledger_py.client.errors import ClientError, ResponseError
+from dledger_py.client.transport.connection import Reply
+from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.proxy.connections import Connections
 from dledger_py.proxy.statuses import Transient
@@ -25,12 +27,13 @@ BodyT = TypeVar("BodyT")
 
 
 class NameServers:
-    """Uses one name server until it stops responding, and then switches to the next."""
+    """The proxy's view of the name servers."""
 
     def __init__(self, addresses: Sequence[str], connections: Connections) -> None:
         self.groups: dict[str, BrokerGroup] = {}
         self._addresses = list(addresses)
         self._connections = connections
+        self._queries = NameServerQueries()
         self._listed_at: dict[str, float] = {}
         self._is_failing = False
 
@@ -70,20 +73,21 @@ class NameServers:
         """
         return await self._query(GetRoute(topic=topic, accept_standard_json_only=True), TopicRoute)
 
-    async def _query(self, request: Request[Any], kind: type[BodyT]) -> BodyT | None:
+    async def _query(self, request: Request[None], kind: type[BodyT]) -> BodyT | None:
+        async def send(address: str) -> Reply[None]:
+            connection = await self._connections.get(address)
+            return await connection.call(request, timeout_s=RESPONSE_TIMEOUT_S)
+
         reason = "no name server is configured"
-        for address in tuple(self._addresses):
-            try:
-                connection = await self._connections.get(address)
-                reply = await connection.call(
-                    request, timeout_s=RESPONSE_TIMEOUT_S, accept=(0, ResponseCode.TOPIC_NOT_EXIST)
-                )
+        try:
+            if self._addresses:
+                reply = await self._queries.query(self._addresses, request, send)
                 self._is_failing = False
-                return None if reply.code else decode_body(kind, reply.body)
-            except (ClientError, MalformedBody) as error:
-                reason = str(error.args[0])
-                self._addresses.remove(address)
-                self._addresses.append(address)
+                return decode_body(kind, reply.body)
+        except (ClientError, MalformedBody) as error:
+            if isinstance(error, ResponseError) and error.code == ResponseCode.TOPIC_NOT_EXIST:
+                return None
+            reason = str(error.args[0])
         if not self._is_failing:
             self._is_failing = True
             log.warning("proxy.name_servers_failed", reason=reason)

@@ -6,27 +6,27 @@ Invariants:
   valid even if a name server is down or has just started.
 * Every cached route is refreshed every `REFRESH_INTERVAL_S`, and immediately after a request
   that used it has failed. Concurrent callers share one lookup.
-* The client moves to the next name server only when the current one stops responding.
 * Only producers may use the template topic's route for a topic that does not exist yet.
+
+See also: `name_server_queries` chooses the name servers.
 """
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Iterable, Sequence
 
 import anyio
 
 from dledger_py.client.errors import (
     AUTH_ERRORS,
-    AccessDenied,
     ClientClosed,
     ClientError,
     InvalidAddress,
     NoRoute,
     ResponseError,
 )
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.connection import Reply, parse_address
+from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import FIRST_PAUSE_S
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC, TopicRoute, inherit, parse_route
@@ -34,10 +34,9 @@ from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
 
 logger = logging.getLogger(__name__)
-
-ResponseT = TypeVar("ResponseT")
 
 REFRESH_INTERVAL_S = 30.0
 """How often cached routes are refreshed. All RocketMQ clients use this interval."""
@@ -89,9 +88,9 @@ class RouteCache:
 
     def __init__(self, pool: Pool, name_servers: Sequence[str]) -> None:
         self._pool = pool
-        self._name_servers = tuple(name_servers)
-        connected = (n for n, address in enumerate(name_servers) if pool.get_if_open(address))
-        self._name_server_index = max(connected, default=0)  # Those before it have just failed.
+        # The client has just connected to one name server, because those before it have failed.
+        self._name_servers = sorted(name_servers, key=lambda at: pool.get_if_open(at) is None)
+        self._queries = NameServerQueries()
         self._routes: dict[str, TopicRoute] = {}
         self._route_counts: Counter[str] = Counter()
         """The number of cached routes that contain each broker address."""
@@ -185,7 +184,11 @@ class RouteCache:
 
     async def broker_groups(self) -> tuple[BrokerData, ...]:
         """Return all broker groups. See `get` for the errors."""
-        return await self._first_response(self._query_groups, "")
+        body = await self._ask(GetClusterInfo())
+        try:
+            return tuple(decode_body(ClusterInfo, body).broker_addr_table.values())
+        except ValueError as error:
+            raise NoRoute("", str(error)) from error
 
     async def all_brokers(self) -> tuple[str, ...]:
         """Return the routable addresses of all broker groups. See `get` for the errors."""
@@ -208,61 +211,33 @@ class RouteCache:
         )
 
     async def _query(self, topic: str) -> TopicRoute | None:
-        """Return the route from the first name server that responds, or None if it has no route."""
-        return await self._first_response(self._query_route, topic)
+        """Return the route, or None if no name server that responds has one."""
+        try:
+            body = await self._ask(GetRoute(topic=topic, accept_standard_json_only=True))
+            return parse_route(topic, body)
+        except ValueError as error:
+            raise NoRoute(topic, str(error)) from error
+        except ResponseError as error:
+            if error.code == ResponseCode.TOPIC_NOT_EXIST:
+                return None
+            raise
 
-    async def _first_response(
-        self, query: Callable[[str, str], Awaitable[ResponseT]], topic: str
-    ) -> ResponseT:
-        """Query the name servers in turn, and wait briefly for one that is loading its users."""
+    async def _ask(self, request: Request[None]) -> bytes:
+        """Query the name servers, and wait briefly for one that is loading its users."""
+
+        async def send(address: str) -> Reply[None]:
+            connection = await self._pool.get(address)
+            return await connection.call(request, timeout_s=LOOKUP_TIMEOUT_S)
+
         deadline = anyio.current_time() + LOOKUP_TIMEOUT_S
         while True:
             try:
-                return await self._query_in_turn(query, topic)
+                return (await self._queries.query(self._name_servers, request, send)).body
             except ResponseError as error:
                 is_loading = error.code == ResponseCode.SERVICE_NOT_AVAILABLE
                 if not is_loading or anyio.current_time() >= deadline:
                     raise
             await anyio.sleep(FIRST_PAUSE_S)
-
-    async def _query_in_turn(
-        self, query: Callable[[str, str], Awaitable[ResponseT]], topic: str
-    ) -> ResponseT:
-        failure: ClientError | None = None
-        first = self._name_server_index  # Concurrent lookups must not skip servers for each other.
-        last = first + len(self._name_servers) - 1
-        for index in range(first, last + 1):
-            address = self._name_servers[index % len(self._name_servers)]
-            try:
-                if index < last:
-                    await self._pool.wait_connected(address, LOOKUP_TIMEOUT_S)
-                return await query(address, topic)
-            except ClientClosed:
-                raise
-            except (ClientError, ValueError) as error:
-                if not isinstance(failure, AccessDenied):  # Keep the more informative error.
-                    failure = (
-                        error if isinstance(error, ClientError) else NoRoute(topic, str(error))
-                    )
-                self._name_server_index = max(self._name_server_index, index + 1)
-        assert failure is not None
-        raise failure
-
-    async def _query_groups(self, address: str, _topic: str) -> tuple[BrokerData, ...]:
-        connection = await self._pool.get(address)
-        reply = await connection.call(GetClusterInfo(), timeout_s=LOOKUP_TIMEOUT_S)
-        return tuple(decode_body(ClusterInfo, reply.body).broker_addr_table.values())
-
-    async def _query_route(self, address: str, topic: str) -> TopicRoute | None:
-        connection = await self._pool.get(address)
-        request = GetRoute(topic=topic, accept_standard_json_only=True)
-        try:
-            reply = await connection.call(request, timeout_s=LOOKUP_TIMEOUT_S)
-        except ResponseError as error:
-            if error.code == ResponseCode.TOPIC_NOT_EXIST:
-                return None
-            raise
-        return parse_route(topic, reply.body)
 
     async def run(self) -> None:
         """Refresh all cached routes periodically until the client closes."""
