@@ -38,9 +38,9 @@ def serve_name_server(broker: BrokerContext, connection: Connection, frame: Fram
             log.info("write_perm.changed", group=broker.config.broker_name, closed=is_closed)
         count = len(broker.state.topics)
         header = (
-            WipePermReply(wipe_topic_count=count)
+            WipePermReply(wipe_topic_count=count, ledger_recorded=True)
             if is_closed
-            else AddPermReply(add_topic_count=count)
+            else AddPermReply(add_topic_count=count, ledger_recorded=True)
         )
         connection.respond_nowait(frame, fields=schema.encode(header))
 

@@ -51,7 +51,7 @@ from dledger_py.admin.requester import (
 from dledger_py.admin.sites import SiteAdmin
 from dledger_py.admin.subscriptions import SubscriptionAdmin
 from dledger_py.client.errors import (
-    AccessDenied,
+    ClientError,
     NoRoute,
     ResponseError,
 )
@@ -248,7 +248,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
         """Delete a topic from the brokers of a cluster, and then from every name server.
 
         Return the addresses of the brokers that hosted the topic. If the topic did not exist, the
-        result is empty and no error is raised.
+        result is empty and no error is raised. If a name server fails, a warning is logged.
         """
         cluster = cluster or await self.only_cluster()
         addresses = await self.masters(cluster, None, topic=topic)
@@ -258,8 +258,8 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
         await map_concurrently(addresses, lambda at: self.ask(at, DeleteTopic(topic=topic)))
         try:
             await self.ask_every_name_server(DeleteTopicRoute(topic=topic, cluster_name=cluster))
-        except AccessDenied as error:  # Releases up to 0.8.0 require Update on the cluster.
-            logger.warning("topic %r was deleted, but its route remains: %s", topic, error)
+        except ClientError as error:  # The brokers decide whether a topic exists.
+            logger.warning("topic %r was deleted, but its route may remain: %s", topic, error)
         return tuple(broker for broker, config in zip(addresses, configs, strict=True) if config)
 
     # -- groups ------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from dledger_py.admin.requester import (
     preferred_address,
     writable,
 )
-from dledger_py.client.errors import AccessDenied, ResponseError, Unreachable
+from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     DeleteGroup,
@@ -224,7 +224,6 @@ async def delete(
 
     had_data = await map_concurrently(addresses, has_data)
     await admin.tell_masters(request, cluster, broker_address)
-    failure: Unreachable | None = None
     for topic in (f"%RETRY%{group}", f"%DLQ%{group}") if clean else ():
         try:
             if broker_address is None:
@@ -233,10 +232,6 @@ async def delete(
                 await admin.tell_masters(DeleteTopic(topic=topic), None, broker_address)
         except AccessDenied as error:
             logger.warning("group %r was deleted, but not topic %r: %s", group, topic, error)
-        except Unreachable as error:  # A name server that is down must not keep the other topic.
-            failure = failure or error
-    if failure is not None:
-        raise failure
     return tuple(address for address, existed in zip(addresses, had_data, strict=True) if existed)
 
 

@@ -49,6 +49,7 @@ from dledger_py.client.transport.connection import (
     open_connection,
     parse_address,
 )
+from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
@@ -216,6 +217,7 @@ class Requester:
     """The TLS option, as in `dledger_py.client.connect`."""
     _credentials: Credentials | None = field(init=False, repr=False)
     _context: ssl.SSLContext | None = field(init=False, repr=False, eq=False)
+    _queries: NameServerQueries = field(factory=NameServerQueries, init=False, repr=False, eq=False)
 
     @_credentials.default
     def _find_credentials(self) -> Credentials | None:
@@ -430,37 +432,28 @@ class Requester:
         return names[0]
 
     async def ask_name_server(self, request: Request[HeaderT]) -> Reply[HeaderT]:
-        """Try the name servers in order, and return the first response."""
-        failure: ClientError | None = None
-        for address in self.name_servers:
-            try:
-                return await self.ask(address, request)
-            except ResponseError as error:
-                # SERVICE_NOT_AVAILABLE means that this name server has not loaded user accounts
-                # yet.
-                if error.code != ResponseCode.SERVICE_NOT_AVAILABLE:
-                    raise
-                failure = failure or error
-            except ClientError as error:
-                failure = failure or error
-        assert failure is not None, "there is at least one name server"
-        raise failure
+        """Return the first response, combined with those of other name servers if it is partial."""
+        return await self._queries.query(
+            self.name_servers, request, lambda address: self.ask(address, request)
+        )
 
     async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
         """Send a change to all name servers, and return their responses.
 
-        If only some of them fail, the error's hint names those that have applied the change.
+        Failures are ignored if one response says that a broker group has recorded the change.
+        Otherwise, the error's hint names the name servers that have applied it.
         """
-        applied: list[str] = []
+        applied: dict[str, Reply[HeaderT]] = {}
 
         async def change(address: str) -> Reply[HeaderT]:
-            reply = await self.ask(address, request)
-            applied.append(address)
-            return reply
+            applied[address] = await self.ask(address, request)
+            return applied[address]
 
         try:
             return await map_concurrently(await expand_names(self.name_servers), change)
         except ClientError as error:
+            if any(getattr(reply.header, "ledger_recorded", None) for reply in applied.values()):
+                return tuple(applied.values())
             if applied:
                 advice = error.hint or "repeat it"
                 servers = ", ".join(sorted(applied))

@@ -146,7 +146,7 @@ async def trace(scene):
 
 
 async def delete_topic(scene):
-    assert "route remains" not in await scene.run("admin deleteTopic -t {t}")
+    assert "route may remain" not in await scene.run("admin deleteTopic -t {t}")
     assert scene.topic not in await scene.admin.topic_list()
 
 

@@ -286,7 +286,7 @@ async def test_a_deletion_that_is_partly_denied_reports_what_remains(admin, monk
     assert f"was deleted, but not topic '%DLQ%{scene.group}'" in caplog.text
     monkeypatch.setattr(guard, "alternative_permission", lambda *_: None)  # As in release 0.8.0.
     assert await team.delete_topic(scene.topic)
-    assert "was deleted, but its route remains" in caplog.text
+    assert "was deleted, but its route may remain" in caplog.text
 
 
 @pytest.mark.slow

@@ -178,29 +178,28 @@ async def test_another_name_server_is_used_when_one_is_down(tmp_path: Path) -> N
         admin = Admin(f"{DOWN_1};{fake.name_server}")
 
         assert await admin.topic_list() == TOPICS
-        with pytest.raises(Unreachable):  # A change must reach every name server.
-            await admin.delete_topic("Orders", cluster="DefaultCluster")
 
 
-async def test_a_change_that_misses_a_name_server_reports_where_it_applied(tmp_path: Path) -> None:
+async def test_a_change_that_misses_a_name_server_reports_where_it_applied(
+    tmp_path: Path, caplog
+) -> None:
     async with fake_cluster(tmp_path) as fake:
         admin = Admin(f"{DOWN_1};{fake.name_server}")
         applied = f"{DOWN_1} cannot be reached.*took effect at {fake.name_server};"
 
         with pytest.raises(Unreachable, match=applied):
             await admin.wipe_write_perm("broker-a")
-        with pytest.raises(Unreachable, match=applied):
-            await admin.delete_topic("Orders")
+        await admin.delete_topic("Orders")
         with pytest.raises(Unreachable) as caught:
             await Admin(DOWN_1).wipe_write_perm("broker-a")
 
     assert "took effect" not in str(caught.value)
+    assert re.search(f"its route may remain: .*{applied}", caplog.text)
 
 
 async def test_dead_letters_are_deleted_although_a_name_server_is_down(tmp_path: Path) -> None:
     async with fake_cluster(tmp_path) as fake:
-        with pytest.raises(Unreachable, match="took effect"):
-            await delete_group(Admin(f"{DOWN_1};{fake.name_server}"), "billing", clean=True)
+        await delete_group(Admin(f"{DOWN_1};{fake.name_server}"), "billing", clean=True)
 
     assert DeleteTopic(topic="%DLQ%billing") in fake.broker.changes
 

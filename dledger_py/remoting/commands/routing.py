@@ -242,6 +242,8 @@ class BrokerHeartbeat(Request[None]):
 @frozen(kw_only=True)
 class WipePermReply(Reply):
     wipe_topic_count: Int32
+    ledger_recorded: bool | None = None
+    """Whether the group's log has the change, which therefore reaches every name server."""
 
 
 @frozen(kw_only=True)
@@ -255,6 +257,8 @@ class WipeWritePerm(Request[WipePermReply]):
 @frozen(kw_only=True)
 class AddPermReply(Reply):
     add_topic_count: Int32
+    ledger_recorded: bool | None = None
+    """See `WipePermReply`."""
 
 
 @frozen(kw_only=True)
