@@ -9,7 +9,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
 from dledger_py.broker.state.feature_level import HIGHEST, SITES
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
-from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     FeatureLevelReply,
@@ -18,6 +17,7 @@ from dledger_py.remoting.commands.operations import (
     TransferLeadership,
 )
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
+from dledger_py.terms import MAIN_SITE
 
 _NODE: Final = re.compile(r"[a-z][0-9]{1,6}")  # The digits determine the broker id.
 

@@ -48,14 +48,13 @@ from dledger_py.ledger.peer_frames import Hello, decode_message, encode_head, en
 from dledger_py.ledger.peer_link import PARTS_LIMIT
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
-from dledger_py.ledger.sites import is_promoted_in
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft import types as raft
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
 from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_NOOP, EntryLike
-from dledger_py.terms import epoch_of, first_term_of
+from dledger_py.terms import epoch_of, first_term_of, is_promoted_in
 
 log = structlog.get_logger()
 

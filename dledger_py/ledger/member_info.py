@@ -24,12 +24,11 @@ from typing import Final
 
 from attrs import frozen
 
+from dledger_py.terms import MAIN_SITE
+
 VERSION: Final = 1
 TEXT_BYTES_MAX: Final = 300
 """The maximum size of a peer address or a `contact` string. A host name has at most 253 bytes."""
-
-MAIN_SITE: Final = "main"
-"""The site of a group's initial members."""
 
 _FLAG_LEARNER: Final = 1
 _FLAG_SITE: Final = 2

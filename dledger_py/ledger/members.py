@@ -48,7 +48,7 @@ from dledger_py.ledger.configured_peers import (
     has_moved,
     other_addresses,
 )
-from dledger_py.ledger.member_info import MAIN_SITE, Details, Fork, decode, encode
+from dledger_py.ledger.member_info import Details, Fork, decode, encode
 from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, Hello, PeerFrameError, encode_hello
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import decode as decode_configuration
@@ -56,6 +56,7 @@ from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.raft.types import NodeId
 from dledger_py.runtime.host import Socket
 from dledger_py.storage import DirectoryId
+from dledger_py.terms import MAIN_SITE
 
 log = structlog.get_logger()
 
@@ -261,6 +262,10 @@ class Members:
             if details.contact
         }
         return (*sorted(directory_ids), *sorted(locations))
+
+    def fingerprint(self) -> str:
+        """Return the result of `folders` in the form that requests and responses use."""
+        return ",".join(f"{number:x}" for number in self.folders())
 
     def stays_learner(self, name: str) -> bool:
         details = self._details.get(name)

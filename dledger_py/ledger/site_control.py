@@ -23,7 +23,7 @@ from dledger_py.raft.promotion import LogSummary
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Fence, NodeId, Switch, TakeOver, TermLearned
 from dledger_py.storage import Log
-from dledger_py.terms import EPOCH_MAX, epoch_of
+from dledger_py.terms import EPOCH_MAX, epoch_of, is_promoted_in
 
 log = structlog.get_logger()
 
@@ -97,6 +97,11 @@ class SiteControl:
         if epoch_of(self._core.term) < epoch_of(term) <= EPOCH_MAX:
             self._driver.post(TermLearned(term=term))
 
+    async def wait_saved(self) -> None:
+        """Wait until the term is on disk."""
+        while self._core.statistics().writes_in_flight:  # noqa: ASYNC110
+            await trio.sleep(POLL_INTERVAL_S)
+
     async def wait_replicated(self, voters: tuple[str, ...]) -> None:
         """Wait until a majority of `voters` have this leader's current log."""
         index = self._core.log.last_index
@@ -123,12 +128,12 @@ class SiteControl:
         core, site = self._core, self._members.own_site
         if all(member.site == site for member in self._members.views()):
             raise ChangeRefused("the group has no other site from which to take over")
-        if not sites.is_promoted_in(site, term) or epoch_of(term) > EPOCH_MAX:
+        if not is_promoted_in(site, term) or epoch_of(term) > EPOCH_MAX:
             raise ChangeRefused(f"the site {site!r} cannot be promoted in term {term}")
         if not promotion.may_fence(core, term):
             raise ChangeRefused(f"{core.node} is in term {core.term}, and cannot enter term {term}")
         self._driver.post(Fence(term=term))
-        await self._wait_written()
+        await self.wait_saved()
         if not promotion.may_take_over(core, term):
             raise ChangeRefused(f"{core.node} is stopping, or another promotion is in progress")
 
@@ -152,13 +157,9 @@ class SiteControl:
         **Durability**: the decision is on disk on return. **Raises** ChangeRefused if I/O fails.
         """
         if self.is_superseded:
-            await self._wait_written()  # A restart must find the member superseded.
+            await self.wait_saved()  # A restart must find the member superseded.
         if self.is_superseded:
             try:
                 await self._copy.rejoin()
             except OSError as error:
                 raise ChangeRefused(f"{self._core.node} cannot rejoin: {error}") from error
-
-    async def _wait_written(self) -> None:
-        while self._core.statistics().writes_in_flight:  # noqa: ASYNC110
-            await trio.sleep(POLL_INTERVAL_S)

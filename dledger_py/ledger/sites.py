@@ -3,9 +3,7 @@
 The voters are at the *active* site. The members at the other site are *standby members*: learners
 that are never promoted automatically. A switch or a forced promotion exchanges the two roles.
 
-Invariants: A group has at most two sites, and one of them is `MAIN_SITE`. The main site is promoted
-only in even epochs and the other site only in odd ones, so the sites never share an epoch, and a
-term alone shows which of them was promoted last.
+Invariants: A group has at most two sites, and one of them is `MAIN_SITE`.
 
 See also: `raft.promotion` for the steps of a promotion, and `site_control` for performing them.
 """
@@ -18,10 +16,10 @@ from typing import Final, Protocol
 
 from attrs import evolve
 
-from dledger_py.ledger.member_info import MAIN_SITE, Fork, decode, encode
+from dledger_py.ledger.member_info import Fork, decode, encode
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.types import Entry, NodeId
-from dledger_py.terms import epoch_of, first_term_of
+from dledger_py.terms import MAIN_SITE
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9-]{0,31}")
 
@@ -50,17 +48,6 @@ def check_site(site: str, existing: Collection[str]) -> None:
             f"cannot add the site {site!r}: a group has at most two sites, and this group's are "
             f"{MAIN_SITE!r} and {others.pop()!r}"
         )
-
-
-def is_promoted_in(site: str, term: int) -> bool:
-    """Check whether the epoch of `term` belongs to `site`."""
-    return epoch_of(term) % 2 == (site != MAIN_SITE)
-
-
-def promotion_term(site: str, highest_term: int) -> int:
-    """Return the term in which to promote `site`, given the highest term of its members."""
-    step = 2 if is_promoted_in(site, highest_term) else 1
-    return first_term_of(epoch_of(highest_term) + step)
 
 
 def promoted(configuration: Configuration, voters: Collection[str], fork: Fork) -> Configuration:

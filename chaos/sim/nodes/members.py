@@ -18,10 +18,10 @@ from dledger_py.broker.environment import Environment
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.storage.object_store import ObjectStore
+from dledger_py.terms import MAIN_SITE
 
 NAME_SERVER = ("10.0.1.1", 9876)
 NAME_SERVER_ADDRESS = "{}:{}".format(*NAME_SERVER)

@@ -24,11 +24,10 @@ from chaos.sim.nodes.scheduling import TASKS, Tasks
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.ledger import driver
 from dledger_py.ledger.machine import RoleView
-from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.ledger.peer_frames import decode_message
 from dledger_py.raft.types import AppendEntries, Message
 from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply
-from dledger_py.terms import epoch_of
+from dledger_py.terms import MAIN_SITE, epoch_of
 
 REACTION_S = 0.01
 """The time for the turn of the event loop in which a member is told."""

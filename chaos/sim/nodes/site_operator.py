@@ -18,10 +18,9 @@ from dledger_py.admin import Admin
 from dledger_py.admin.sites import GroupSites
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import HeaderT, Reply, parse_address
-from dledger_py.ledger.member_info import MAIN_SITE
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
-from dledger_py.terms import epoch_of
+from dledger_py.terms import MAIN_SITE, epoch_of
 
 POLL_INTERVAL_S = 0.3
 

@@ -19,7 +19,7 @@ from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import GAPS
 from dledger_py.ledger.machine import LOSS_COMMAND
-from dledger_py.ledger.member_info import MAIN_SITE
+from dledger_py.terms import MAIN_SITE
 
 BALANCERS = {MAIN_SITE: "n99", STANDBY_SITE: "n100"}
 """The name of each site's load balancer, which clients dial as if it were a member."""
