@@ -211,6 +211,7 @@ class Broker:
         context.ledger.on_members_change(self._members_changed)
         context.leadership.on_handover = self._leading_changed
         context.leadership.on_forwarding_ended = self._check_readiness
+        context.registrar.claim.on_change = self._claim_changed
         context.ledger.after_turn(context.flush)
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
@@ -333,8 +334,13 @@ class Broker:
         self.lag_meter.members_changed()
         self.monitor.sites.check()
         self.standby_objects.members_changed()
-        self._client_listener.check_fence()
+        self._client_listener.check_admission()
         self.context.registrar.members_changed()
+
+    def _claim_changed(self) -> None:
+        self._client_listener.check_admission()
+        self.context.registrar.changed(())
+        self._check_readiness()
 
     def _check_readiness(self) -> None:
         """Re-evaluate the role when a readiness condition in `BrokerContext.view` is met."""

@@ -17,7 +17,8 @@ the first two steps. With a stable address, a member also drains its connections
 is cut off from its broker group.
 
 A member that knows of a promotion which its log lacks may have messages that the group has lost. It
-serves only the requests with which operators inspect and recover it.
+serves only the requests with which operators inspect and recover it. An empty group whose name
+belongs to another group serves no requests, so that tools cannot mistake it for that group.
 """
 
 from collections.abc import Callable
@@ -82,6 +83,7 @@ _CODES_WHILE_FENCED: Final = frozenset(
         RequestCode.GET_MEMBER_FILES,
         RequestCode.GET_SITE_STATUS,
         RequestCode.PROMOTE_SITE,
+        RequestCode.ANNOUNCE_PROMOTION,
         RequestCode.FENCE_MEMBER,
         RequestCode.TAKE_OVER,
         RequestCode.REJOIN_SITE,
@@ -105,6 +107,7 @@ class ClientListener:
     """Called once, when the member first starts serving clients."""
     _ready_reported: bool = False
     _is_fenced: bool = False
+    _name_conflict: str | None = None
 
     async def run(self, inbox: Inbox[Never]) -> None:
         broker = self.broker
@@ -132,15 +135,19 @@ class ClientListener:
             await self._drain()
             nursery.cancel_scope.cancel()
 
-    def check_fence(self) -> None:
-        """Stop or resume serving clients if this member has been fenced or has caught up."""
-        if self.broker.ledger.sites.is_fenced != self._is_fenced:
+    def check_admission(self) -> None:
+        """Stop or resume serving clients if a fence or a name conflict has started or ended."""
+        if self._restrictions() != (self._is_fenced, self._name_conflict):
             self._use_routes()
             self._end_long_polls()
 
+    def _restrictions(self) -> tuple[bool, str | None]:
+        return self.broker.ledger.sites.is_fenced, self.broker.registrar.claim.conflict
+
     def _use_routes(self) -> None:
-        routes, self._is_fenced = self.broker.routes, self.broker.ledger.sites.is_fenced
-        if self._is_fenced:
+        routes = self.broker.routes
+        self._is_fenced, self._name_conflict = self._restrictions()
+        if self._is_fenced or self._name_conflict:
             routes = evolve(routes, admit=self._admit, bulk=None)
         self.broker.server.use_routes(routes)
 
@@ -186,6 +193,8 @@ class ClientListener:
         broker = self.broker
         if broker.routes.admit is not None:
             broker.routes.admit(connection, frame)
+        if self._name_conflict:
+            raise NoLeader(self._name_conflict)
         if self._is_fenced and frame.code not in _CODES_WHILE_FENCED:
             raise NoLeader(f"a site was promoted, and the log of {broker.config.node} is outdated")
 

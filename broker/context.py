@@ -285,6 +285,7 @@ class BrokerContext:
         A leader is ready once it knows the group time and has loaded the deduplication cache. The
         cache is needed to detect resent messages. The writes that it has forwarded to an earlier
         leader must also have their responses, because newer writes would overtake rejected ones.
+        An empty group must be allowed to use its broker name.
         """
         view = self.ledger.view
         loader = self.deduplication_loader
@@ -292,6 +293,7 @@ class BrokerContext:
             self.clock.initialised
             and (loader is None or loader.loaded)
             and not self.leadership.in_flight
+            and self.registrar.claim.is_granted
         ):
             return view
         return evolve(view, ready=False)

@@ -128,7 +128,7 @@ class NameServer:
         return self.server.connection_by_id(connection_id)
 
     def _disconnect(self, connection_id: int) -> None:
-        self.server.close_by_id(connection_id, "its site was superseded")
+        self.server.close_by_id(connection_id, "its registration was removed")
 
     def _now_ms(self) -> int:
         return self.clock() if self.clock else self.host.monotonic_ns() // 1_000_000

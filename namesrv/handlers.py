@@ -16,7 +16,9 @@ from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.loopback import for_client
 from dledger_py.namesrv.records import (
+    MASTER_ID,
     ConnectionId,
+    NameTaken,
     Registration,
     RegistrationOrigin,
     RegistrationRefused,
@@ -34,11 +36,14 @@ from dledger_py.remoting.commands.routes import (
     BrokerMemberGroup,
     BrokerMembers,
     ClusterInfo,
+    NameConflict,
     TopicList,
     TopicRoute,
 )
 from dledger_py.remoting.commands.routing import (
     BrokerHeartbeat,
+    ClaimName,
+    ClaimNameReply,
     DeleteSetting,
     DeleteTopicRoute,
     GetAllTopicNames,
@@ -61,7 +66,7 @@ from dledger_py.remoting.commands.routing import (
     SettingReply,
     UnregisterBroker,
 )
-from dledger_py.remoting.commands.sites import RegisterStandby
+from dledger_py.remoting.commands.sites import AnnouncePromotion, RegisterStandby
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import (
@@ -122,7 +127,7 @@ class RegistrationHandler:
             heartbeat_timeout_ms=request.heartbeat_timeout_millis,
             enable_acting_master=request.enable_acting_master,
             zone_name=request.zone_name,
-            origin=RegistrationOrigin.of(request.ledger_cluster, request.ledger_folders),
+            origin=_origin_of(request),
             stable_address=request.ledger_stable_address,
             closed=request.ledger_closed,
             body=decode_registration(body),
@@ -136,6 +141,7 @@ class RegistrationHandler:
             return Response(RegisterReply())  # The broker will send a full registration next.
         self._remove_when_closed(context.connection)
         try:
+            self._displace_empty_group(request)
             outcome = self.table.register(
                 registration, connection=context.connection.id, now_ms=self.clock()
             )
@@ -144,13 +150,16 @@ class RegistrationHandler:
             if context.connection.attributes.get("refused") != reason:  # Log each reason only once.
                 log.warning("broker.refused", **_log_fields(request), reason=reason)
             context.connection.attributes["refused"] = reason
+            self._note_conflict(request, context, reason if isinstance(error, NameTaken) else None)
             raise Refused(reason) from error
         context.connection.attributes.pop("refused", None)
+        self._note_conflict(request, context, None)
         if not outcome.accepted:
             log.warning(
                 "broker.fenced", **_log_fields(request), term=registration.version.state_version
             )
             return Response(RegisterReply())
+        self._reserve_name(request, is_leader=request.broker_id == MASTER_ID)
         if outcome.is_new:
             log.info("broker.registered", **_log_fields(request), topics=len(registration.topics))
         reply = RegisterReply(
@@ -175,8 +184,28 @@ class RegistrationHandler:
             self.table.sites.register(context.connection.id, standby)
         except RegistrationRefused as error:
             raise Refused(str(error)) from error
+        self._displace_empty_group(request)
+        self._reserve_name(request, is_leader=False)
         later = self._compare_epochs(request, request.term, context.connection)
         return Response(RegisterReply(ledger_promoted_term=later))
+
+    @handles(ClaimName)
+    def claim_name(self, request: ClaimName, context: RequestContext) -> Response[ClaimNameReply]:
+        origin = RegistrationOrigin.of(
+            request.ledger_cluster, request.ledger_folders, request.ledger_members
+        )
+        assert origin is not None
+        objection = self._objection(request.broker_name, origin)
+        self._remove_when_closed(context.connection)
+        self._note_conflict(request, context, objection if origin.directory_ids else None)
+        return Response(ClaimNameReply(objection=objection))
+
+    @handles(AnnouncePromotion)
+    def announce_promotion(
+        self, request: AnnouncePromotion, context: RequestContext
+    ) -> Response[None]:
+        self._compare_epochs(request, request.term, context.connection)
+        return Response()
 
     @handles(UnregisterBroker)
     def unregister(self, request: UnregisterBroker, context: RequestContext) -> Response[None]:
@@ -219,8 +248,48 @@ class RegistrationHandler:
             raise Refused(str(error)) from error
         return Response()
 
+    def _objection(self, name: str, origin: RegistrationOrigin) -> str | None:
+        if self.table.owners.is_owned(name) and self.table.is_removed(name):
+            self.table.owners.release(name)
+        return self.table.owners.claim(name, origin)
+
+    def _displace_empty_group(self, request: RegisterBroker | RegisterStandby) -> None:
+        """Remove an empty group that has taken the name of a group with messages.
+
+        **Raises** NameTaken if this is the empty group, and it wants to be in the routes.
+        """
+        name, origin = request.broker_name, _origin_of(request)
+        if origin is None or not origin.directory_ids:
+            return
+        if origin.has_messages and not self.table.owners.is_owned(name):
+            removed = self.table.remove_empty_rivals(name, origin)
+            log_removed(removed, reason="a group with messages has the same name")
+            for member in removed:
+                self.disconnect(member.connection)
+        is_empty = origin.has_messages is False and isinstance(request, RegisterBroker)
+        if is_empty and (objection := self._objection(name, origin)):
+            raise NameTaken(objection)
+
+    def _reserve_name(self, request: RegisterBroker | RegisterStandby, *, is_leader: bool) -> None:
+        """Record the group that has the name. Only its leader is sure to know its members."""
+        name, origin = request.broker_name, _origin_of(request)
+        if origin and origin.has_messages and (is_leader or not self.table.owners.is_owned(name)):
+            self.table.owners.record(name, origin)
+
+    def _note_conflict(
+        self, request: RegisterBroker | ClaimName, context: RequestContext, reason: str | None
+    ) -> None:
+        self.table.owners.conflicts.pop(context.connection.id, None)
+        if reason is not None:
+            self.table.owners.conflicts[context.connection.id] = NameConflict(
+                broker_name=request.broker_name, address=request.broker_addr, reason=reason
+            )
+
     def _compare_epochs(
-        self, request: RegisterBroker | RegisterStandby, term: int, connection: Connection
+        self,
+        request: RegisterBroker | RegisterStandby | AnnouncePromotion,
+        term: int,
+        connection: Connection,
     ) -> int | None:
         """Return the term of a promotion that the broker has missed, if there is one.
 
@@ -319,6 +388,7 @@ class RouteQueryHandler:
             cluster_addr_table=clusters,
             lost_groups={group.broker_name: group for group in self.table.lost_groups()} or None,
             standby_groups=self.table.sites.groups(now_ms=self.clock()) or None,
+            name_conflicts=tuple(self.table.owners.conflicts.values()) or None,
         )
         if lacks_groups(self.table, now_ms=self.clock()):
             self.on_incomplete(context)
@@ -478,6 +548,15 @@ def _may_be_apache_producer(context: RequestContext) -> bool:
     """
     is_ours = context.language == LanguageCode.PYTHON.name
     return not is_ours and _IS_TOOL not in context.connection.attributes
+
+
+def _origin_of(request: RegisterBroker | RegisterStandby) -> RegistrationOrigin | None:
+    return RegistrationOrigin.of(
+        request.ledger_cluster,
+        request.ledger_folders,
+        request.ledger_members,
+        request.ledger_has_messages,
+    )
 
 
 def _log_fields(request: RegisterBroker) -> dict[str, object]:

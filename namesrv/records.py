@@ -43,9 +43,19 @@ class RegistrationOrigin:
 
     Older releases do not send these.
     """
+    addresses: frozenset[str] = frozenset()
+    """The client addresses of the members, or empty if they are unknown."""
+    has_messages: bool | None = None
+    """Whether the member has ever stored a message. Older releases do not report this."""
 
     @classmethod
-    def of(cls, cluster: str | None, directory_ids: str) -> "RegistrationOrigin | None":
+    def of(
+        cls,
+        cluster: str | None,
+        directory_ids: str,
+        addresses: str | None = None,
+        has_messages: bool | None = None,
+    ) -> "RegistrationOrigin | None":
         """Parse a registration's fields. Return None for RocketMQ's brokers and older releases."""
         if cluster is None:
             return None
@@ -54,7 +64,11 @@ class RegistrationOrigin:
             id_ for id_ in ids if len(id_) == _LOCATION_HASH_DIGITS and id_ >= "8"
         )
         return cls(
-            cluster=cluster, directory_ids=ids - location_hashes, location_hashes=location_hashes
+            cluster=cluster,
+            directory_ids=ids - location_hashes,
+            location_hashes=location_hashes,
+            addresses=frozenset(filter(None, (addresses or "").split(","))),
+            has_messages=has_messages,
         )
 
     def is_same_group(self, other: "RegistrationOrigin") -> bool:
@@ -152,6 +166,10 @@ class RegistrationResult:
 
 class RegistrationRefused(Exception):
     """Raised when a registration is rejected. Nothing has been changed."""
+
+
+class NameTaken(RegistrationRefused):
+    """Raised when a broker's name certainly belongs to another broker group."""
 
 
 def _option(default: bool, doc: str) -> bool:

@@ -13,7 +13,7 @@ Invariants:
   rejects the registration.)
 - While a broker group has a live member, no other group can register with the same broker name.
   This applies only to members that identify their group (`RegistrationOrigin`). RocketMQ's brokers
-  do not.
+  do not. An empty group gives way to one with messages (see `name_owners`).
 - A topic exists as long as a registered group hosts it. By default, a topic is not removed when it
   is missing from a later registration.
 - The topics that exceed a broker group's share of `TOPICS_MAX` get no route. The registration is
@@ -30,16 +30,18 @@ for requests.
 Source: RocketMQ `namesrv/routeinfo/RouteInfoManager.java`.
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 from attrs import define, evolve, field
 
 from dledger_py.limits import ReachedLimits, has_room
+from dledger_py.namesrv.name_owners import NameOwners, check_rivals
 from dledger_py.namesrv.queue_lists import QueueLists
 from dledger_py.namesrv.records import (
     MASTER_ID,
     ConnectionId,
+    NameTaken,
     Registration,
     RegistrationOrigin,
     RegistrationRefused,
@@ -153,6 +155,7 @@ class RouteTable:
     """The optional behaviours. The policy can be replaced at any time."""
     reached: ReachedLimits = field(factory=ReachedLimits, eq=False)
     sites: SiteTable = field(factory=SiteTable, init=False)
+    owners: NameOwners = field(factory=NameOwners, init=False, eq=False)
     _groups: dict[str, _Group] = field(factory=dict, init=False)
     _topics: dict[str, dict[str, QueueData]] = field(factory=dict, init=False)
     _queue_lists: QueueLists = field(factory=QueueLists, init=False)
@@ -257,6 +260,7 @@ class RouteTable:
     def remove_connection(self, connection: ConnectionId) -> tuple[RemovedMember, ...]:
         """Remove the members that registered over a connection that has closed."""
         self.sites.unregister(connection)
+        self.owners.conflicts.pop(connection, None)
         return self._remove(lambda member: member.connection == connection)
 
     def remove_superseded(
@@ -271,6 +275,19 @@ class RouteTable:
                 and epoch_of(member.version.state_version) < epoch_of(term)
                 and member.origin is not None
                 and origin.is_same_group(member.origin)
+            )
+        )
+
+    def remove_empty_rivals(
+        self, broker_name: str, origin: RegistrationOrigin
+    ) -> tuple[RemovedMember, ...]:
+        """Remove the members without messages that belong to another group with this name."""
+        return self._remove(
+            lambda member: (
+                member.broker_name == broker_name
+                and member.origin is not None
+                and member.origin.has_messages is False
+                and origin.is_other_group(member.origin)
             )
         )
 
@@ -371,6 +388,11 @@ class RouteTable:
         """Return the groups that have been without a leader for longer than an election takes."""
         return {name for name, g in self._groups.items() if g.leaderless_scans >= LEADERLESS_SCANS}
 
+    def is_removed(self, broker_name: str) -> bool:
+        """Check whether an operator has declared that this absent group will not return."""
+        known = self._queue_lists.known_groups().get(broker_name)
+        return known is not None and known.removed and broker_name not in self._groups
+
     def can_be_closed(self, broker_name: str) -> bool:
         """Check whether a registered group records in its log that it is closed."""
         return broker_name in self._groups and self._groups[broker_name].closed is not None
@@ -469,33 +491,16 @@ class RouteTable:
             for (_, address), member in self._members.items()
             if member.broker_name == name and address != own_address and member.origin is not None
         }
-        if any(origin.is_same_group(other) for other in others.values()):
-            return
-        for address, other in others.items():
-            if origin.is_other_group(other):
-                previous = self._members.get((registration.cluster, own_address))
-                if previous is not None and previous.connection == connection:
-                    # The broker had registered before it learned its data directory ids.
-                    self.unregister(
-                        cluster=registration.cluster, broker_name=name, address=own_address
-                    )
-                raise RegistrationRefused(origin.describe_conflict(name, address, other))
-        if not origin.directory_ids:
-            self._check_replaces_no_member(registration, others)
-
-    def _check_replaces_no_member(
-        self, registration: Registration, others: Mapping[str, RegistrationOrigin]
-    ) -> None:
-        """Reject a broker that would replace a member but cannot yet identify its own group."""
-        group = self._groups.get(registration.broker_name)
+        group = self._groups.get(name)
         holder = group.addresses.get(registration.broker_id) if group else None
-        for address, other in others.items():
-            if other.directory_ids and (registration.broker_id == MASTER_ID or address == holder):
-                raise RegistrationRefused(
-                    f"broker name {registration.broker_name!r} is in use by {address}, and the "
-                    "registering broker cannot yet determine whether that address belongs to "
-                    "its own group"
-                )
+        try:
+            check_rivals(registration, origin, others, holder)
+        except NameTaken:
+            previous = self._members.get((registration.cluster, own_address))
+            if previous is not None and previous.connection == connection:
+                # The broker had registered before it learned its data directory ids.
+                self.unregister(cluster=registration.cluster, broker_name=name, address=own_address)
+            raise
 
     def _is_fenced(self, holder: str | None, registration: Registration) -> bool:
         """Check whether the id belongs to another live member with a higher state version."""

@@ -23,6 +23,8 @@ def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
     config, sites = broker.config, broker.ledger.sites
     if sites.state in ("fenced", "superseded"):
         return [f"{config.node} of {config.broker_name} {describe_outdated(sites.state)}"]
+    if conflict := broker.registrar.claim.conflict:
+        return [conflict]
     if config.node not in broker.ledger.members.names:
         return [f"{config.node} has not been added to {config.broker_name} yet, or was removed"]
     reasons = [

@@ -11,8 +11,9 @@ The leader registers as id 0, and each follower under its own id. The term is se
 
 The registration also contains the ids of the group's data directories. This project's name servers
 use these ids to detect two different broker groups with the same name. They reject the second group
-while the first is registered. If the group has a stable address, the name servers give clients that
-address instead of the members' addresses.
+while the first is registered, and prefer a group with messages to an empty one (see `name_claim`).
+If the group has a stable address, the name servers give clients that address instead of the
+members' addresses.
 
 A standby member registers with a request of its own, so that no name server can put it in a route.
 The response to either request tells a member if it has missed the promotion of another site.
@@ -33,6 +34,7 @@ from dledger_py.access.users import User
 from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership.leadership import LocalMember
+from dledger_py.broker.registration.name_claim import NameClaim
 from dledger_py.broker.registration.name_server_addresses import (
     NameServerAddress,
     NameServerName,
@@ -51,6 +53,7 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import (
+    ClaimName,
     GetClusterInfo,
     RegisterBroker,
     RegisterReply,
@@ -108,6 +111,7 @@ class Registrar:
     dialer: Dialer
     on_request: OnRequest | None = None
     """Handles the requests that name servers send."""
+    claim: NameClaim = field(init=False)
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
     _active_servers: set[NameServerAddress] = field(
@@ -128,9 +132,13 @@ class Registrar:
     _slow_servers: set[NameServerAddress] = field(factory=set)
     _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
     _is_routed: bool | None = None  # None until the ledger is open.
+    _fingerprint: str = ""
+
+    def __attrs_post_init__(self) -> None:
+        self.claim = NameClaim(self.state, set(self.config.namesrv))
 
     def members_changed(self) -> None:
-        """Register immediately if this member must enter or leave the routes.
+        """Register immediately if this member must enter or leave the routes, or its group changed.
 
         After a switch, the old site stays until there is a new leader, so the routes have no gap.
         """
@@ -143,6 +151,9 @@ class Registrar:
         if is_routed != self._is_routed:
             self._is_routed = is_routed
             self.changed()
+        if (fingerprint := ledger.members.fingerprint()) != self._fingerprint:
+            self._fingerprint = fingerprint
+            self.changed(())
 
     def changed(self, topics: Collection[str] | None = None) -> None:
         """Register immediately, because the role, the topics or the users have changed.
@@ -223,6 +234,8 @@ class Registrar:
             async with trio.open_nursery() as nursery:
                 for entry in self.config.namesrv:
                     nursery.start_soon(self._track_addresses, NameServerName(entry), nursery)
+                if self.config.namesrv:
+                    nursery.start_soon(self.claim.wait_for_first_message)
                 nursery.start_soon(self._expire_waiters)
                 inbox.ready()
                 await inbox.wait_closed()
@@ -274,6 +287,7 @@ class Registrar:
         """Keep a task running for each address that the name resolves to."""
         while True:
             await name.resolve()
+            self.claim.resolved(name.entry, name.addresses)
             for name_server in name.addresses:
                 if name_server not in self._active_servers:
                     self._active_servers.add(name_server)
@@ -299,6 +313,7 @@ class Registrar:
                     log_method = log.debug if name.is_alternative(name_server) else log.warning
                     log_method("registrar.failed", name_server=str(name_server), reason=str(error))
                 self._unreachable_servers.add(name_server)
+                self.claim.unreachable(name_server)
                 name.request_refresh()
             if (
                 self._accepted_changes.pop(name_server, None) is not None
@@ -315,6 +330,7 @@ class Registrar:
         self._unreachable_servers.discard(name_server)
         self._slow_servers.discard(name_server)
         self._rejection_reasons.pop(name_server, None)
+        self.claim.responded(name_server, None)
 
     async def _keep_registered(
         self, name_server: NameServerAddress, connection: Connection
@@ -326,11 +342,17 @@ class Registrar:
         sent_users: list[User] | None = None
         updates = TopicUpdates(self.state.topics, self.config.register_period_s)
         self._updates[name_server] = updates
+        is_claimed = False
         while not connection.closed:
             changes, changed = self._changes, self._changed
+            is_claimed = is_claimed or await self._claim_name(name_server, connection)
             wait_s: float = self.config.register_period_s
+            if self._is_routed and (self.claim.conflict or not is_claimed):
+                self._accepted_changes.pop(name_server, None)
+                await self._leave_routes(connection)
+                wait_s = RETRY_INTERVAL_S
             # Name servers reject a first registration with one topic. A standby member sends none.
-            if len(self.state.topics) > 1 or self.broker.ledger.sites.is_at_inactive_site:
+            elif len(self.state.topics) > 1 or self.broker.ledger.sites.is_at_inactive_site:
                 is_routed = bool(self._is_routed)
                 request, body = (
                     self._registration(updates)
@@ -340,6 +362,7 @@ class Registrar:
                 reply = await self._register(name_server, connection, request, body)
                 if reply is None:
                     updates.changed(None)
+                    is_claimed = False
                     await trio.sleep(RETRY_INTERVAL_S)
                     continue
                 if is_routed and not updates.responded(
@@ -368,6 +391,17 @@ class Registrar:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_wait_and_cancel, nursery, connection.wait_closed)
                     nursery.start_soon(_wait_and_cancel, nursery, changed.wait)
+
+    async def _claim_name(self, name_server: NameServerAddress, connection: Connection) -> bool:
+        """Check whether this name server lets this member use its broker name."""
+        request = ClaimName(
+            broker_name=self.config.broker_name,
+            broker_addr=self.config.advertised,
+            ledger_cluster=self.config.cluster_id,
+            ledger_folders=self.broker.ledger.members.fingerprint(),
+            ledger_members=self._member_addresses(),
+        )
+        return await self.claim.submit(name_server, connection, request)
 
     async def _register_users(self, connection: Connection, users: list[User]) -> None:
         """Register the users.
@@ -440,14 +474,17 @@ class Registrar:
             term=self.broker.view().term,
             heartbeat_timeout_millis=self._expiry_ms(),
             ledger_cluster=self.config.cluster_id,
-            ledger_folders=self._folders(),
+            ledger_folders=self.broker.ledger.members.fingerprint(),
+            ledger_members=self._member_addresses(),
+            ledger_has_messages=self.claim.has_messages,
         )
 
     def _expiry_ms(self) -> int:
         return int(self.config.register_period_s * 1000) * EXPIRY_PERIODS
 
-    def _folders(self) -> str:
-        return ",".join(f"{number:x}" for number in self.broker.ledger.members.folders())
+    def _member_addresses(self) -> str:
+        contacts = map(self.broker.ledger.members.contact_of, self.broker.ledger.members.names)
+        return ",".join(sorted({self.config.advertised, *filter(None, contacts)}))
 
     def _registration(self, updates: TopicUpdates | None = None) -> tuple[RegisterBroker, bytes]:
         """Build the next registration for a connection, or a full one if `updates` is None."""
@@ -469,7 +506,9 @@ class Registrar:
             ledger_cluster=self.config.cluster_id,
             ledger_stable_address=self.config.stable_address or None,
             ledger_closed=state.closure.is_closed if state.feature_level.has(PEERS) else None,
-            ledger_folders=self._folders(),
+            ledger_folders=self.broker.ledger.members.fingerprint(),
+            ledger_members=self._member_addresses(),
+            ledger_has_messages=self.claim.has_messages,
         )
         return request, body
 

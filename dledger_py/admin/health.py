@@ -169,6 +169,7 @@ def evaluate_health(
                 )
             )
     findings += [finding for group in groups for finding in group.findings]
+    findings += _name_conflicts(responsive_servers)
     findings += [_closed_note(group.broker_name) for group in groups if group.closed]
     worst_first = list(Severity)[::-1]
     return Health(
@@ -309,6 +310,24 @@ def _name_server_finding(name_server: NameServerState, others_respond: bool) -> 
         text=f"name server {reason}",
         address=name_server.address,
     )
+
+
+def _name_conflicts(name_servers: Sequence[NameServerState]) -> list[Finding]:
+    conflicts = {
+        (conflict.broker_name, conflict.address): conflict.reason
+        for server in name_servers
+        for conflict in (server.info and server.info.name_conflicts) or ()
+    }
+    return [
+        Finding(
+            severity=Severity.DEGRADED,
+            about="group",
+            text=f"the broker at {address} is not in the routes: {reason}",
+            broker_name=name,
+            address=address,
+        )
+        for (name, address), reason in sorted(conflicts.items())
+    ]
 
 
 def _closed_note(name: str) -> Finding:

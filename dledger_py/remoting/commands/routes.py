@@ -69,6 +69,15 @@ class TopicRoute:
 
 
 @frozen(kw_only=True)
+class NameConflict:
+    """A broker that a name server rejects, because another group has its broker name."""
+
+    broker_name: str
+    address: str
+    reason: str
+
+
+@frozen(kw_only=True)
 class ClusterInfo:
     """All broker groups, and the clusters that they belong to."""
 
@@ -84,6 +93,8 @@ class ClusterInfo:
     """The registered members that are not in any route, in the same form as `lost_groups`."""
     incomplete: bool | None = None
     """Like `TopicRoute.incomplete`, but for any broker group."""
+    name_conflicts: tuple[NameConflict, ...] | None = None
+    """The running brokers whose broker name belongs to another group."""
 
 
 @frozen(kw_only=True)

@@ -189,6 +189,25 @@ class RegisterBroker(Request[RegisterReply]):
     ledger_folders: str = ""  # comma-separated hexadecimal numbers
     ledger_stable_address: str | None = None
     ledger_closed: bool | None = None  # omitted if the group cannot record that it is closed
+    ledger_members: str | None = None  # comma-separated client addresses
+    ledger_has_messages: bool | None = None
+
+
+@frozen(kw_only=True)
+class ClaimNameReply(Reply):
+    objection: str | None = None
+
+
+@frozen(kw_only=True)
+class ClaimName(Request[ClaimNameReply]):
+    """Ask whether a member without messages may serve clients under its broker name. Code 59141."""
+
+    code = RequestCode.CLAIM_NAME
+    broker_name: str
+    broker_addr: str
+    ledger_cluster: str
+    ledger_folders: str = ""
+    ledger_members: str = ""
 
 
 @frozen(kw_only=True)

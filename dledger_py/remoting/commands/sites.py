@@ -21,6 +21,8 @@ class RegisterStandby(Request[RegisterReply]):
     heartbeat_timeout_millis: int
     ledger_cluster: str
     ledger_folders: str = ""
+    ledger_members: str | None = None
+    ledger_has_messages: bool | None = None
 
 
 @frozen(kw_only=True)
@@ -46,6 +48,20 @@ class PromoteSite(Request[None]):
 
     code = RequestCode.PROMOTE_SITE
     dry_run: bool = False
+    highest_term: int = 0  # The caller may reach members that the coordinator cannot.
+
+
+@frozen(kw_only=True)
+class AnnouncePromotion(Request[None]):
+    """Stop a member, or remove a group's routes from a name server, if they are from an earlier
+    epoch. A member's response body is its `SiteStatus`. Code 59140.
+    """
+
+    code = RequestCode.ANNOUNCE_PROMOTION
+    broker_name: str
+    term: int
+    ledger_cluster: str
+    ledger_folders: str
 
 
 @frozen(kw_only=True)
@@ -153,3 +169,12 @@ class SiteStatus:
     """The last entry that was known to be committed at that promotion."""
     epoch_ends: tuple[LogPlace, ...] = ()
     """The fork of each promotion that is still in the member's log."""
+    cluster_id: str = ""
+    """The member's `cluster_id` setting."""
+    fingerprint: str = ""
+    """The `ledgerFolders` of the member's registration, or empty if they are unknown."""
+
+    def is_of_other_group(self, fingerprint: str) -> bool:
+        """Check whether the member is certainly not in the group that has this fingerprint."""
+        own, other = (set(text.split(",")) - {""} for text in (self.fingerprint, fingerprint))
+        return bool(own and other) and own.isdisjoint(other) and self.state != "joining"

@@ -242,6 +242,18 @@ async def test_a_removed_group_leaves_every_list_until_it_returns(tmp_path):
         assert {A: 4, B: 4} == cluster.queue_list("orders")
 
 
+async def test_a_new_group_can_have_the_name_of_a_removed_one(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", B)
+        await (await cluster.client()).send("orders", b"x")
+        await wait_until(lambda: cluster.name_server.table.owners.is_owned(B))
+        await cluster.stop(B)
+        await cluster.ask(A, RemoveBrokerGroup(broker_name=B))
+        shutil.rmtree(tmp_path / B)
+        await cluster.add(B)
+        assert not cluster.name_server.table.owners.is_owned(B)
+
+
 async def test_a_removal_shows_its_effect_and_needs_all_other_groups(tmp_path, monkeypatch):
     monkeypatch.setattr(removal, "PREVIEWED_TOPICS_MAX", 1)
 

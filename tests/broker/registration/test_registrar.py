@@ -21,7 +21,8 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.offsets import GetMinOffset
-from dledger_py.remoting.commands.routing import GetRoute, RegisterBroker
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.routing import ClaimName, GetRoute, RegisterBroker
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Frame, encode_frame, encode_response
 from tests.broker.registration.creating_requests import CREATING
@@ -159,11 +160,12 @@ async def test_topic_creation_completes_once_the_name_server_knows_the_topic(
     assert ([], [topic]) == (early, answered)
 
 
-async def test_users_are_not_sent_to_apaches_name_server(tmp_path) -> None:
+async def test_users_and_claims_are_not_sent_to_apaches_name_server(tmp_path) -> None:
     server = FakeServer()
-    server.handlers[RegisterBroker.code] = lambda _peer, frame: encode_frame(
-        Frame(code=0, flag=1, opaque=frame.opaque, language="JAVA")
-    )
+    for request in (GetFeatureLevel, RegisterBroker):
+        server.handlers[request.code] = lambda _peer, frame: encode_frame(
+            Frame(code=0, flag=1, opaque=frame.opaque, language="JAVA")
+        )
     ClusterKeys.create(tmp_path / "key")
     access = AccessSettings(mode="permissive", key_file=str(tmp_path / "key"))
     async with (
@@ -175,7 +177,7 @@ async def test_users_are_not_sent_to_apaches_name_server(tmp_path) -> None:
         accepted = member.broker.context.registrar._accepted_changes
         await group.wait_until(lambda: accepted or server.requests_of(RegisterUsers.code))
 
-    assert [] == server.requests_of(RegisterUsers.code)
+    assert [] == server.requests_of(RegisterUsers.code) == server.requests_of(ClaimName.code)
 
 
 async def test_an_unresponsive_name_server_delays_only_one_response(tmp_path, monkeypatch) -> None:

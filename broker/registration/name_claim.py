@@ -1,0 +1,101 @@
+"""Keeps an empty broker group from serving clients under the name of a group that has messages.
+
+A member without messages asks every name server before it serves. One objection is enough, because
+the other name servers may have been restarted or rebuilt. The group therefore stays empty, and
+acknowledges no message that would be stranded in it.
+
+See also: `namesrv.name_owners` for the decision.
+"""
+
+from collections.abc import Callable, Hashable
+from contextlib import suppress
+from typing import Final
+
+import structlog
+import trio
+from attrs import define, field
+
+from dledger_py.broker.state.tables import Tables
+from dledger_py.client.errors import ResponseError
+from dledger_py.client.transport.connection import Connection
+from dledger_py.client.transport.masters import identify
+from dledger_py.remoting.commands.routing import ClaimName
+
+log = structlog.get_logger()
+
+RESPONSE_WAIT_S: Final = 1.0
+"""How long an empty group waits for a name server that neither responds nor refuses to connect."""
+
+TIMEOUT_S: Final = 3.0
+
+POLL_INTERVAL_S: Final = 0.25
+"""How often to look for the first message. An event for it would burden the send path."""
+
+
+@define(eq=False)
+class NameClaim:
+    """The name servers' responses to this member's claim."""
+
+    _state: Tables
+    _awaited: set[Hashable]
+    """The name servers that have not responded yet, by `namesrv` entry until it is resolved."""
+    on_change: Callable[[], None] = field(default=lambda: None, init=False)
+    _objections: dict[Hashable, str] = field(factory=dict, init=False)
+    """The reason of each name server that objects, or "" if it cannot tell which group this is."""
+
+    @property
+    def has_messages(self) -> bool:
+        return self._state.queues.messages_total > 0
+
+    @property
+    def is_granted(self) -> bool:
+        """Whether this member may lead its group."""
+        return self.has_messages or not (self._awaited or self._objections)
+
+    @property
+    def conflict(self) -> str | None:
+        """The reason why this group may not use its name, or None."""
+        return None if self.has_messages else next(filter(None, self._objections.values()), None)
+
+    def resolved(self, entry: str, name_servers: tuple[Hashable, ...]) -> None:
+        """Wait for the addresses of an entry instead of the entry."""
+        if entry in self._awaited:
+            self._awaited.update(name_servers)
+            self.unreachable(entry)
+
+    def unreachable(self, name_server: Hashable) -> None:
+        """Stop waiting for a name server. An objection that it has made still applies."""
+        self.responded(name_server, self._objections.get(name_server))
+
+    async def submit(self, name_server: Hashable, connection: Connection, claim: ClaimName) -> bool:
+        """Check that a name server does not object. **Raises** ClientError if it is unreachable."""
+        objection = None
+        if not self.has_messages:
+            await identify(connection, TIMEOUT_S)  # Apache's release 4 ignores unknown requests.
+            if connection.software is not None and not connection.software.is_apache:
+                with suppress(ResponseError):  # Earlier releases reserve no names.
+                    objection = (await connection.call(claim)).header.objection
+        self.responded(name_server, objection if claim.ledger_folders else objection and "")
+        return objection is None
+
+    def responded(self, name_server: Hashable, objection: str | None) -> None:
+        before = self.is_granted, self.conflict
+        self._awaited.discard(name_server)
+        if objection is None:
+            self._objections.pop(name_server, None)
+        else:
+            self._objections[name_server] = objection
+        if before != (self.is_granted, self.conflict):
+            if self.conflict is not None:
+                log.error("registrar.name_taken", reason=self.conflict)
+            self.on_change()
+
+    async def wait_for_first_message(self) -> None:
+        """Return once the group has a message, which ends the claim."""
+        deadline = trio.current_time() + RESPONSE_WAIT_S
+        while not self.has_messages:
+            await trio.sleep(POLL_INTERVAL_S)
+            if trio.current_time() >= deadline:
+                for name_server in tuple(self._awaited):
+                    self.unreachable(name_server)
+        self.on_change()
