@@ -16,6 +16,7 @@ from dledger_py.broker.sites.switch import switch
 from dledger_py.ledger import errors
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.sites import (
+    AnnouncePromotion,
     FenceMember,
     GetSiteStatus,
     LogPlace,
@@ -32,7 +33,7 @@ from dledger_py.terms import epoch_of
 
 @define(eq=False)
 class SiteHandler:
-    """Handles requests about sites (codes 59031 to 59036). None of them is forwarded."""
+    """Handles requests about sites (codes 59031 to 59036 and 59140). None of them is forwarded."""
 
     broker: BrokerContext
     meter: LagMeter
@@ -58,7 +59,17 @@ class SiteHandler:
     async def promote(self, request: PromoteSite, context: RequestContext) -> Response[None]:
         """Promote this member's site, and respond once one of its members has taken over."""
         async with self._moving:
-            return Response(body=encode_body(await promote(self.broker, dry_run=request.dry_run)))
+            return Response(body=encode_body(await promote(self.broker, request)))
+
+    @handles(AnnouncePromotion)
+    async def stop(self, request: AnnouncePromotion, context: RequestContext) -> Response[None]:
+        """Stop serving if the promotion is news, and respond once a restart cannot undo that."""
+        if self._status().is_of_other_group(request.ledger_folders):
+            raise Refused(f"{self.broker.config.node} belongs to another broker group")
+        if epoch_of(request.term) > epoch_of(self.broker.ledger.view.term):
+            self.broker.ledger.sites.learn_of_promotion(request.term)
+            await self.broker.ledger.sites.wait_saved()
+        return self._status_response()
 
     @handles(FenceMember)
     async def fence(self, request: FenceMember, context: RequestContext) -> Response[None]:
@@ -90,9 +101,12 @@ class SiteHandler:
             raise NotPermitted("only servers may send this request; use 'dledger site promote'")
 
     def _status_response(self) -> Response[None]:
+        return Response(body=encode_body(self._status()))
+
+    def _status(self) -> SiteStatus:
         broker, ledger = self.broker, self.broker.ledger
         summary, fork = ledger.sites.log_summary(), ledger.members.fork
-        status = SiteStatus(
+        return SiteStatus(
             broker_name=broker.config.broker_name,
             node=broker.config.node,
             site=ledger.members.own_site,
@@ -122,8 +136,9 @@ class SiteHandler:
                 for (_, term), (next_index, next_term) in pairwise(ledger.log.terms)
                 if epoch_of(term) < epoch_of(next_term)
             ),
+            cluster_id=broker.config.cluster_id,
+            fingerprint=ledger.members.fingerprint(),
         )
-        return Response(body=encode_body(status))
 
 
 @contextmanager

@@ -48,7 +48,10 @@ async def request_statuses(
         except ClientError as error:
             failures[node] = str(error)
             return
-        if (status.broker_name, status.node) == (broker.config.broker_name, node):
+        is_expected = (status.broker_name, status.node) == (broker.config.broker_name, node)
+        if not is_expected or status.is_of_other_group(broker.ledger.members.fingerprint()):
+            failures[node] = "a member of another broker group is at its address"
+        else:
             statuses[node] = status
             del failures[node]
 

@@ -12,16 +12,21 @@ from attrs import evolve
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.sites.peers import request_statuses
-from dledger_py.ledger.sites import promotion_term
 from dledger_py.raft.promotion import LogSummary, choose_log
-from dledger_py.remoting.commands.sites import FenceMember, GetSiteStatus, SiteStatus, TakeOver
+from dledger_py.remoting.commands.sites import (
+    FenceMember,
+    GetSiteStatus,
+    PromoteSite,
+    SiteStatus,
+    TakeOver,
+)
 from dledger_py.remoting.router import Refused
-from dledger_py.terms import epoch_of
+from dledger_py.terms import epoch_of, promotion_term
 
 _REPEAT: Final = "the promotion has started but is incomplete, so repeat it"
 
 
-async def promote(broker: BrokerContext, *, dry_run: bool) -> SiteStatus:
+async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     """Promote the site, and return the status of the member whose log is kept.
 
     If that status is `active`, no promotion was needed. **Raises** Refused if the other site has a
@@ -31,7 +36,7 @@ async def promote(broker: BrokerContext, *, dry_run: bool) -> SiteStatus:
     site = members.own_site
     nodes = (broker.config.node, *broker.other_members())
     statuses, failures = await request_statuses(broker, nodes, GetSiteStatus())
-    highest_term = max((status.term for status in statuses.values()), default=0)
+    highest_term = max((request.highest_term, *(status.term for status in statuses.values())))
     for status in statuses.values():
         if status.leads and status.site != site and epoch_of(status.term) == epoch_of(highest_term):
             raise Refused(
@@ -43,7 +48,7 @@ async def promote(broker: BrokerContext, *, dry_run: bool) -> SiteStatus:
     chosen = _choose(broker, local, failures, advice)
     if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
         return chosen
-    if dry_run:
+    if request.dry_run:
         return _without_contact(evolve(chosen, state="standby"))
     term = promotion_term(site, highest_term)
     fenced, failures = await request_statuses(broker, local, FenceMember(term=term))

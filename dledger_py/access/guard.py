@@ -246,7 +246,7 @@ class Guard:
         except AccessDenied as denied:
             if name not in ("", SERVER_USER) and not self._is_current():
                 raise Refused(
-                    "this server is still loading user accounts and policies",
+                    "this server is still loading user accounts, or its copy of them is outdated",
                     code=ResponseCode.SERVICE_NOT_AVAILABLE,
                 ) from None
             if name not in ("", SERVER_USER) and self._awaits_users():

@@ -6,6 +6,7 @@ See also: docs/development/admin-commands.md, which explains how to add an admin
 from dledger_py.admin.access import PolicyEntry, User
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.all_groups import PartlyChanged
+from dledger_py.admin.group_sites import GroupSites, Promotion
 from dledger_py.admin.health import Finding, GroupHealth, Health, Severity
 from dledger_py.admin.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.records import (
@@ -20,7 +21,6 @@ from dledger_py.admin.records import (
     UnknownName,
 )
 from dledger_py.admin.site_health import StandbyHealth
-from dledger_py.admin.sites import GroupSites
 from dledger_py.remoting.commands.events import Event
 from dledger_py.remoting.commands.lost_chunks import ChunkLoss, LostMessages, UnreadableChunk
 from dledger_py.remoting.commands.quotas import QuotaStatus
@@ -43,6 +43,7 @@ __all__ = [
     "NameServerState",
     "PartlyChanged",
     "PolicyEntry",
+    "Promotion",
     "QueueLag",
     "QueueState",
     "QuotaStatus",

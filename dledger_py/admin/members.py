@@ -170,14 +170,12 @@ class MemberAdmin(AccessAdmin):
         if broker_name is not None and not groups:
             raise UnknownName(f"broker group {broker_name!r} is not registered")
         addresses = [address for group in groups for address in group.members.values()]
-        events_by_address = dict(
-            zip(addresses, await map_concurrently(addresses, self._events), strict=True)
-        )
+        events_by_address = await self._events_by_address(addresses)
         for group in groups:
             members = group.member_addrs or {}
             if members and all(events_by_address[address] is None for address in members.values()):
                 stable = preferred_address(group)
-                if await self._events(stable) is not None:
+                if (await self._events_by_address([stable]))[stable] is not None:
                     raise stable_addresses.members_unreachable_error(
                         group.broker_name, stable, members.values()
                     )
@@ -366,12 +364,9 @@ class MemberAdmin(AccessAdmin):
         # One of the others may have a newer log, such as that of a promoted site.
         members = identify_members((*registered_members, *others))
         for member in members:
-            # A new broker group has no users yet, which must not hide the rest of its cluster.
+            # A new broker group or an old site may lack the user, which must not hide the others.
             if isinstance(member.rejection, AccessDenied) and not any(
-                other.cluster == member.cluster
-                and other.broker_name != member.broker_name
-                and other.failure is None
-                for other in members
+                other.cluster == member.cluster and other.failure is None for other in members
             ):
                 raise member.rejection
         closed = {group.broker_name for group in routed if group.closed}
@@ -424,17 +419,28 @@ class MemberAdmin(AccessAdmin):
                         state.broker_name, state.address, addresses
                     )
 
-    async def _events(self, address: str) -> tuple[Event, ...] | None:
-        try:
-            return decode_response(
-                EventList, (await self.ask(address, GetEvents())).body, address
-            ).events
-        except AUTH_ERRORS:
-            raise
-        except ResponseError as error:  # An earlier release does not record events.
-            return None if awaits_users(error) else ()
-        except ClientError:
+    async def _events_by_address(
+        self, addresses: Sequence[str]
+    ) -> dict[str, tuple[Event, ...] | None]:
+        """Return None for a member that fails. **Raises** a rejection if no member responds."""
+        rejections: list[ClientError] = []
+
+        async def events(address: str) -> tuple[Event, ...] | None:
+            try:
+                reply = await self.ask(address, GetEvents())
+                return decode_response(EventList, reply.body, address).events
+            except AUTH_ERRORS as error:
+                rejections.append(error)
+            except ResponseError as error:  # An earlier release does not record events.
+                return None if awaits_users(error) else ()
+            except ClientError:
+                pass
             return None
+
+        results = await map_concurrently(addresses, events)
+        if rejections and all(result is None for result in results):
+            raise rejections[0]
+        return dict(zip(addresses, results, strict=True))
 
     async def _broker_state(self, address: str) -> BrokerState:
         reply = await self.ask(address, GetBrokerRuntime())

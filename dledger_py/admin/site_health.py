@@ -63,7 +63,7 @@ def site_problem(member: MemberState, leader: MemberState | None) -> str:
         return "is still receiving its first copy of the log"
     leader_epoch = epoch_of(leader.term or 0) if leader else 0
     if member.site_state == "active" and epoch_of(member.term or 0) < leader_epoch:
-        return "has not learned of the promotion and may still accept writes; stop it"
+        return "has not learned of the promotion and may still accept writes; repeat the promotion"
     lag = member.standby_lag
     if lag is None or not lag.in_contact:
         return "has no contact with a leader"

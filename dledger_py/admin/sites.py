@@ -3,7 +3,7 @@
 They need only one name server and the members of one site, and never wait long for the other site.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -11,22 +11,31 @@ import anyio
 from attrs import frozen
 
 from dledger_py.admin.addresses import expand_names
+from dledger_py.admin.group_sites import GroupSites, Promotion
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import Requester, decode_response, map_concurrently
+from dledger_py.admin.requester import (
+    MASTER_ID,
+    BodyT,
+    Requester,
+    decode_response,
+    map_concurrently,
+)
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused, Unreachable
-from dledger_py.remoting.commands.routes import ClusterInfo
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.commands.sites import (
+    AnnouncePromotion,
     GetSiteStatus,
     PromoteSite,
     RejoinSite,
-    SiteMember,
     SiteStatus,
     StandbyLag,
     SwitchSite,
 )
 from dledger_py.remoting.wire.schema import Request
-from dledger_py.terms import epoch_of
+from dledger_py.terms import epoch_of, promotion_term
+
+__all__ = ["GroupSites", "SiteAdmin", "describe_loss"]
 
 PROBE_TIMEOUT_S: Final = 1.5
 """How long to wait for a server that may be at a lost site. A promotion waits for a few of them."""
@@ -37,47 +46,6 @@ MOVE_TIMEOUT_S: Final = 30.0
 POLL_INTERVAL_S: Final = 0.1
 
 
-@frozen(kw_only=True)
-class GroupSites:
-    """The members of one broker group at both sites."""
-
-    broker_name: str
-    """The name of the broker group."""
-    members: tuple[SiteMember, ...]
-    """The members according to the most recent log, or empty if no member responded."""
-    statuses: Mapping[str, SiteStatus]
-    """The status of each member that responded, by name."""
-
-    @property
-    def leader(self) -> SiteStatus | None:
-        """The status of the leader with the highest term, or None if no leader responded."""
-        leaders = (status for status in self.statuses.values() if status.leads)
-        return max(leaders, key=lambda status: status.term, default=None)
-
-    @property
-    def best_standby(self) -> SiteStatus | None:
-        """The status of the standby member that lags least, or None if none responded."""
-        standbys = (s for s in self.statuses.values() if s.state == "standby" and s.lag)
-        return max(standbys, key=_recency, default=None)
-
-    def address_of(self, node: str) -> str:
-        """Return a member's client address."""
-        return next(member.address for member in self.members if member.node == node)
-
-    def responding_at(self, site: str) -> list[SiteStatus]:
-        """Return the statuses of a site's members, starting with the most recent log.
-
-        **Raises** UnknownName if the site does not exist, and Unreachable if no member responded.
-        """
-        sites = sorted({member.site for member in self.members})
-        if sites and site not in sites:
-            raise UnknownName(f"there is no site {site!r} (the sites are {', '.join(sites)})")
-        nodes = [m.node for m in self.members if m.site == site and m.node in self.statuses]
-        if not nodes:
-            raise Unreachable(f"the site {site!r}", "none of its members responded")
-        return sorted((self.statuses[node] for node in nodes), key=_recency, reverse=True)
-
-
 @frozen
 class SiteAdmin(Requester):
     """Shows, switches and promotes sites. Each change takes one result of `site_status`."""
@@ -85,14 +53,21 @@ class SiteAdmin(Requester):
     async def site_status(self, *, broker_name: str | None = None) -> tuple[GroupSites, ...]:
         """Return the sites of every broker group, or of the named one.
 
-        **Raises** Unreachable if no name server responds, and UnknownName if no group matches.
+        A member counts as down after any error. **Raises** Unreachable if no name server responds,
+        UnknownName if no group matches, and AccessDenied or TlsFailed if every member fails so.
         """
-        addresses = await self._registered_addresses()
-        names = [name for name in sorted(addresses) if broker_name in (None, name)]
+        registrations = await self._registrations()
+        listed = {group.broker_name for info in registrations for group in _listed_groups(info)}
+        names = [name for name in sorted(listed) if broker_name in (None, name)]
         if not names:
             wanted = f"broker group {broker_name!r} is not" if broker_name else "no broker group is"
             raise UnknownName(f"{wanted} registered")
-        return await map_concurrently(names, lambda name: self._group_sites(name, addresses[name]))
+        groups = await map_concurrently(names, lambda name: self._group_sites(name, registrations))
+        if not any(group.statuses for group in groups):
+            for error in (error for group in groups for error in group.failures.values()):
+                if isinstance(error, AUTH_ERRORS):
+                    raise error
+        return groups
 
     async def switch_site(self, group: GroupSites, site: str) -> SiteStatus:
         """Move a broker group to *site* without a loss, and return the new leader's status.
@@ -104,6 +79,8 @@ class SiteAdmin(Requester):
                 "a switch needs a leader, but none responded; if the active site is lost, use "
                 f"'dledger site promote {site}'"
             )
+        if group.outdated:
+            raise Refused(f"{group.describe_outdated()}; no switch is possible until then")
         if group.leader is not None and group.leader.site != site:
             address = group.address_of(group.leader.node)
             await self.ask(address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
@@ -111,21 +88,40 @@ class SiteAdmin(Requester):
 
     async def promote_site(
         self, group: GroupSites, site: str, *, accept_data_loss: bool = False
-    ) -> SiteStatus:
+    ) -> Promotion:
         """Make *site* active without the other site, and wait until it has a leader.
 
-        Without *accept_data_loss*, this is a dry run. The result is the earlier status of the
-        member whose log is kept: its `lag` is the loss, and its `state` is `active` if no promotion
-        was needed. The call is safe to repeat.
+        The members of the other site that can be reached are stopped first, and the name servers
+        remove them from the routes. The call is safe to repeat, which also stops those that were
+        out of reach before. Without *accept_data_loss*, this is a dry run.
 
-        **Raises** ResponseError if the other site has a leader, or if most of this one is down.
+        **Raises** ResponseError if *site* can reach a leader at the other site, or if most of its
+        own members are down. Nothing has then been stopped, unless the error says otherwise.
         """
         address = group.address_of(group.responding_at(site)[0].node)
-        request = PromoteSite(dry_run=not accept_data_loss)
-        reply = await self.ask(address, request, timeout_s=MOVE_TIMEOUT_S)
-        if accept_data_loss:
-            await self._wait_for_leader(group, site)
-        return decode_response(SiteStatus, reply.body, address)
+
+        async def coordinate(*, dry_run: bool) -> SiteStatus:
+            request = PromoteSite(dry_run=dry_run, highest_term=group.highest_term)
+            reply = await self.ask(address, request, timeout_s=MOVE_TIMEOUT_S)
+            return decode_response(SiteStatus, reply.body, address)
+
+        chosen = await coordinate(dry_run=True)
+        is_active = chosen.state == "active"
+        term = chosen.term if is_active else promotion_term(site, group.highest_term)
+        if not accept_data_loss:
+            others = [status for status in group.statuses.values() if status.site != site]
+            down = {m.node: group.failure_of(m.node) for m in group.members if m.site != site}
+            failures = {node: reason for node, reason in down.items() if reason}
+            return Promotion.of(group, chosen, others, failures)
+        announced = await self._announce(group, chosen, term)
+        if not is_active:
+            try:
+                chosen = await coordinate(dry_run=False)
+            except ClientError as error:
+                error.hint = "the other site may have been stopped, so repeat the promotion"
+                raise
+        await self._wait_for_leader(group, site)
+        return Promotion.of(group, chosen, *announced)
 
     async def rejoin_site(self, group: GroupSites, site: str) -> tuple[str, ...]:
         """Make the superseded members at *site* copy the promoted site's log, and return them.
@@ -133,7 +129,7 @@ class SiteAdmin(Requester):
         This **deletes** the messages that only they have. **Raises** Refused if there is no leader.
         """
         nodes = sorted(s.node for s in group.responding_at(site) if s.state == "superseded")
-        epoch = max(epoch_of(status.term) for status in group.statuses.values())
+        epoch = epoch_of(group.highest_term)
         if nodes and (group.leader is None or epoch_of(group.leader.term) < epoch):
             raise Refused("the promoted site has no leader from which to copy the log")
         await map_concurrently(nodes, lambda node: self._rejoin(group.address_of(node)))
@@ -153,65 +149,85 @@ class SiteAdmin(Requester):
         addresses = [group.address_of(status.node) for status in group.responding_at(site)]
         with anyio.move_on_after(MOVE_TIMEOUT_S):
             while True:
-                for status in (await self._statuses(group.broker_name, addresses)).values():
-                    if status.leads:
+                for status in (await self._statuses(addresses)).values():
+                    if isinstance(status, SiteStatus) and status.leads:
                         return status
                 await anyio.sleep(POLL_INTERVAL_S)
         raise Indefinite(f"the site {site!r} has not elected a leader in {MOVE_TIMEOUT_S:g} s")
 
-    async def _registered_addresses(self) -> dict[str, set[str]]:
+    async def _announce(
+        self, group: GroupSites, chosen: SiteStatus, term: int
+    ) -> tuple[list[SiteStatus], dict[str, str]]:
+        """Stop the other site. Return its members' statuses, and why servers were not reached."""
+        request = AnnouncePromotion(
+            broker_name=group.broker_name,
+            term=term,
+            ledger_cluster=chosen.cluster_id,
+            ledger_folders=chosen.fingerprint,
+        )
+        members = {m.address: m.node for m in group.members if m.site != chosen.site and m.address}
+        addresses = (*members, *await expand_names(self.name_servers))
+        results = await map_concurrently(addresses, lambda at: self._probe(at, request))
+        stopped, failures = [], {}
+        for address, result in zip(addresses, results, strict=True):
+            if isinstance(result, ClientError):
+                failures[members.get(address, f"the name server {address}")] = str(result)
+            elif address in members:
+                stopped.append(decode_response(SiteStatus, result, address))
+        return stopped, failures
+
+    async def _registrations(self) -> list[ClusterInfo]:
+        """Return the responses of the name servers. **Raises** an error only if there is none."""
         servers = await expand_names(self.name_servers)
-        results = await map_concurrently(servers, lambda at: self._probe(at, GetClusterInfo()))
-        errors = [result for result in results if isinstance(result, ClientError)]
-        if len(errors) == len(results):
-            raise errors[0]
-        addresses: dict[str, set[str]] = {}
-        for server, body in zip(servers, results, strict=True):
-            if isinstance(body, bytes):
-                info = decode_response(ClusterInfo, body, server)
-                for groups in (info.broker_addr_table, info.standby_groups, info.lost_groups):
-                    for name, group in (groups or {}).items():
-                        addresses.setdefault(name, set()).update(group.members.values())
-        return addresses
+        results = await map_concurrently(
+            servers, lambda at: self._query(at, GetClusterInfo(), ClusterInfo)
+        )
+        if not (responses := [result for result in results if isinstance(result, ClusterInfo)]):
+            errors = [result for result in results if isinstance(result, ClientError)]
+            raise max(errors, key=lambda error: isinstance(error, AUTH_ERRORS))
+        return responses
 
-    async def _group_sites(self, name: str, registered: set[str]) -> GroupSites:
-        statuses = await self._statuses(name, sorted(registered))
-        listed = {m.address for s in statuses.values() for m in s.members if m.node not in statuses}
-        statuses |= await self._statuses(name, sorted(listed - registered - {""}))
-        members = {  # An old site may still run members that the promoted site has removed.
-            member.node: member
-            for status in statuses.values()
-            for member in status.members
-            if member.node == status.node and status.state == "superseded"
+    async def _group_sites(self, name: str, registrations: Sequence[ClusterInfo]) -> GroupSites:
+        registered = {
+            address
+            for info in registrations
+            for group in _listed_groups(info)
+            if group.broker_name == name
+            for address in group.members.values()
         }
-        if statuses:
-            members |= {m.node: m for m in max(statuses.values(), key=_recency).members}
-        return GroupSites(
-            broker_name=name,
-            members=tuple(sorted(members.values(), key=lambda m: (m.site, m.node))),
-            statuses={node: status for node, status in statuses.items() if node in members},
-        )
+        results = await self._statuses(sorted(registered))
+        statuses = [result for result in results.values() if isinstance(result, SiteStatus)]
+        listed = {member.address for status in statuses for member in status.members}
+        results |= await self._statuses(sorted(listed - registered - {""}))
+        routes = filter(None, (info.broker_addr_table.get(name) for info in registrations))
+        return GroupSites.of(name, results, {route.members.get(MASTER_ID, "") for route in routes})
 
-    async def _statuses(self, name: str, addresses: Sequence[str]) -> dict[str, SiteStatus]:
-        results = await map_concurrently(addresses, lambda at: self._probe(at, GetSiteStatus()))
-        statuses = (
-            decode_response(SiteStatus, body, address)
-            for address, body in zip(addresses, results, strict=True)
-            if isinstance(body, bytes)
+    async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
+        results = await map_concurrently(
+            addresses, lambda at: self._query(at, GetSiteStatus(), SiteStatus)
         )
-        return {status.node: status for status in statuses if status.broker_name == name}
+        return dict(zip(addresses, results, strict=True))
+
+    async def _query(
+        self, address: str, request: Request[None], kind: type[BodyT]
+    ) -> BodyT | ClientError:
+        result = await self._probe(address, request)
+        try:
+            return decode_response(kind, result, address) if isinstance(result, bytes) else result
+        except ClientError as error:
+            return error
 
     async def _probe(self, address: str, request: Request[None]) -> bytes | ClientError:
+        """Return the response or the error, because no server at a failing site may stop a call."""
         try:
             return bytes((await self.ask(address, request, timeout_s=PROBE_TIMEOUT_S)).body)
-        except AUTH_ERRORS:
-            raise
         except ClientError as error:
             return error
 
 
-def _recency(status: SiteStatus) -> tuple[int, int]:
-    return max((place.term for place in status.terms), default=0), status.last_index
+def _listed_groups(info: ClusterInfo) -> Iterator[BrokerData]:
+    for groups in (info.broker_addr_table, info.standby_groups, info.lost_groups):
+        yield from (groups or {}).values()
 
 
 def describe_loss(lag: StandbyLag | None) -> str:

@@ -1,6 +1,6 @@
 """The `dledger site` commands, which show, switch and promote a standby site."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING
 
 import click
@@ -35,6 +35,8 @@ class _Row:
     address: str
     state: str
     lag: "StandbyLag | None"
+    reason: str | None
+    is_outdated: bool
 
 
 @frozen
@@ -44,6 +46,7 @@ class _Outcome:
     text: str
     document: dict[str, object]
     exit_code: int = DONE
+    notes: tuple[str, ...] = ()
 
 
 def _of_lag(field: Field) -> Field:
@@ -64,6 +67,8 @@ MEMBER = (
     Field("address", "Address", "address"),
     Field("state", "State", "state"),
     *map(_of_lag, LAG),
+    Field("reason", "", "reason"),
+    Field("splitBrain", "", "is_outdated"),
 )
 
 
@@ -81,7 +86,10 @@ def site() -> None:
 @key_file_option
 @BROKER_GROUP
 def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
-    """Show both sites, and what a promotion would lose now."""
+    """Show both sites, and what a promotion would lose now.
+
+    The exit code is 1 if the old site still serves clients after a promotion (a split brain).
+    """
     from dledger_py.admin.missing_groups import NOT_RESPONDING, report_missing
 
     groups = run_admin(name_servers, lambda admin: admin.site_status(broker_name=broker_name))
@@ -89,8 +97,16 @@ def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
     for group in groups:
         if not group.members:
             report_missing({group.broker_name: NOT_RESPONDING})
+            for error in group.failures.values():
+                hint(f"{group.broker_name}: {error}")
         elif not as_json:
-            say(printable(f"{group.broker_name}: {_summary(group)}"))
+            for line in _explanations(group):
+                say(printable(f"{group.broker_name}: {line}"))
+    if split := [group for group in groups if group.outdated]:
+        for group in split:
+            warning = printable(f"{group.broker_name}: {group.describe_outdated()}")
+            hint(warning) if as_json else say(warning, style="bold red")
+        click.get_current_context().exit(FAILED)
 
 
 @site.command()
@@ -130,29 +146,39 @@ def promote(
 ) -> None:
     """Make SITE active although the other site is gone.
 
-    This command cannot stop a site that it cannot reach. If that site is still running, it keeps
-    acknowledging the writes of the clients that can reach it.
+    The command first stops the other site's members and name servers, as far as it can reach them.
+    A site that it cannot reach keeps acknowledging the writes of the clients that can reach it.
+    Repeat the command once that site is reachable.
     """
     from dledger_py.admin.sites import describe_loss
+    from dledger_py.terms import epoch_of
 
     if not (dry_run or accept_data_loss):
         raise click.UsageError(
-            f"a promotion loses the writes that {name} has not received, and cannot stop the other "
-            "site; use --dry-run to see the loss, and --accept-data-loss to proceed"
+            f"a promotion loses the writes that {name} has not received; use --dry-run to see the "
+            "loss, and --accept-data-loss to proceed"
         )
 
     async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
         chosen = await admin.promote_site(group, name, accept_data_loss=not dry_run)
-        if chosen.state == "active":
-            return _Outcome(f"{name} is already active", {"promoted": False})
         verb = "would be" if dry_run else "was"
+        notes = [f"{node} {verb} stopped at the other site" for node in chosen.stopped]
+        if chosen.state != "active" or epoch_of(chosen.term):
+            notes += [
+                f"{server} was not reached: {why}" for server, why in chosen.unreached.items()
+            ]
+        other_site = {"stopped": chosen.stopped, "notReached": chosen.unreached}
+        if chosen.state == "active":
+            document = {"promoted": False, **other_site}
+            return _Outcome(f"{name} is already active", document, notes=tuple(notes))
         loss = describe_loss(chosen.lag)
         if (before := group.statuses.get(chosen.node)) and before.state == "superseded":
             loss = "everything that the other site has stored since its own promotion"
         return _Outcome(
             f"{name} {verb} promoted with the log of {chosen.node}, losing {loss}",
-            {"promoted": not dry_run, "member": chosen.node}
+            {"promoted": not dry_run, "member": chosen.node, **other_site}
             | (as_document(chosen.lag, LAG) if chosen.lag else {}),
+            notes=tuple(notes),
         )
 
     _change_groups(name_servers, broker_name, change, as_json=as_json)
@@ -219,7 +245,8 @@ def _change_groups(
         if outcome.exit_code:
             hint(f"{name}: {outcome.text}")
         elif not as_json:
-            say(printable(f"{name}: {outcome.text}"))
+            for line in (*outcome.notes, outcome.text):
+                say(printable(f"{name}: {line}"))
     click.get_current_context().exit(max(outcome.exit_code for outcome in outcomes.values()))
 
 
@@ -239,18 +266,29 @@ def _rows(group: "GroupSites") -> list[_Row]:
                 address=member.address,
                 state=state,
                 lag=lag,
+                reason=group.failure_of(member.node),
+                is_outdated=member.node in group.outdated,
             )
         )
     return rows
 
 
+def _explanations(group: "GroupSites") -> Iterator[str]:
+    for member in group.members:
+        if reason := group.failure_of(member.node):
+            yield f"{member.node} is down: {reason}"
+    if not group.outdated:
+        yield _summary(group)
+
+
 def _summary(group: "GroupSites") -> str:
     from dledger_py.admin.sites import describe_loss
 
-    if group.leader is None:
-        for reported in group.statuses.values():
-            if reported.state in ("fenced", "switching"):
-                return "a change of site is incomplete; if it stays so, run 'dledger site promote'"
+    states = {reported.state for reported in group.statuses.values()}
+    if group.leader is None and (
+        states & {"fenced", "switching"} or states >= {"superseded", "standby"}
+    ):
+        return "a change of site is incomplete; if it stays so, run 'dledger site promote'"
     for reported in group.statuses.values():
         if reported.state == "superseded" and not reported.rejoining:
             return f"{reported.site} was superseded; export its messages, and then let it rejoin"

@@ -1,0 +1,198 @@
+"""What an operator knows about a broker group's two sites. This module does no I/O."""
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, Self
+
+from attrs import Factory, asdict, evolve, frozen
+
+from dledger_py.admin.records import UnknownName
+from dledger_py.client.errors import ClientError, Refused, Unreachable
+from dledger_py.remoting.commands.sites import SiteMember, SiteStatus
+from dledger_py.terms import epoch_of, is_promoted_in
+
+_ACTIVE_STATES: Final = ("active", "switching")
+
+
+@frozen(kw_only=True)
+class GroupSites:
+    """The members of one broker group at both sites."""
+
+    broker_name: str
+    """The name of the broker group."""
+    members: tuple[SiteMember, ...]
+    """The members according to the most recent log, or empty if no member responded."""
+    statuses: Mapping[str, SiteStatus]
+    """The status of each member that responded, by name."""
+    failures: Mapping[str, ClientError] = Factory(dict)
+    """The reason why an address returned no status of this group, by address."""
+    routed_leaders: frozenset[str] = frozenset()
+    """The addresses that any name server lists as the group's leader."""
+
+    @classmethod
+    def of(
+        cls,
+        name: str,
+        results: Mapping[str, SiteStatus | ClientError],
+        routed_leaders: Collection[str],
+    ) -> Self:
+        """Combine the responses from all known addresses, at which another group may be running."""
+        failures = {at: error for at, error in results.items() if isinstance(error, ClientError)}
+        responses = {at: status for at, status in results.items() if isinstance(status, SiteStatus)}
+        reference = max(
+            (status for status in responses.values() if status.broker_name == name),
+            key=lambda status: (len({member.site for member in status.members}), _recency(status)),
+            default=None,
+        )
+        statuses = {}
+        for address, status in responses.items():
+            if (
+                not reference
+                or status.broker_name != name
+                or status.is_of_other_group(reference.fingerprint)
+            ):
+                failures[address] = Refused("a member of another broker group is at its address")
+            else:
+                statuses[status.node] = status
+        members = {  # An old site may still run members that the promoted site has removed.
+            member.node: member
+            for status in statuses.values()
+            for member in status.members
+            if member.node == status.node and status.state == "superseded"
+        }
+        if statuses:
+            members |= {m.node: m for m in max(statuses.values(), key=_recency).members}
+        return cls(
+            broker_name=name,
+            members=tuple(sorted(members.values(), key=lambda m: (m.site, m.node))),
+            statuses={node: status for node, status in statuses.items() if node in members},
+            failures=failures,
+            routed_leaders=frozenset(filter(None, routed_leaders)),
+        )
+
+    @property
+    def highest_term(self) -> int:
+        """The highest term of any member that responded."""
+        return max((status.term for status in self.statuses.values()), default=0)
+
+    @property
+    def outdated(self) -> tuple[str, ...]:
+        """The members that serve clients although the other site has been promoted since.
+
+        This includes a member that did not respond, if a name server lists it as the leader.
+        """
+        term, leader = self.highest_term, self.leader
+        active_site = leader.site if leader and epoch_of(leader.term) == epoch_of(term) else None
+
+        def is_outdated(member: SiteMember) -> bool:
+            if (
+                not epoch_of(term)
+                or is_promoted_in(member.site, term)
+                or member.site == active_site
+            ):
+                return False
+            if (status := self.statuses.get(member.node)) is not None:
+                return status.state in _ACTIVE_STATES and epoch_of(status.term) < epoch_of(term)
+            return active_site is not None and member.address in self.routed_leaders
+
+        return tuple(member.node for member in self.members if is_outdated(member))
+
+    def describe_outdated(self) -> str:
+        """Explain what `outdated` means and what to do about it."""
+        sites = {member.node: member.site for member in self.members}
+        old_site = sites[self.outdated[0]]
+        (new_site,) = set(sites.values()) - {old_site} or {"SITE"}
+        return (
+            f"SPLIT BRAIN: {new_site} was promoted, but {old_site} has not learned of it, and may "
+            f"acknowledge writes that are then lost ({', '.join(self.outdated)}); to stop "
+            f"{old_site}, run 'dledger site promote {new_site} --accept-data-loss'"
+        )
+
+    def failure_of(self, node: str) -> str | None:
+        """Return the reason why a member counts as down, or None if it has responded."""
+        if node in self.statuses:
+            return None
+        return str(self.failures.get(self.address_of(node), "its address is not known"))
+
+    @property
+    def leader(self) -> SiteStatus | None:
+        """The status of the leader with the highest term, or None if no leader responded."""
+        leaders = (status for status in self.statuses.values() if status.leads)
+        return max(leaders, key=lambda status: status.term, default=None)
+
+    @property
+    def best_standby(self) -> SiteStatus | None:
+        """The status of the standby member that lags least, or None if none responded."""
+        standbys = (s for s in self.statuses.values() if s.state == "standby" and s.lag)
+        return max(standbys, key=_recency, default=None)
+
+    def address_of(self, node: str) -> str:
+        """Return a member's client address."""
+        return next(member.address for member in self.members if member.node == node)
+
+    def responding_at(self, site: str) -> list[SiteStatus]:
+        """Return the statuses of a site's members, starting with the most recent log.
+
+        **Raises** UnknownName if the site does not exist, and Unreachable if no member responded.
+        """
+        sites = sorted({member.site for member in self.members})
+        if sites and site not in sites:
+            raise UnknownName(f"there is no site {site!r} (the sites are {', '.join(sites)})")
+        nodes = [m.node for m in self.members if m.site == site and m.node in self.statuses]
+        if not nodes:
+            down = (member.node for member in self.members if member.site == site)
+            reasons = [f"{node}: {self.failure_of(node)}" for node in down]
+            detail = "; ".join(reasons or map(str, self.failures.values()))
+            reason = "none of its members responded" + f" ({detail})" * bool(detail)
+            raise Unreachable(f"the site {site!r}", reason)
+        return sorted((self.statuses[node] for node in nodes), key=_recency, reverse=True)
+
+
+@frozen(kw_only=True)
+class Promotion(SiteStatus):
+    """The earlier status of the member whose log a promotion keeps, and the other site's fate.
+
+    Its `lag` is the loss, and its `state` is `active` if no promotion was needed.
+    """
+
+    stopped: tuple[str, ...] = ()
+    """The members of the other site that were still active, and that the promotion stops."""
+    unreached: Mapping[str, str] = Factory(dict)
+    """The other site's members and the name servers that were not reached, with the reasons."""
+
+    @classmethod
+    def of(
+        cls,
+        group: GroupSites,
+        chosen: SiteStatus,
+        others: Sequence[SiteStatus],
+        unreached: Mapping[str, str],
+    ) -> Self:
+        """Combine the chosen member's status with those of the other site's members."""
+        was_promoted_in = epoch_of(chosen.term) if chosen.state == "active" else None
+        active = {
+            node: status
+            for node, status in group.statuses.items()
+            if status.state in _ACTIVE_STATES and epoch_of(status.term) != was_promoted_in
+        }
+        stopped = [status for status in others if status.node in active]
+        for status in stopped:  # The old leader knows exactly what the chosen log lacks.
+            if (
+                active[status.node].leads
+                and chosen.lag
+                and _log_epoch(status) == _log_epoch(chosen)
+            ):
+                messages = max(0, status.messages - chosen.messages)
+                chosen = evolve(chosen, lag=evolve(chosen.lag, messages=messages, in_contact=True))
+        return cls(
+            **asdict(chosen, recurse=False),
+            stopped=tuple(sorted(status.node for status in stopped)),
+            unreached=unreached,
+        )
+
+
+def _log_epoch(status: SiteStatus) -> int:
+    return epoch_of(_recency(status)[0])
+
+
+def _recency(status: SiteStatus) -> tuple[int, int]:
+    return max((place.term for place in status.terms), default=0), status.last_index
