@@ -76,7 +76,7 @@ async def test_a_route_has_the_epoch_of_a_promoted_group(server):
     assert [3] == [group.epoch for group in server.table.topic_route("Orders").broker_datas]
 
 
-async def test_only_apache_clients_without_a_route_and_their_unused_connections_are_closed(server):
+async def test_only_java_clients_without_a_route_and_their_unused_connections_are_closed(server):
     first = registration()
     with trio.fail_after(10):
         async with dial(server) as java, dial(server) as python:

@@ -74,13 +74,15 @@ async def test_tools_work_with_the_name_servers_of_both_sites(tmp_path, name_ser
         assert TOPIC not in await admin.topic_list()
 
 
-@pytest.mark.parametrize("site", ["main", "west"])
-async def test_a_broker_queries_the_name_server_that_has_the_route(tmp_path, site):
+async def test_a_broker_queries_the_name_server_that_has_the_route(tmp_path):
     async with two_sites(tmp_path) as sites:
         await sites.send(b"before")
         tables = [server.table for server in sites.name_servers.values()]
         await wait_until(lambda: all(table.topic_route(TOPIC) for table in tables))
-        sites.name_servers[site].table.delete_topic(TOPIC)
-
         registrar = sites.context(*sites.main).registrar
-        assert b"broker-a" in await registrar.query_name_servers(GetRoute(topic=TOPIC))
+
+        for table in tables:  # Either may be the one that the broker queries first.
+            route = table.topic_route(TOPIC)
+            table.delete_topic(TOPIC)
+            assert b"broker-a" in await registrar.query_name_servers(GetRoute(topic=TOPIC))
+            table.register_topic(TOPIC, route.queue_datas)
