@@ -1,6 +1,7 @@
 """Queries the name servers for routes and for the members of all broker groups."""
 
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import structlog
@@ -22,6 +23,7 @@ log = structlog.get_logger()
 
 RESPONSE_TIMEOUT_S: Final = 1.0  # A name server responds from memory.
 UNLISTED_GROUP_TTL_S: Final = 10.0  # A restarted name server may not list every group yet.
+COMPARE_INTERVAL_S: Final = 10.0
 
 BodyT = TypeVar("BodyT")
 
@@ -73,7 +75,16 @@ class NameServers:
         """
         return await self._query(GetRoute(topic=topic, accept_standard_json_only=True), TopicRoute)
 
-    async def _query(self, request: Request[None], kind: type[BodyT]) -> BodyT | None:
+    async def compare_regularly(self) -> None:
+        """Leave any name server that has missed a promotion, until cancelled."""
+        while len(self._addresses) > 1:
+            await trio.sleep(COMPARE_INTERVAL_S)
+            with suppress(Transient):
+                await self._query(GetClusterInfo(), ClusterInfo, compare=True)
+
+    async def _query(
+        self, request: Request[None], kind: type[BodyT], *, compare: bool = False
+    ) -> BodyT | None:
         async def send(address: str) -> Reply[None]:
             connection = await self._connections.get(address)
             return await connection.call(request, timeout_s=RESPONSE_TIMEOUT_S)
@@ -81,7 +92,7 @@ class NameServers:
         reason = "no name server is configured"
         try:
             if self._addresses:
-                reply = await self._queries.query(self._addresses, request, send)
+                reply = await self._queries.query(self._addresses, request, send, compare=compare)
                 self._is_failing = False
                 return decode_body(kind, reply.body)
         except (ClientError, MalformedBody) as error:

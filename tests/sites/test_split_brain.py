@@ -12,9 +12,13 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
 from dledger_py.broker.sites import peers
 from dledger_py.cli.site_commands import site
+from dledger_py.client import connect
 from dledger_py.client.errors import AccessDenied, ResponseError, TlsFailed, Unreachable
+from dledger_py.client.transport import routes
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.peer_link import PeerLink
+from dledger_py.proxy import name_servers
+from dledger_py.proxy.connections import Connections
 from dledger_py.terms import epoch_of
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
@@ -30,12 +34,12 @@ async def cut_sites(folder, monkeypatch, west=1):
         await sites.send(b"shared")
         await sites.wait_replicated()
         await sites.stop(*sites.main, *sites.west)
-        connect = peers.connect_to_member
+        connect_to_member = peers.connect_to_member
 
         def connect_within_site(broker, node):
             if (node in sites.main) != (broker.config.node in sites.main):
                 raise Unreachable(node, "the link is cut")
-            return connect(broker, node)
+            return connect_to_member(broker, node)
 
         monkeypatch.setattr(peers, "connect_to_member", connect_within_site)
         monkeypatch.setattr(PeerLink, "send", lambda *_: None)
@@ -52,12 +56,12 @@ def hide(monkeypatch, *addresses, error=Unreachable):
     """Make these servers fail for the operator, and return the set of hidden addresses."""
     hidden, connect_to = set(addresses), Admin.connect_to
 
-    def connect(admin, address, timeout_s=None):
+    def connect_unless_hidden(admin, address, timeout_s=None):
         if address in hidden:
             raise error(address, "certificate has expired" if error is TlsFailed else "no route")
         return connect_to(admin, address, timeout_s)
 
-    monkeypatch.setattr(Admin, "connect_to", connect)
+    monkeypatch.setattr(Admin, "connect_to", connect_unless_hidden)
     return hidden
 
 
@@ -124,6 +128,32 @@ async def test_the_status_reports_a_split_brain_and_a_repeated_promotion_ends_it
         await wait_until(lambda: sites.context("n0").ledger.sites.is_superseded)
         await assert_main_is_stopped(sites)
         assert (await run_site(sites, "status")).exit_code == 0
+
+
+async def test_clients_and_proxies_leave_a_site_that_cannot_be_stopped(tmp_path, monkeypatch):
+    monkeypatch.setattr(routes, "REFRESH_INTERVAL_S", 0.05)
+    monkeypatch.setattr(name_servers, "COMPARE_INTERVAL_S", 0.05)
+    async with cut_sites(tmp_path, monkeypatch) as sites:
+        servers, nursery = tuple(sites.addresses.values()), sites.group.nursery
+        main, west = (sites.context(name).config.advertised for name in ("n0", "n1"))
+        proxy = name_servers.NameServers(servers, Connections(nursery, None, None))
+        nursery.start_soon(proxy.compare_regularly)
+
+        async def leaders():
+            await proxy.refresh()
+            receipt = await mq.send(TOPIC, b"x")
+            is_at_west = receipt.queue_offset > 1_000_000  # The promotion has left a gap.
+            return proxy.groups["broker-a"].leader, west if is_at_west else main
+
+        async def have_moved():
+            return await leaders() == (west, west)
+
+        async with connect(servers) as mq:
+            assert await leaders() == (main, main)
+            hide(monkeypatch, main, sites.addresses["main"])
+            await sites.promote()
+            await wait_until(have_moved)
+        assert sites.context("n0").leadership.leads
 
 
 async def test_the_old_site_can_win_a_split_brain_without_knowing_of_it(tmp_path, monkeypatch):

@@ -2,10 +2,11 @@
 
 Invariants:
 
-* While the preferred name server responds promptly and completely, no other is contacted.
+* While the preferred name server responds promptly and completely, no query waits for another.
 * A name server may be cut off from some brokers, so "no route" and an incomplete response prove
   nothing. The other name servers are then queried too, and the responses are combined.
-* A name server stays the preferred one until it fails or is slow.
+* A name server stays the preferred one until it fails, is slow, or has missed a promotion that
+  another one knows. Only a comparison can reveal that, so long-running callers make one regularly.
 
 See also: docs/decisions/incomplete-routes.md.
 """
@@ -19,7 +20,13 @@ from attrs import define, field
 
 from dledger_py.client.errors import ClientClosed, ClientError, MalformedAnswer, ResponseError
 from dledger_py.client.transport.connection import HeaderT, Reply
-from dledger_py.remoting.commands.combined_routes import BODY_TYPES, Body, combine, is_complete
+from dledger_py.remoting.commands.combined_routes import (
+    BODY_TYPES,
+    Body,
+    combine,
+    is_complete,
+    superseded,
+)
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
@@ -46,8 +53,12 @@ class NameServerQueries:
         addresses: Sequence[str],
         request: Request[HeaderT],
         send: Callable[[str], Awaitable[Reply[HeaderT]]],
+        *,
+        compare: bool = False,
     ) -> Reply[HeaderT]:
         """Return the combined response to *request*, which `send(address)` sends to one server.
+
+        With *compare*, even a complete response is compared with those of the other name servers.
 
         **Raises** the most informative ClientError if no name server returns a result.
         """
@@ -59,7 +70,7 @@ class NameServerQueries:
         order = sorted(addresses, key=lambda address: self._failed_at.get(address, -inf))
         now = anyio.current_time()
         silent = {name for name, at in self._silent_at.items() if 0 <= now - at < SILENCE_MEMORY_S}
-        query = _Query(request, send, awaited=set(order) - silent)
+        query = _Query(request, send, awaited=set(order) - silent, trusts_one=not compare)
         first_ended = anyio.Event()
 
         async def attempt(address: str) -> None:
@@ -77,6 +88,7 @@ class NameServerQueries:
                     await first_ended.wait()
                 for address in () if query.scope.cancel_called else order[1:]:
                     tasks.start_soon(attempt, address)
+        self._failed_at |= dict.fromkeys(superseded(query.bodies), anyio.current_time())
         return query.result(order)
 
     def _record(self, address: str, query: "_Query[Any]", started_at: float) -> None:
@@ -96,6 +108,7 @@ class _Query(Generic[HeaderT]):
     request: Request[HeaderT]
     send: Callable[[str], Awaitable[Reply[HeaderT]]]
     awaited: set[str]
+    trusts_one: bool
     scope: anyio.CancelScope = field(factory=anyio.CancelScope)
     replies: dict[str, Reply[HeaderT]] = field(factory=dict)
     bodies: dict[str, Body] = field(factory=dict)
@@ -109,7 +122,7 @@ class _Query(Generic[HeaderT]):
                     kind, reply.body, dialect_bytes_max=len(reply.body)
                 )
             self.replies[address] = reply
-            if kind is None or is_complete(self.bodies[address]):
+            if kind is None or (self.trusts_one and is_complete(self.bodies[address])):
                 self.scope.cancel()
         except MalformedBody as error:
             self.errors[address] = MalformedAnswer(address, str(error))

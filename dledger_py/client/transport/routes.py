@@ -14,6 +14,7 @@ See also: `name_server_queries` chooses the name servers.
 import logging
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 
 import anyio
 
@@ -222,7 +223,7 @@ class RouteCache:
                 return None
             raise
 
-    async def _ask(self, request: Request[None]) -> bytes:
+    async def _ask(self, request: Request[None], *, compare: bool = False) -> bytes:
         """Query the name servers, and wait briefly for one that is loading its users."""
 
         async def send(address: str) -> Reply[None]:
@@ -232,17 +233,27 @@ class RouteCache:
         deadline = anyio.current_time() + LOOKUP_TIMEOUT_S
         while True:
             try:
-                return (await self._queries.query(self._name_servers, request, send)).body
+                servers = self._name_servers
+                return (await self._queries.query(servers, request, send, compare=compare)).body
             except ResponseError as error:
                 is_loading = error.code == ResponseCode.SERVICE_NOT_AVAILABLE
                 if not is_loading or anyio.current_time() >= deadline:
                     raise
             await anyio.sleep(FIRST_PAUSE_S)
 
+    async def _compare_name_servers(self) -> None:
+        """Leave a name server that has missed a promotion. One topic per set of groups will do."""
+        topics = {frozenset(route.groups): topic for topic, route in self._routes.items()}
+        for topic in topics.values():
+            with suppress(ClientError):
+                await self._ask(GetRoute(topic=topic, accept_standard_json_only=True), compare=True)
+
     async def run(self) -> None:
         """Refresh all cached routes periodically until the client closes."""
         while True:
             await anyio.sleep(REFRESH_INTERVAL_S)
+            if len(self._name_servers) > 1:
+                await self._compare_name_servers()
             for topic, route in list(self._routes.items()):
                 try:
                     await self.refresh(topic, route, publish=route.inherited)

@@ -4,7 +4,7 @@ Invariants: A broker group's entry comes from one name server, so it never mixes
 sites. The later promotion wins, then an entry with a leader, and then the earlier response.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, cast
 
 from attrs import evolve
@@ -38,6 +38,23 @@ def combine(bodies: Sequence[Body]) -> Body:
         return _combine_clusters(cast(Sequence[ClusterInfo], bodies))
     topics = (topic for body in cast(Sequence[TopicList], bodies) for topic in body.topic_list)
     return TopicList(topic_list=tuple(dict.fromkeys(topics)))
+
+
+def superseded(bodies: Mapping[str, Body]) -> list[str]:
+    """Return the keys of the responses that list a site over which another has been promoted."""
+    listed = {key: _groups_in(body) for key, body in bodies.items()}
+    best = _best_entries(group for groups in listed.values() for group in groups)
+    return [
+        key
+        for key, groups in listed.items()
+        if any(group.epoch != best[group.broker_name].epoch for group in groups)
+    ]
+
+
+def _groups_in(body: Body) -> Collection[BrokerData]:
+    if isinstance(body, ClusterInfo):
+        return body.broker_addr_table.values()
+    return body.broker_datas if isinstance(body, TopicRoute) else ()
 
 
 def _combine_routes(routes: Sequence[TopicRoute]) -> TopicRoute:
