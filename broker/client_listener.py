@@ -88,6 +88,7 @@ _CODES_WHILE_FENCED: Final = frozenset(
         RequestCode.TAKE_OVER,
         RequestCode.REJOIN_SITE,
         RequestCode.EXPORT_MESSAGES,
+        RequestCode.EXPORT_ARCHIVE,
         RequestCode.UPDATE_BROKER_CONFIG,
     }
 )

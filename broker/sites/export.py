@@ -3,9 +3,10 @@
 Invariants: The result depends on the log, and not on how much of it was applied, because a
 restarted member cannot learn that its last entries were acknowledged. A message is exported from
 the entry that accepted it, which is its send or its commit, and never from a copy that a timer or a
-retry made.
+retry made. Only if the log was trimmed does a timer's copy stand for an original that may be gone.
 
-See also: `dledger_py.admin.site_export` joins the pages.
+See also: `archive_export` reads what has left the log, and `dledger_py.admin.site_export` joins the
+pages.
 """
 
 from collections.abc import Iterator, Sequence
@@ -15,15 +16,29 @@ from attrs import frozen
 from msgspec import msgpack
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.sites.sent_messages import as_sent, is_application_topic, timer_key
+from dledger_py.broker.sites.archive_export import ArchiveExporter, report_fork
+from dledger_py.broker.sites.bodies import request_body
+from dledger_py.broker.sites.sent_messages import (
+    as_sent,
+    is_application_topic,
+    is_recalled,
+    timer_key,
+)
 from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.commands import Command
-from dledger_py.broker.state.commands.delays import RecallMessage
+from dledger_py.broker.state.commands.delays import MoveMessages, RecallMessage
 from dledger_py.broker.state.commands.transaction_batches import EndTransactions
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.put_messages import MESSAGE, PutMessages
 from dledger_py.ledger.machine import is_loss_command
-from dledger_py.remoting.commands.site_exports import ExportedMessage, ExportMessages, ExportPage
+from dledger_py.remoting.commands.site_exports import (
+    ArchiveQuery,
+    DescribeFork,
+    ExportArchive,
+    ExportedMessage,
+    ExportMessages,
+    ExportPage,
+)
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 from dledger_py.remoting.wire.message import (
     decode_record,
@@ -37,7 +52,7 @@ PAGE_BYTES: Final = 1 << 20
 
 @frozen(eq=False)
 class ExportHandler:
-    """Handles requests for the messages after the fork (code 59037)."""
+    """Handles requests for the messages after the fork (codes 59037, 59163 and 59164)."""
 
     broker: BrokerContext
 
@@ -45,8 +60,7 @@ class ExportHandler:
     async def export(self, request: ExportMessages, context: RequestContext) -> Response[None]:
         """Return one page of messages."""
         ledger, node = self.broker.ledger, self.broker.config.node
-        if not ledger.sites.is_superseded:
-            raise Refused(f"member {node} is not superseded")
+        self._require_superseded()
         log = ledger.log
         terms = ((log.start.index, log.start.term), *log.terms)
         index = max(request.from_index, last_shared_index(terms, log.last_index, request) + 1)
@@ -58,12 +72,33 @@ class ExportHandler:
             page.fork_position = self.broker.state.log_losses.position_of(position)
         if index <= log.last_index:
             try:
-                await self.broker.run_in_thread(self._read, page, index)
+                await self.broker.run_in_thread(self._read, page, index, request.with_copies)
             except (Corrupt, LookupError, OSError) as error:
                 raise Refused(f"member {node} cannot read entry {index}: {error}") from error
         return Response(body=msgpack.encode(page))
 
-    def _read(self, page: ExportPage, index: int) -> None:
+    @handles(ExportArchive)
+    async def export_archive(
+        self, request: ExportArchive, context: RequestContext
+    ) -> Response[None]:
+        """Return one page of archived messages."""
+        self._require_superseded()
+        page = await ArchiveExporter(self.broker, request_body(context, ArchiveQuery)).read_page()
+        return Response(body=msgpack.encode(page))
+
+    @handles(DescribeFork)
+    async def describe_fork(self, request: DescribeFork, context: RequestContext) -> Response[None]:
+        """Tell the old site where this site's queues continued after the promotion."""
+        fork = self.broker.ledger.members.fork
+        if fork is None or not self.broker.has_caught_up():
+            raise Refused(f"member {self.broker.config.node} has not applied a promotion")
+        return Response(body=msgpack.encode(await report_fork(self.broker, request.index)))
+
+    def _require_superseded(self) -> None:
+        if not self.broker.ledger.sites.is_superseded:
+            raise Refused(f"member {self.broker.config.node} is not superseded")
+
+    def _read(self, page: ExportPage, index: int, with_copies: bool) -> None:
         page.next_index = index
         positions = self.broker.state.log_losses.positions
         for entry in self.broker.ledger.log.read(index, PAGE_BYTES):
@@ -71,7 +106,17 @@ class ExportHandler:
             if entry.kind == KIND_COMMAND and not is_loss_command(entry.payload):
                 command = decode_command(entry.payload)
                 page.first_stamped_ms = page.first_stamped_ms or command.stamped_ms
-                self._add(page, command, positions.at_rank(entry.payload_position))
+                position = positions.at_rank(entry.payload_position)
+                if with_copies and isinstance(command, MoveMessages):
+                    self._add_copies(page, command, position)
+                self._add(page, command, position)
+
+    def _add_copies(self, page: ExportPage, command: MoveMessages, position: int) -> None:
+        state = self.broker.state
+        if position not in state.declined_puts:
+            copies = [*self._messages(command.messages, position, may_be_copy=True)]
+            page.messages += copies
+            page.withdrawn += (key for key, message in copies if is_recalled(state, message))
 
     def _add(self, page: ExportPage, command: Command | PutMessages, position: int) -> None:
         if isinstance(command, PutMessages):
@@ -83,11 +128,15 @@ class ExportHandler:
         elif isinstance(command, RecallMessage):
             page.withdrawn.append(timer_key(command.topic, command.unique_id, command.deliver_ms))
 
-    def _messages(self, put: PutMessages, position: int) -> Iterator[tuple[str, ExportedMessage]]:
+    def _messages(
+        self, put: PutMessages, position: int, *, may_be_copy: bool = False
+    ) -> Iterator[tuple[str, ExportedMessage]]:
         config, offset = self.broker.config, put.records_at
         for _queue, size, code in MESSAGE.iter_unpack(put.table):
             record = decode_record(put.payload, offset)
-            key, message = as_sent(config.broker_name, record, code, position + offset)
+            key, message = as_sent(
+                config.broker_name, record, code, position + offset, may_be_copy=may_be_copy
+            )
             if is_application_topic(message.topic, config.cluster_name):
                 yield key, message
             offset += size

@@ -7,7 +7,7 @@ See also: `resend_rules` and `fingerprints` compute the responses.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 from attrs import evolve, frozen
@@ -21,6 +21,7 @@ from dledger_py.broker.produce.message_encoding import MessageEncoder
 from dledger_py.broker.produce.send_handler import success_response
 from dledger_py.broker.produce.topic_checks import TopicChecks, rejected_put_error
 from dledger_py.broker.request_checks import client_host
+from dledger_py.broker.sites.bodies import request_body
 from dledger_py.broker.sites.fingerprints import FingerprintReader
 from dledger_py.broker.sites.resend_rules import ResendRules
 from dledger_py.broker.state.codec import messages_in
@@ -39,8 +40,6 @@ from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_record
-
-T = TypeVar("T")
 
 UNSEEN_MAX: Final = 1024
 """How many messages a conditional send examines on the event loop. If there are more, the tool
@@ -69,7 +68,9 @@ class ResendHandler:
             return self.broker.leadership.relay(context, repeatable=True)
         position = request.fork_position
         rules = ResendRules(self.broker, self._latest_fork() if position is None else position)
-        decisions = [rules.decide(message) for message in _body(context, list[ExportedMessage])]
+        decisions = [
+            rules.decide(message) for message in request_body(context, list[ExportedMessage])
+        ]
         result = CheckResult(fork_position=rules.fork_position, decisions=decisions)
         return Response(body=msgspec.msgpack.encode(result))
 
@@ -88,7 +89,9 @@ class ResendHandler:
         """Return one page of fingerprints."""
         broker, leader = self.broker, self.broker.ledger.view.leader
         if broker.leadership.leads:
-            page = await FingerprintReader(broker, _body(context, FingerprintQuery)).read_page()
+            page = await FingerprintReader(
+                broker, request_body(context, FingerprintQuery)
+            ).read_page()
             return Response(body=msgspec.msgpack.encode(page))
         if leader is None or leader == broker.config.node or FORWARDED_BY in context.frame.fields:
             raise NoLeader
@@ -151,10 +154,3 @@ class ResendHandler:
                     if put.queues[number][0] == topic:
                         yield decode_record(put.payload, offset).property(props.KEYS)
                     offset += size
-
-
-def _body(context: RequestContext, kind: type[T]) -> T:
-    try:
-        return msgspec.msgpack.decode(context.frame.body, type=kind)
-    except msgspec.MsgspecError as error:
-        raise InvalidParameter(f"invalid request body: {error}") from error

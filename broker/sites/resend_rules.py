@@ -14,6 +14,7 @@ from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.pop.lite_cleanup import expiration_ms
 from dledger_py.broker.produce import message_types
 from dledger_py.broker.produce.routing import check_lite_message
+from dledger_py.broker.sites.sent_messages import is_recalled
 from dledger_py.broker.state import recalls
 from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
 from dledger_py.broker.state.topics import TopicConfig
@@ -76,7 +77,7 @@ class ResendRules:
     def _withdrawal(self, message: ExportedMessage) -> str:
         state, due_ms = self.broker.state, _number(message, props.TIMER_DELIVER_MS)
         moves = state.moves
-        if moves.recalled(message.topic, message.properties.get(props.UNIQ_KEY, ""), due_ms):
+        if is_recalled(state, message):
             return "the message was recalled"
         forgotten_ms = moves.delivered_up_to_ms - recalls.RETENTION_MS
         if moves.recalls_count and max(0, self._promoted_ms) < due_ms < forgotten_ms:

@@ -2,11 +2,13 @@
 
 from typing import Final, Literal
 
+from dledger_py.broker.delay.requested_delays import parse_delay_level
 from dledger_py.broker.produce import half_records
 from dledger_py.broker.produce.message_encoding import STRIPPED_PROPERTIES
 from dledger_py.broker.produce.message_identity import STAGING_TOPICS
 from dledger_py.broker.record_copies import DELAY_PROPERTIES
 from dledger_py.broker.state import names
+from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.remoting.commands.site_exports import ExportedMessage
 from dledger_py.remoting.wire import properties as props
@@ -22,15 +24,22 @@ _BROKER_PROPERTIES: Final = (
 
 
 def as_sent(
-    broker_name: str, record: Record, code: int, position: int
+    broker_name: str, record: Record, code: int, position: int, *, may_be_copy: bool = False
 ) -> tuple[str, ExportedMessage]:
-    """Undo the broker's changes to a message, and return it with the key that withdraws it."""
+    """Undo the broker's changes to a message, and return it with the key that withdraws it.
+
+    `may_be_copy` means that the record may be the delivered copy of a delayed message.
+    """
     stored = props.decode(record.properties)
     properties = {name: value for name, value in stored.items() if name not in _BROKER_PROPERTIES}
     topic, queue_id, key = record.topic, record.queue_id, ""
     if topic in STAGING_TOPICS:
         topic, queue_id = half_records.destination_queue(stored)
-    if record.topic in DELAY_TOPICS:
+    elif may_be_copy:
+        code = record.store_timestamp_ms
+    was_delayed = props.TIMER_OUT_MS in stored or parse_delay_level(stored) > 0
+    is_delivered = may_be_copy and was_delayed and record.topic == stored.get(props.REAL_TOPIC)
+    if record.topic in DELAY_TOPICS or is_delivered:
         due_ms = int(stored.get(props.TIMER_OUT_MS, code))  # A delay level's code is its due time.
         for name in (props.DELAY, *DELAY_PROPERTIES):
             properties.pop(name, None)
@@ -54,11 +63,20 @@ def as_sent(
     )
 
 
+def is_recalled(state: Tables, message: ExportedMessage) -> bool:
+    """Check whether a delayed message is among the recalls that a broker group remembers."""
+    unique_id = message.properties.get(props.UNIQ_KEY, "")
+    due = message.properties.get(props.TIMER_DELIVER_MS, "")
+    return due.isdecimal() and state.moves.recalled(message.topic, unique_id, int(due))
+
+
 def timer_key(topic: str, unique_id: str, due_ms: int) -> str:
+    """Return the key with which a recall withdraws a delayed message."""
     return f"{topic} {unique_id} {due_ms}"
 
 
 def is_application_topic(topic: str, cluster: str) -> bool:
+    """Check whether the messages of a topic are exported."""
     return names.producers_may_send(topic) and not (
         names.is_retry_topic(topic)
         or names.is_dead_letter_topic(topic)

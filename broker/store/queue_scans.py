@@ -7,6 +7,7 @@ import trio
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.message_reader import MESSAGES_MAX
+from dledger_py.remoting.commands.gaps import NO_END
 from dledger_py.remoting.wire.message import Record, decode_records
 
 
@@ -19,11 +20,11 @@ def first_offset_from(broker: BrokerContext, topic: str, queue_id: int, position
 
 
 async def read_records(
-    broker: BrokerContext, topic: str, queue_id: int, offset: int
+    broker: BrokerContext, topic: str, queue_id: int, offset: int, end: int = NO_END
 ) -> tuple[list[Record], int]:
     """Return some records from an offset on, and the offset at which to continue.
 
-    The list is empty only at the end of the queue. **Raises** `MessagesTrimmed` and
+    The list is empty only at `end` or at the end of the queue. **Raises** `MessagesTrimmed` and
     `ArchiveUnavailable`.
     """
     await trio.lowlevel.checkpoint()
@@ -33,6 +34,8 @@ async def read_records(
         if units.next_offset <= offset:
             return [], offset
         offset = units.next_offset
+    if not (units := units.before(end)):
+        return [], end
     read = partial(broker.reader.read, units, range(len(units.offsets)))
     fetched = await wait_for_read(read, broker.cold_reads)
     return list(decode_records(fetched.body)), fetched.next_offset

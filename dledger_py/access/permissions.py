@@ -502,6 +502,8 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.CHECK_LOST_MESSAGES: _UPDATES_CLUSTER,
     Code.LIST_FINGERPRINTS: _UPDATES_CLUSTER,
     Code.SEND_IF_UNCHANGED: _UPDATES_CLUSTER,
+    Code.DESCRIBE_FORK: _UPDATES_CLUSTER,
+    Code.EXPORT_ARCHIVE: (*_UPDATES_CLUSTER, _all_messages),
     # Servers send these requests to clients and do not handle them.
     Code.CHECK_TRANSACTION_STATE: _UPDATES_CLUSTER,
     Code.NOTIFY_CONSUMER_IDS_CHANGED: _UPDATES_CLUSTER,

@@ -4,16 +4,17 @@ Invariants: Where it is uncertain whether the promoted site has a message, the m
 A recall or a verdict can follow its message by any distance, so the messages wait in a temporary
 database until the whole log has been read.
 
-See also: `broker.sites.export` reads the log, and `site_resend` sends the messages again.
+See also: `broker.sites.export` reads them, and `site_resend` sends the messages again.
 """
 
 import errno
 import sqlite3
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, TypeVar
 
 import msgspec
 from attrs import define, evolve, field
@@ -21,20 +22,39 @@ from attrs import define, evolve, field
 from dledger_py.admin.export_files import ExportEnd, create_export, encode_line
 from dledger_py.admin.requester import Requester
 from dledger_py.admin.sites import GroupSites
-from dledger_py.client.errors import MalformedAnswer, Refused, Unreachable
-from dledger_py.remoting.commands.site_exports import ExportMessages, ExportPage
+from dledger_py.client.errors import MalformedAnswer, Refused, ResponseError, Unreachable
+from dledger_py.remoting.commands.site_exports import (
+    ArchivePage,
+    ArchiveQuery,
+    DescribeFork,
+    ExportArchive,
+    ExportedMessage,
+    ExportMessages,
+    ExportPage,
+    ForkReport,
+)
+from dledger_py.remoting.commands.site_resends import message_digest
 from dledger_py.remoting.commands.sites import LogPlace, SiteStatus
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.terms import epoch_of
 
 PAGE_TIMEOUT_S: Final = 60.0  # The largest page may have to cross a slow link between the sites.
+
+T = TypeVar("T")
+
+_IN_LOG: Final = 2**63 - 1  # The messages from the log follow those from the archive.
 
 _EMPTY_TABLES: Final = """
     PRAGMA journal_mode = OFF;
     PRAGMA synchronous = OFF;
     DROP TABLE IF EXISTS messages;
     DROP TABLE IF EXISTS withdrawn;
-    CREATE TABLE messages (key TEXT, is_half INTEGER, line BLOB);
+    DROP TABLE IF EXISTS timers;
+    CREATE TABLE messages (position INTEGER, key TEXT, is_half INTEGER, timer BLOB, line BLOB);
+    CREATE INDEX in_order ON messages (position);
+    CREATE TABLE timers (digest BLOB PRIMARY KEY) WITHOUT ROWID;
     CREATE TABLE withdrawn (key TEXT PRIMARY KEY) WITHOUT ROWID;
 """
 
@@ -148,23 +168,83 @@ async def _fetch(
     entries = max(0, group.statuses[result.member].last_index - request.fork_index)
     progress.begin(f"exporting {group.broker_name}", entries, "entries")
     database.executescript(_EMPTY_TABLES)
-    while True:
-        reply = await admin.ask(address, request, timeout_s=PAGE_TIMEOUT_S)
+    page = await _ask(admin, address, request, ExportPage)
+    result.fork_position = page.fork_position
+    if page.trimmed:
         try:
-            page = msgspec.msgpack.decode(reply.body, type=ExportPage)
-        except msgspec.MsgspecError as error:
-            raise MalformedAnswer(address, str(error)) from error
-        rows = ((key, m.transaction == "undecided", encode_line(m)) for key, m in page.messages)
-        database.executemany("INSERT INTO messages VALUES (?, ?, ?)", rows)
-        database.executemany("INSERT OR IGNORE INTO withdrawn VALUES (?)", zip(page.withdrawn))
-        if page.fork_position is not None:
-            result.fork_position = page.fork_position
-        if page.trimmed:
+            await _fetch_archive(admin, group, page.trimmed, database, result)
+        except ResponseError as error:
+            if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                raise
             result.missing.append(_describe_trimmed(*page.trimmed, page.first_stamped_ms))
+        request = evolve(request, with_copies=True)
+        page = await _ask(admin, address, request, ExportPage)
+    while True:
+        rows = ((_IN_LOG, key, message) for key, message in page.messages)
+        _insert(database, rows, page.withdrawn, has_copies=request.with_copies)
         if page.next_index is None:
             return
         request = evolve(request, from_index=page.next_index)
         progress.update(max(0, page.next_index - 1 - request.fork_index))
+        page = await _ask(admin, address, request, ExportPage)
+
+
+async def _fetch_archive(
+    admin: Requester,
+    group: GroupSites,
+    trimmed: tuple[int, int],
+    database: sqlite3.Connection,
+    result: GroupExport,
+) -> None:
+    assert result.member is not None
+    promoted = max(group.statuses.values(), key=lambda status: (_log_epoch(status), status.leads))
+    request = DescribeFork(index=trimmed[0])
+    fork = await _ask(admin, group.address_of(promoted.node), request, ForkReport)
+    query, missing, problems = ArchiveQuery(fork=fork), Counter[str](), set[str]()
+    while True:
+        body = msgspec.msgpack.encode(query)
+        page = await _ask(
+            admin, group.address_of(result.member), ExportArchive(), ArchivePage, body
+        )
+        _insert(database, page.messages, page.withdrawn, has_copies=True)
+        missing.update(page.missing)
+        problems.update(page.problems)
+        if page.cursor is None:
+            break
+        query = ArchiveQuery(fork=fork, cursor=page.cursor)
+    result.fork_position = page.fork_position
+    result.missing += sorted(problems)
+    result.missing += (
+        f"entries {trimmed[0]} to {trimmed[1]} were trimmed from the log, and the archive lacks "
+        f"up to {count:,} of their messages in the topic {topic!r}"
+        for topic, count in sorted((+missing).items())
+    )
+
+
+async def _ask(
+    admin: Requester, address: str, request: Request[None], kind: type[T], body: bytes = b""
+) -> T:
+    reply = await admin.ask(address, request, body, timeout_s=PAGE_TIMEOUT_S)
+    try:
+        return msgspec.msgpack.decode(reply.body, type=kind)
+    except msgspec.MsgspecError as error:
+        raise MalformedAnswer(address, str(error)) from error
+
+
+def _insert(
+    database: sqlite3.Connection,
+    messages: Iterable[tuple[int, str, ExportedMessage]],
+    withdrawn: Iterable[str],
+    *,
+    has_copies: bool,
+) -> None:
+    for position, key, message in messages:
+        is_half, timer = message.transaction == "undecided", None
+        if has_copies and key and not is_half:
+            timer = message_digest(message.topic, message.properties, message.body)
+        row = position, key, is_half, timer, encode_line(message)
+        database.execute("INSERT INTO messages VALUES (?, ?, ?, ?, ?)", row)
+    database.executemany("INSERT OR IGNORE INTO withdrawn VALUES (?)", zip(withdrawn))
 
 
 def _describe_trimmed(first_index: int, last_index: int, until_ms: int | None) -> str:
@@ -176,11 +256,14 @@ def _describe_trimmed(first_index: int, last_index: int, until_ms: int | None) -
 
 
 def _write(database: sqlite3.Connection, file: BinaryIO, result: GroupExport) -> None:
-    rows = database.execute("SELECT key IN withdrawn, is_half, line FROM messages ORDER BY rowid")
-    for is_withdrawn, is_half, line in rows:
+    rows = database.execute(
+        "SELECT key IN withdrawn, is_half, timer, line FROM messages ORDER BY position, rowid"
+    )
+    first_copy = "INSERT OR IGNORE INTO timers VALUES (?)"
+    for is_withdrawn, is_half, timer, line in rows:
         if is_withdrawn:
             result.recalled += not is_half
-        else:
+        elif timer is None or database.execute(first_copy, (timer,)).rowcount:
             file.write(line)
             result.undecided += is_half
             result.messages += not is_half

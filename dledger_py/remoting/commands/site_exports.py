@@ -1,10 +1,11 @@
-"""The request that reads the messages of a superseded site. It extends RocketMQ's protocol."""
+"""The requests that read the messages of a superseded site. They extend RocketMQ's protocol."""
 
 from typing import Annotated, Literal
 
 from attrs import frozen
 from msgspec import Meta, Struct, field
 
+from dledger_py.remoting.commands.gaps import Range
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Request
 
@@ -22,6 +23,28 @@ class ExportMessages(Request[None]):
     fork_term: int
     fork_commit_index: int
     from_index: int = 0
+    with_copies: bool = False
+    """Whether to include the copies that timers make of delayed messages."""
+
+
+@frozen(kw_only=True)
+class DescribeFork(Request[None]):
+    """Ask the promoted site where its log diverges. The response body is a `ForkReport` in
+    MessagePack. Code 59163.
+    """
+
+    code = RequestCode.DESCRIBE_FORK
+    index: int
+    """The first entry in which the logs may differ."""
+
+
+@frozen(kw_only=True)
+class ExportArchive(Request[None]):
+    """Read what a superseded member has archived since the fork. The request body is an
+    `ArchiveQuery`, and the response body is an `ArchivePage`, both in MessagePack. Code 59164.
+    """
+
+    code = RequestCode.EXPORT_ARCHIVE
 
 
 class ExportedMessage(
@@ -64,3 +87,38 @@ class ExportPage(Struct, kw_only=True, rename="camel"):
     """The time of the page's first command."""
     fork_position: int | None = None
     """In the first page, the log position at which the export starts, if that is known."""
+
+
+class ForkReport(Struct, frozen=True, kw_only=True, rename="camel"):
+    """The gaps that promotions and other losses have left in a log."""
+
+    position: int | None
+    """The position of the requested entry, unless it has been trimmed."""
+    position_gaps: tuple[Range, ...]
+    offset_gaps: dict[str, dict[int, tuple[Range, ...]]]
+    """The gaps of each queue, by topic and queue id."""
+
+
+class ArchiveQuery(Struct, frozen=True, kw_only=True, rename="camel"):
+    """Selects a page of the archive."""
+
+    fork: ForkReport
+    cursor: tuple[str, int, int] | None = None
+    """The topic, queue id and offset at which to continue."""
+
+
+class ArchivePage(Struct, kw_only=True, rename="camel"):
+    """Some archived messages, sorted by queue."""
+
+    fork_position: int
+    messages: list[tuple[int, str, ExportedMessage]] = field(default_factory=list)
+    """Each message with its position, and the key that withdraws it."""
+    withdrawn: list[str] = field(default_factory=list)
+    missing: dict[str, int] = field(default_factory=dict)
+    """The sum over all pages is the number of each topic's messages that are gone. The first page
+    adds those that have left the log, and each page subtracts those that it has found.
+    """
+    problems: list[str] = field(default_factory=list)
+    """Describes other messages that could not be exported."""
+    cursor: tuple[str, int, int] | None = None
+    """The cursor for the next page, or None if this is the last one."""

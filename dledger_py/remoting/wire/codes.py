@@ -157,6 +157,8 @@ class RequestCode(IntEnum):
     CHECK_LOST_MESSAGES = 59160  # extension: from admin tools to brokers
     LIST_FINGERPRINTS = 59161  # extension: from admin tools to brokers
     SEND_IF_UNCHANGED = 59162  # extension: from admin tools to brokers
+    DESCRIBE_FORK = 59163  # extension: from admin tools to brokers
+    EXPORT_ARCHIVE = 59164  # extension: from admin tools to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051
     PEEK_MESSAGE = 200052
