@@ -7,7 +7,7 @@ from attrs import frozen
 
 from chaos.machines.guide import ROOT
 
-PAGE: Final = ROOT / "docs/operations/standby.md"
+PAGES: Final = (ROOT / "docs/operations/standby.md", ROOT / "docs/operations/standby-setup.md")
 DRILL: Final = "A drill"
 DISASTER: Final = "A disaster"
 WAY_BACK: Final = "The way back"
@@ -35,9 +35,10 @@ def steps(title: str) -> list[Command | Wait]:
 
     **Raises** ValueError if the section has no steps.
     """
-    section = PAGE.read_text().partition(f"\n## {title}\n")[2].partition("\n## ")[0]
+    text = "\n## ".join(page.read_text() for page in PAGES)
+    section = text.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
     if not (found := _STEP.findall(section)):
-        raise ValueError(f"{PAGE} has no commands under the heading {title!r}")
+        raise ValueError(f"the runbook has no commands under the heading {title!r}")
     result: list[Command | Wait] = []
     waits: list[Wait] = []
     for line, state in found:
