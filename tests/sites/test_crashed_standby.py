@@ -98,3 +98,4 @@ async def test_a_member_is_joining_until_a_power_failure_cannot_undo_its_admissi
         assert ledger.sites.state == "joining"
         ledger.log.sync()
         assert ledger.sites.state == "standby"
+        sites.context("n0").ledger.log.sync()  # Its last snapshot would delay the shutdown.
