@@ -15,7 +15,8 @@
 
 `pop_clients` checks W13, `lite_checks` checks W14 to W16, and `transaction_clients` checks W17.
 `archive_checks`, `archive_run` and `archive_churn` list W18 to W25, `server_logs` checks W26,
-`settling` checks W27, `lease_clients` checks W28 to W31, and `site_checks` lists W32 to W35.
+`settling` checks W27, `lease_clients` checks W28 to W31, and `site_checks` lists W32 to W35 and
+W39 to W43.
 
 With asynchronous flush, W5, W7 and W10 do not apply, and W4 permits the loss of the half second
 before a power failure. After a restore or a rescue, the new group's log replaces the old one.
@@ -104,10 +105,19 @@ class Checks:
     highest_term: int = 0
     states_compared: int = 0
     frames: int = 0
+    strangers: set[str] = field(factory=set)
+    """The addresses of the machines that run a broker of another group in place of a member."""
+    lost_since_s: dict[int, float] = field(factory=dict)
+    """For each epoch, when the first entry that its promotion has lost was applied."""
     _is_replaced: bool = False
     """Whether the group was restored or rescued, and has not yet applied an entry of its own."""
     _committed_term: int = 0
     _fork: _Fork | None = None
+    _abandoned: bytearray = field(factory=bytearray)
+    """The log that the latest promotion has replaced. Promoting the old site brings it back."""
+    _abandoned_epoch: int = -1
+    _abandoned_positions: dict[str, int] = field(factory=dict)
+    """The `_furthest_positions` in that log."""
     _outdated_positions: dict[Member, int] = field(factory=dict)
     """How far each member has applied a log that a promotion has replaced."""
     _applied_s: list[tuple[int, float]] = field(factory=list)
@@ -120,7 +130,7 @@ class Checks:
     _streams: dict[int, _PeerStream] = field(factory=dict)
     _checked_positions: dict[Member, int] = field(factory=dict)
     _furthest_positions: dict[str, int] = field(factory=dict)
-    """How far each member has ever applied `committed`, even if it has replaced its log since."""
+    """How far each member has ever had `committed`, even if it has replaced its log since."""
     _emptied: dict[str, None] = field(factory=dict)
     _durable: dict[str, tuple[int, int]] = field(factory=dict)
     """The index and term of the last entry that each member has acknowledged since it started."""
@@ -137,7 +147,7 @@ class Checks:
 
         **Raises** Violation if a message violates an invariant.
         """
-        if sock.peer_address[1] != PEER_PORT:
+        if sock.peer_address[1] != PEER_PORT or sock.machine in self.strangers:
             return
         stream = self._streams.setdefault(sock.number, _PeerStream())
         if stream.hello is not None and stream.hello.channel != CHANNEL_RAFT:
@@ -188,9 +198,14 @@ class Checks:
         if self._durable.get(member.name) == entry:
             return  # Most acknowledgements are heartbeat responses that repeat the same entry.
         self._durable[member.name] = entry
-        raw = _entry(log, match)
+        position, raw = _entry(log, match)
         if raw and not member.machine.disk.survives(str(member.config.data_dir), raw):
             raise Violation(f"W7: {member.name} acknowledged entry {match} before it was durable")
+        if raw and self.committed[position : position + len(raw)] == raw:
+            self._record_position(self._furthest_positions, member, position + len(raw))
+
+    def _record_position(self, positions: dict[str, int], member: Member, position: int) -> None:
+        positions[member.name] = max(positions.get(member.name, 0), position)
 
     # ---- roles and logs
 
@@ -246,6 +261,7 @@ class Checks:
         self._terms.pop(name, None)
         self._highest_sent_terms.pop(name, None)
         self._furthest_positions.pop(name, None)
+        self._abandoned_positions.pop(name, None)
         self._emptied[name] = None
 
     def group_replaced(self) -> None:
@@ -256,6 +272,7 @@ class Checks:
         self._states.clear()
         self._lite_indexes.clear()
         self._corruptions.clear()
+        self._abandoned_epoch = -1
 
     def check_applied(self, member: Member) -> None:
         """Check the entries that a member has just applied.
@@ -271,20 +288,21 @@ class Checks:
         if position <= checked_position or position == self._outdated_positions.get(member):
             return
         content = self._original_bytes(member, checked_position, position - checked_position)
-        committed = self.committed
-        expected = committed[checked_position : checked_position + len(content)]
+        expected = self.committed[checked_position : checked_position + len(content)]
         term = broker.context.ledger.parts.applier.applied_term
         differs = expected != content[: len(expected)]
         if (differs and epoch_of(term) < epoch_of(self.highest_term) and not self._is_replaced) or (
             expected != content and epoch_of(term) < epoch_of(self._committed_term)
         ):
             self._outdated_positions[member] = position
+            if epoch_of(term) == self._abandoned_epoch and checked_position <= len(self._abandoned):
+                self._abandoned[checked_position:position] = content
+                self._record_position(self._abandoned_positions, member, position)
             if self._fork is not None and broker.context.ledger.view.role == "leader":
                 self._fork.until_s = trio.current_time()
             return
         if self._starts_epoch(term):
-            expected = expected[: _common_length(expected, content)]
-            self._fork_at(checked_position + len(expected), broker.context.ledger)
+            expected = self._start_epoch(broker.context.ledger, checked_position, content)
         elif differs:
             if not (self.is_async or self._is_replaced):
                 raise Violation(
@@ -302,25 +320,36 @@ class Checks:
             self._check_time(member)
             self._is_replaced, self._committed_term = False, term
             self._applied_s.append((position, trio.current_time()))
-        committed += content[len(expected) :]
+        self.committed += content[len(expected) :]
         self._checked_positions[member] = position
-        furthest = self._furthest_positions.get(member.name, 0)
-        self._furthest_positions[member.name] = max(furthest, position)
+        self._record_position(self._furthest_positions, member, position)
 
     def _starts_epoch(self, term: int) -> bool:
         return epoch_of(term) > epoch_of(self._committed_term) and not self._is_replaced
 
-    def _fork_at(self, position: int, ledger: Ledger) -> None:
-        """Accept that a promoted site continues the log from this position."""
-        voters = ledger.members.voters
-        holders = [name for name in voters if self._furthest_positions.get(name, 0) > position]
+    def _start_epoch(self, ledger: Ledger, first: int, content: bytearray) -> bytearray:
+        """Accept a promoted site's log, which has `content` at `first`. Return the known part."""
+        fork, replaced = ledger.members.fork, (self.committed, self._furthest_positions)
+        revives = fork is not None and epoch_of(fork.term) == self._abandoned_epoch
+        log, positions = (self._abandoned, self._abandoned_positions) if revives else replaced
+        known = log[first : first + len(content)]
+        known = known[: _common_length(known, content)]
+        end, voters = first + len(known), ledger.members.voters
+        holders = [name for name in voters if positions.get(name, 0) > end]
         if 2 * len(holders) > len(voters) and not self.is_async:
-            raise Violation(f"W32: the promotion lost entries that {holders} had applied")
+            raise Violation(f"W32: the promotion lost entries that {holders} had")
+        log, positions = log[:end], {name: min(at, end) for name, at in positions.items()}
+        shared = _common_length(log[: len(self.committed)], self.committed) if revives else end
         now_s = trio.current_time()
-        since_s = next((at_s for end, at_s in self._applied_s if end > position), now_s)
-        self._truncate(position, since_s)
+        since_s = next((at_s for at, at_s in self._applied_s if at > shared), now_s)
         self.end_fork()
-        self._fork = _Fork(position=position, since_s=since_s, until_s=now_s)
+        self._abandoned, self._abandoned_positions = self.committed[:], self._furthest_positions
+        self._abandoned_epoch, self._furthest_positions = epoch_of(self._committed_term), {}
+        self._truncate(shared, since_s)
+        self.committed, self._furthest_positions = log, positions
+        self._fork = _Fork(position=end, since_s=since_s, until_s=now_s)
+        self.lost_since_s[epoch_of(ledger.parts.applier.applied_term)] = since_s
+        return known
 
     def end_fork(self) -> None:
         """Record what the latest promotion has lost, once the old site has stopped writing."""
@@ -354,7 +383,7 @@ class Checks:
     def _check_majority(self, ledger: Ledger) -> None:
         """Check that an entry is durable on a majority before any member applies it."""
         index = ledger.applied_index
-        raw = _entry(ledger.log, index)
+        _position, raw = _entry(ledger.log, index)
         if ledger.members.changing or not raw:
             return
         holders = [
@@ -450,9 +479,10 @@ def _common_length(expected: bytearray, content: bytearray) -> int:
     return next((at for at, byte in enumerate(expected) if byte != content[at]), len(expected))
 
 
-def _entry(log: Log, index: int) -> bytes:
-    """Return an entry's bytes, or nothing if a fault has corrupted the log there."""
+def _entry(log: Log, index: int) -> tuple[int, bytes]:
+    """Return an entry's position and bytes, or no bytes if a fault has corrupted the log there."""
     try:
-        return bytes(log.read(index, 1)[0].raw)
+        entry = log.read(index, 1)[0]
     except Corrupt:
-        return b""
+        return 0, b""
+    return entry.position, bytes(entry.raw)

@@ -28,7 +28,7 @@ from chaos.checkers.history import (
 from chaos.recorder import Recorder
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.host import Machine, Process, client_environment
-from chaos.sim.nodes.members import CLIENT_PORT, NAME_SERVER_ADDRESS, address_of, only_cancelled
+from chaos.sim.nodes.members import CLIENT_PORT, address_of, only_cancelled
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.client import (
     Client,
@@ -40,7 +40,7 @@ from dledger_py.client import (
     connect,
 )
 from dledger_py.client.credentials import Credentials
-from dledger_py.client.transport.connection import CONNECT_TIMEOUT_S, Connection, open_connection
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     GetFeatureLevel,
@@ -73,6 +73,7 @@ class Clients:
     pause_s: float
     """The mean time between two sends of one producer."""
     producers: int
+    name_servers: Sequence[str]
     credentials: Credentials | None = None
     stopped: bool = False
     acknowledged: int = 0
@@ -115,7 +116,7 @@ class Clients:
     def connected(self) -> AbstractAsyncContextManager[Client]:
         """Connect a client from this machine."""
         return connect(
-            NAME_SERVER_ADDRESS,
+            self.name_servers,
             client_id=self.machine.name,
             access_key=self.credentials.access_key if self.credentials else None,
             secret_key=self.credentials.secret_key if self.credentials else None,
@@ -124,16 +125,10 @@ class Clients:
 
     def dial(self, member: str) -> AbstractAsyncContextManager[Connection]:
         """Open a connection from this machine to a member."""
-        return self.dial_address(address_of(member), CLIENT_PORT)
-
-    def dial_address(
-        self, host: str, port: int, timeout_s: float = CONNECT_TIMEOUT_S
-    ) -> AbstractAsyncContextManager[Connection]:
-        """Open a connection from this machine to any simulated server."""
         TASKS.set(self._process.tasks)
         dial = client_environment(self._process).dial
         return open_connection(
-            host, port, connect_timeout_s=timeout_s, dial=dial, credentials=self.credentials
+            address_of(member), CLIENT_PORT, dial=dial, credentials=self.credentials
         )
 
     async def keep_trying(

@@ -26,7 +26,7 @@ async def outage(world: World, fault: Fault, member: Member, other: Member) -> N
         await stack.enter_async_context(group_down(world, fault.group, fault.kind))
         await trio.sleep(fault.for_s * min(fault.size, 1.0))
         if fault.size < 1:
-            restart_name_server(world)
+            restart_name_servers(world)
             await trio.sleep(fault.for_s * (1 - fault.size))
 
 
@@ -57,10 +57,11 @@ async def group_down(world: World, group: str, kind: str) -> AsyncIterator[None]
         world.start(member)
 
 
-def restart_name_server(world: World) -> None:
-    world.event_log.add("!", "the name server restarts")
-    world.kill_namesrv()
-    world.start_namesrv()
+def restart_name_servers(world: World) -> None:
+    world.event_log.add("!", "the name servers restart")
+    for name_server in world.name_servers.values():
+        name_server.kill()
+        name_server.start()
 
 
 async def closure(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -82,7 +83,7 @@ async def closure(world: World, fault: Fault, member: Member, other: Member) -> 
             await trio.sleep(fault.size)
             await world.restart(leader)
         await trio.sleep(fault.for_s / 3)
-        restart_name_server(world)
+        restart_name_servers(world)
         await trio.sleep(fault.for_s / 3)
         was_offered = await _is_offered(world, group, world.applications.fixed_topics[-1].name)
     finally:

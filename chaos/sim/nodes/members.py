@@ -1,8 +1,8 @@
-"""Starts and stops the members of a simulated broker group and their name server."""
+"""Starts and stops the members of a simulated broker group."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
 import trio
@@ -11,20 +11,15 @@ from attrs import define, field
 from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.scheduling import TASKS
-from dledger_py.access.settings import AccessSettings
 from dledger_py.actors import fail_stop_in
 from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.namesrv.app import NameServer
-from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.storage.object_store import ObjectStore
 from dledger_py.terms import MAIN_SITE
 
-NAME_SERVER = ("10.0.1.1", 9876)
-NAME_SERVER_ADDRESS = "{}:{}".format(*NAME_SERVER)
 CLIENT_PORT = 10911
 PEER_PORT = 10912
 STANDBY_SITE = "west"
@@ -33,7 +28,7 @@ FIRST_GROUP, SECOND_GROUP = "broker-a", "broker-b"
 SECOND_GROUP_MEMBER = "n8"
 
 
-def _set_event() -> trio.Event:
+def set_event() -> trio.Event:
     event = trio.Event()
     event.set()
     return event
@@ -50,7 +45,7 @@ class Member:
     """Called after each broker is created and before it starts."""
     process: Process | None = None
     broker: Broker | None = None
-    ended: trio.Event = field(factory=_set_event)
+    ended: trio.Event = field(factory=set_event)
     """An event that is set once the member's process has exited completely."""
     fail_stops: int = 0
     must_reopen: bool = False
@@ -125,7 +120,6 @@ def config_of(
         listen=members[name],
         members=members,
         data_dir=folder / name,
-        namesrv=(NAME_SERVER_ADDRESS,),
         vip=False,
         ledger=settings,
         disk_floor_bytes=1 << 20,
@@ -142,25 +136,6 @@ def address_of(name: str) -> str:
     return f"10.0.0.{int(name[1:]) + 1}"
 
 
-async def run_name_server(
-    machine: Machine, event_log: EventLog, folder: Path, access: AccessSettings
-) -> None:
-    """Run one name server process until it exits."""
-    process = machine.boot()
-    TASKS.set(process.tasks)
-    config = NamesrvConfig(listen=NAME_SERVER_ADDRESS, data_dir=folder / "names", access=access)
-    try:
-        with process.scope:
-            await NameServer(config, host=process).run()
-    except BaseException as error:
-        if only_cancelled(error):
-            raise
-        if process.alive:
-            raise Violation(f"the name server crashed: {error!r}") from error
-    finally:
-        process.die()
-
-
 def only_cancelled(error: BaseException) -> bool:
     """Check whether the error consists only of cancellations."""
     if isinstance(error, BaseExceptionGroup):
@@ -168,7 +143,7 @@ def only_cancelled(error: BaseException) -> bool:
     return isinstance(error, trio.Cancelled)
 
 
-def newest_leader(members: dict[str, Member]) -> Member | None:
+def newest_leader(members: Mapping[str, Member]) -> Member | None:
     """Return the leader with the highest term, or None if there is no leader."""
     leaders = {
         member.broker.context.ledger.view.term: member
@@ -176,3 +151,19 @@ def newest_leader(members: dict[str, Member]) -> Member | None:
         if member.broker is not None and member.leads
     }
     return leaders[max(leaders)] if leaders else None
+
+
+def describe(members: Iterable[Member]) -> str:
+    """Describe the roles and logs of members for a failure report."""
+    parts = []
+    for member in members:
+        broker = member.broker
+        status = broker.context.ledger.statistics() if broker is not None and member.alive else None
+        if status is None:
+            parts.append(f"{member.name} is down")
+        else:
+            parts.append(
+                f"{member.name} {status.view.role}@{status.view.term}"
+                f" applied {status.applied_index} of {status.raft.last_index}"
+            )
+    return ", ".join(parts)

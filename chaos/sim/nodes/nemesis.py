@@ -12,7 +12,7 @@ from chaos.sim.nodes.group_faults import closure, outage
 from chaos.sim.nodes.lost_chunks import lose_chunk, ruin_chunk
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.mix import Feature
-from chaos.sim.nodes.plan import DISASTERS, GROUP_OUTAGES, LEADER, Fault
+from chaos.sim.nodes.plan import GROUP_OUTAGES, LEADER, Fault
 from chaos.sim.nodes.recovery import drill, rescue, restore
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.site_faults import lose_site, switch
@@ -197,8 +197,8 @@ async def _cut_one_way(world: World, fault: Fault, member: Member, other: Member
 
 
 async def _reset(world: World, fault: Fault, member: Member, other: Member) -> None:
-    others = [other.machine, world.namesrv_machine, *(client.machine for client in world.clients)]
-    for machine in others:
+    name_servers = (name_server.machine for name_server in world.name_servers.values())
+    for machine in (other.machine, *name_servers, *(client.machine for client in world.clients)):
         world.network.break_connections(member.machine.address, machine.address)
 
 
@@ -434,9 +434,10 @@ async def _bucket_hangs(world: World, fault: Fault, member: Member, other: Membe
 
 
 async def _name_server_kill(world: World, fault: Fault, member: Member, other: Member) -> None:
-    world.kill_namesrv()
+    name_server = world.name_servers[member.site]
+    name_server.kill()
     await trio.sleep(fault.for_s)
-    world.start_namesrv()
+    name_server.start()
 
 
 _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]] = {
@@ -475,7 +476,7 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "rescue": rescue,
     "drill": drill,
     "switch": switch,
-    **dict.fromkeys(DISASTERS, lose_site),
+    "disaster": lose_site,
     **dict.fromkeys(GROUP_OUTAGES, outage),
     "closure": closure,
     "bucket errors": _bucket_errors,

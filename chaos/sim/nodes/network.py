@@ -70,6 +70,7 @@ class Network:
         self.bytes = 0
         self._random = random
         self._cut: dict[Link, int] = {}
+        self._partitioned: set[Link] = set()
         self._slow: dict[Link, tuple[float, float]] = {}
         self._off: dict[str, None] = {}
         self._listeners: dict[Address, SimSocket] = {}
@@ -96,6 +97,17 @@ class Network:
         if not self._cut[link]:
             del self._cut[link]
             self._release_held()
+
+    def partition(self, first: str, second: str) -> None:
+        """Block both directions between two machines until `end_partition`, despite `clear`."""
+        self._partitioned |= {(first, second), (second, first)}
+
+    def is_partitioned(self, first: str, second: str) -> bool:
+        return (first, second) in self._partitioned
+
+    def end_partition(self) -> None:
+        self._partitioned.clear()
+        self._release_held()
 
     def slow_down(self, link: Link, delay_s: tuple[float, float]) -> None:
         self._slow[link] = delay_s
@@ -164,7 +176,7 @@ class Network:
         link, reverse_link = (machine, to[0]), (to[0], machine)
         for retry_delay_s in SYN_RETRY_S:
             await pause(self._delay_s(link) + self._delay_s(reverse_link))
-            if link not in self._cut and reverse_link not in self._cut and to[0] not in self._off:
+            if not (self._is_cut(link) or self._is_cut(reverse_link) or to[0] in self._off):
                 break
             await pause(retry_delay_s)
         else:
@@ -208,8 +220,11 @@ class Network:
     def _delay_s(self, link: Link) -> float:
         return self._random.uniform(*self._slow.get(link, self.conditions.delay_s))
 
+    def _is_cut(self, link: Link) -> bool:
+        return link in self._cut or link in self._partitioned
+
     def _is_blocked(self, link: Link) -> bool:
-        return link in self._cut or link[1] in self._off or link[0] in self._off
+        return self._is_cut(link) or link[1] in self._off or link[0] in self._off
 
     def _arrive(self, sock: SimSocket, link: Link, content: bytes | None) -> None:
         if sock.lost:

@@ -52,13 +52,18 @@ class Operator:
         self.is_rebuilding = self._awaits_voters = self.has_requested_change = True
         self._term = 0
 
+    def replace(self, name: str) -> None:
+        """Remove a member whose directory was emptied, and add it again. This needs a leader."""
+        self.lost[name] = self.directory_id_of(name)
+        self._removed.pop(name, None)
+
     async def run(self) -> None:
         """Reconcile the membership until cancelled."""
         while True:
             await trio.sleep(POLL_INTERVAL_S)
             if self._awaits_voters and self.has_all_voters():
                 self.is_rebuilding = self._awaits_voters = False
-            leader = self._leader()
+            leader = self.leader()
             step = self._next(leader) if leader is not None else None
             if leader is not None and step is not None:
                 address = peer_address_of(step.node) if step.change == "add" else ""
@@ -69,7 +74,7 @@ class Operator:
                 )
                 self._request_in_flight = False
 
-    def _leader(self) -> Member | None:
+    def leader(self) -> Member | None:
         """Return the newest leader, or None if there is none or it has already been superseded."""
         leader = newest_leader(self.members)
         if leader is None or leader.broker is None:
@@ -98,7 +103,7 @@ class Operator:
 
         The voters must be exactly the members at the leader's site.
         """
-        leader = self._leader()
+        leader = self.leader()
         if leader is None or leader.broker is None or self.excluded or self._request_in_flight:
             return False
         members = leader.broker.context.ledger.members
@@ -115,7 +120,7 @@ class Operator:
 
     def directory_id_of(self, name: str) -> int:
         """Return the id of this member's data directory, as recorded by the broker group."""
-        leader = self._leader()
+        leader = self.leader()
         assert leader is not None
         assert leader.broker is not None
         return leader.broker.context.ledger.members.directory_id_of(name)

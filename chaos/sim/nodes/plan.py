@@ -13,6 +13,7 @@ from attrs import evolve, frozen
 
 from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import Feature, Mix, Workload
+from chaos.sim.nodes.site_outages import Outage, draw_outage
 
 LEADER = "leader"
 """A target that refers to whichever member is the leader at the time of the fault."""
@@ -36,9 +37,11 @@ class Fault:
     """The broker group, if the fault affects all of its members."""
     for_s: float = 0.0
     size: float = 0.0
+    outage: Outage | None = None
+    """What fails in a disaster."""
 
     def __str__(self) -> str:
-        target = self.group or f"{self.target} {self.other}".strip()
+        target = self.outage or self.group or f"{self.target} {self.other}".strip()
         return f"{self.at_s:8.3f} {self.kind} {target} {self.for_s:.2f} {self.size:.3g}"
 
 
@@ -182,12 +185,9 @@ def draw_archive_faults(
     )
 
 
-DISASTERS = ("dead site", "isolated site", "site cut off")
-
-
 def _disaster(random: Random, at_s: float, target: str, other: str) -> Fault:
-    draw_fault = _uniform_fault(random.choice(DISASTERS), (0.0, 5.0), (0.0, 2.0))
-    return draw_fault(random, at_s, target, other)
+    fault = _uniform_fault("disaster", (0.0, 5.0), (0.0, 2.0))(random, at_s, target, other)
+    return evolve(fault, outage=draw_outage(random))
 
 
 _FEATURE_FAULTS = {

@@ -13,6 +13,7 @@ from attrs import evolve
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from chaos.sim.nodes.archive_checks import folder_of
+from chaos.sim.nodes.group_faults import restart_name_servers
 from chaos.sim.nodes.members import Member, config_of, peer_address_of
 from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
@@ -70,7 +71,7 @@ async def drill(world: World, fault: Fault, member: Member, other: Member) -> No
     original = member.config
     settings = evolve(original.ledger, peers={COPY: peer_address_of(COPY)}, listen="", join=False)
     own = config_of(COPY, (COPY,), world.folders.root, settings)
-    config = evolve(own, namesrv=(), **world.shared_settings)
+    config = evolve(evolve(own, **world.shared_settings), namesrv=())
     copy = Member(world.new_machine(COPY), config, world.event_log, lambda _member: None)
     copy.bucket = member.bucket
     world.bucket.machines[COPY] = copy.machine
@@ -179,7 +180,6 @@ def _start_all(world: World, feature: Feature) -> None:
     world.checks.group_replaced()
     world.operator.group_replaced()
     # A member that lost power before the others were stopped would stay registered for minutes.
-    world.kill_namesrv()
-    world.start_namesrv()
+    restart_name_servers(world)
     for member in world.members.values():
         world.start(member)

@@ -35,6 +35,7 @@ EXPLANATIONS: Mapping[str, frozenset[str]] = {
         }
     ),
     "member.folder_unknown": frozenset({"empty"}),
+    "registrar.name_taken": frozenset({"rebuilt site"}),
 }
 """The kinds of fault that explain each error."""
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 
 import trio
+from attrs import evolve
 
 from chaos.checkers import deliveries, messages, sequences
 from chaos.checkers.history import Acknowledged, GapLeft, History, Received, Sent, Stored
@@ -21,9 +22,9 @@ from chaos.sim.nodes.applications.model import AUTOMATIC_TOPIC, FAILING_KEY
 from chaos.sim.nodes.applications.run import DRAIN_TIMEOUT_S, Applications
 from chaos.sim.nodes.clients import QUEUES, TOPIC
 from chaos.sim.nodes.event_log import Violation
-from chaos.sim.nodes.group_faults import group_down, restart_name_server, set_closed
+from chaos.sim.nodes.group_faults import group_down, restart_name_servers, set_closed
 from chaos.sim.nodes.lost_chunks import give_up_all
-from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP
+from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, describe
 from chaos.sim.nodes.mix import SITUATIONS, Feature
 from chaos.sim.nodes.scale import LAGGING_MEMBER_BYTES, TRIMMED_SEGMENT_BYTES
 from chaos.sim.nodes.scheduling import random_source
@@ -59,9 +60,6 @@ time.
 TRIM_TIMEOUT_S = 90.0
 """The log must shed all but the last segment that it had at healing within this time."""
 
-LATE_PROMOTION_S = 8.0
-"""How long after healing a command that is in progress may still start a promotion."""
-
 HEALTHY_S = 3.0
 """How long the applications continue to send to the healed cluster, at least."""
 
@@ -76,12 +74,8 @@ async def settle(world: World) -> None:
     """Heal the cluster and apply all final checks. **Raises** Violation."""
     _check_history(world, sequences.SAFETY_CHECKERS)
     world.event_log.add("-", "healed")
-    was_promoting = world.site_operator.is_disaster
     world.heal()
-    if Feature.PROMOTION in world.mix:
-        await trio.sleep(LATE_PROMOTION_S if was_promoting else 0)
-        await _within(world, REJOIN_TIMEOUT_S, "end of the promotion", world.has_one_epoch)
-        world.checks.end_fork()
+    await world.disaster_ended.wait()
     if world.closed_groups:
         await _reopen_groups(world)
     await _within(world, RECOVERY_TIMEOUT_S, "acknowledged send", _new_send_condition(world))
@@ -107,8 +101,8 @@ async def settle(world: World) -> None:
         world.checks.compare_state(member)
     world.checks.compare_queues(world.living_members())
     await _check_plain_clients(world)
-    if world.standbys:
-        await _check_routes(world)
+    for name_server in world.name_servers.values() if world.standbys else ():
+        await _check_routes(world, name_server.config.listen)
     _check_situations(world)
 
 
@@ -124,13 +118,13 @@ def _check_situations(world: World) -> None:
             raise Violation(f"W36: the situation {situation} did not occur")
 
 
-async def _check_routes(world: World) -> None:
+async def _check_routes(world: World, name_server: str) -> None:
     """Check that the routes contain the living members of the active site, and no others."""
-    routed = []
+    routed, admin = [], evolve(world.site_operator.admin, name_servers=name_server)
     with trio.move_on_after(CONVERGENCE_TIMEOUT_S):
         while True:
             with suppress(ClientError):
-                groups = (await world.site_operator.admin.cluster_routes()).broker_addr_table
+                groups = (await admin.cluster_routes()).broker_addr_table
                 addresses = [at for group in groups.values() for at in group.members.values()]
                 offered = {at for group in groups.values() for at in group.broker_addrs.values()}
                 living, leader = world.living_members(), world.leader()
@@ -140,7 +134,7 @@ async def _check_routes(world: World) -> None:
                 if leader and routed == [member.name for member in active] and is_offered:
                     return
             await trio.sleep(1.0)
-    raise Violation(f"W34: the routes contain {routed}: {_describe_members(world)}")
+    raise Violation(f"W34: {name_server} routes {routed}: {_describe_members(world)}")
 
 
 async def _finish_applications(world: World, applications: Applications) -> None:
@@ -210,7 +204,7 @@ async def _check_flow_in_outage(world: World, applications: Applications) -> Non
     }
     context.draining.set()
     async with group_down(world, absent, random.choice(("group kill", "group stop"))):
-        restart_name_server(world)
+        restart_name_servers(world)
         since_s = trio.current_time()
         while waiting := waiting - deliveries.keys_handled(context.history(), sent_since_s=since_s):
             if trio.current_time() > since_s + DRAIN_TIMEOUT_S:
@@ -251,6 +245,8 @@ async def _check_plain_clients(world: World) -> None:
     history = recorder.history()
     for since_s, until_s in world.checks.losses:
         history = _without_revived(history, since_s * 1e9, until_s * 1e9)
+    if world.checks.losses and Feature.TRIMMING not in world.mix:
+        _check_history(world, [messages.lost], _without_lost(recorder.history(), world))
     _check_history(world, [checker for checker in checkers if checker not in skipped], history)
     _check_history(world, sequences.SAFETY_CHECKERS)
 
@@ -267,14 +263,29 @@ def _record_gaps(world: World) -> None:
         world.recorder.add(GapLeft(next_offset=end))
 
 
+def _in_flight(history: History, since_ns: float, until_ns: float) -> set[str]:
+    values = {event.value for event in history.of(Sent) if event.at_ns <= until_ns}
+    return values - {event.value for event in history.of(Acknowledged) if event.at_ns < since_ns}
+
+
+def _without_lost(history: History, world: World) -> History:
+    """Omit the acknowledgements of the messages that were in flight during a loss."""
+    losses = world.checks.losses
+    excused = set().union(
+        *(_in_flight(history, since * 1e9, until * 1e9) for since, until in losses)
+    )
+    return History(
+        [e for e in history.events if not isinstance(e, Acknowledged) or e.value not in excused]
+    )
+
+
 def _without_revived(history: History, since_ns: float, until_ns: float) -> History:
     """Omit where messages that were in flight during a loss were found afterwards.
 
     The surviving log may have such a message in an entry that had not been committed. It precedes
     the gap, so a lost message may have had the same offset.
     """
-    in_flight = {event.value for event in history.of(Sent) if event.at_ns <= until_ns}
-    in_flight -= {event.value for event in history.of(Acknowledged) if event.at_ns < since_ns}
+    in_flight = _in_flight(history, since_ns, until_ns)
     return History(
         [
             event
@@ -332,15 +343,4 @@ async def _wait_for_agreement(world: World) -> None:
 
 
 def _describe_members(world: World) -> str:
-    parts = []
-    for member in world.members.values():
-        broker = member.broker
-        status = broker.context.ledger.statistics() if broker is not None and member.alive else None
-        if status is None:
-            parts.append(f"{member.name} is down")
-        else:
-            parts.append(
-                f"{member.name} {status.view.role}@{status.view.term}"
-                f" applied {status.applied_index} of {status.raft.last_index}"
-            )
-    return ", ".join(parts)
+    return describe(world.members.values())

@@ -1,33 +1,29 @@
-"""Switches sites, and takes the active site away so that the operator must promote the other.
+"""Switches sites, and starts the disasters in which the operator must promote the standby site.
 
-The clients keep running, and can still reach a site that is cut off. All other faults continue,
-except that no member is damaged or removed until the old site has rejoined.
+The clients keep running. All other faults continue, except that no member is damaged or removed
+until the old site has rejoined.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 
 import trio
 
-from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.mix import Feature
-from chaos.sim.nodes.network import Link
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.scheduling import random_source
+from chaos.sim.nodes.site_disasters import (
+    COMPLICATION_PROBABILITY,
+    POLL_INTERVAL_S,
+    Disaster,
+    interrupt,
+    reaches,
+)
 from chaos.sim.nodes.world import World
-from dledger_py.terms import epoch_of
 
-POLL_INTERVAL_S = 0.1
-STEP_INTERVAL_S = 0.002
-"""How often a fault looks for the step of a switch or a promotion that it interrupts."""
-STEP_TIMEOUT_S = 6.0
 SWITCH_RETRY_S = 1.0
-REJOIN_DELAYS_S = (0.5, 5.0)
-"""How long the old site may run beside the promoted one before the operator lets it rejoin."""
-COMPLICATION_PROBABILITY = 0.3
 
 
 async def switch(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -36,7 +32,7 @@ async def switch(world: World, fault: Fault, member: Member, other: Member) -> N
         async with world.recovering, trio.open_nursery() as nursery:
             _leader, standbys = await _wait_for_standbys(world)
             if fault.size < COMPLICATION_PROBABILITY:
-                nursery.start_soon(_interrupt, world, member, "switching", fault.for_s)
+                nursery.start_soon(interrupt, world, member, "switching", fault.for_s)
             has_switched = await world.site_operator.switch(standbys[0].site)
             nursery.cancel_scope.cancel()
         if has_switched:
@@ -46,40 +42,20 @@ async def switch(world: World, fault: Fault, member: Member, other: Member) -> N
 
 
 async def lose_site(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """Take the active site away until `for_s` after the promotion of the other site.
-
-    The link between the sites fails `size` seconds before the operator acts. A *dead* site then
-    loses power. An *isolated* site keeps running, and so does a site that is *cut off*, which can
-    also reach the name server.
-    """
-    random, operator = random_source(world.seed, f"disaster {fault.at_s}"), world.site_operator
+    """Start a disaster once the standby site is ready. It continues if the cluster is healed."""
+    assert fault.outage is not None
+    random = random_source(world.seed, f"disaster {fault.at_s}")
     async with world.recovering:
         leader, standbys = await _wait_for_standbys(world)
-        assert leader.ledger is not None
-        epoch, old_site = epoch_of(leader.ledger.view.term), world.members_at(leader.site)
         world.operator.is_rebuilding = world.has_gaps = True
-        is_switching = await _complicate(world, random, leader, standbys)
-        links = _links_between(world, old_site, standbys, fault.kind == "isolated site")
-        world.event_log.add("!", f"the site {leader.site} is lost")
-        for link in links:
-            world.network.cut(link)
-        await trio.sleep(fault.size)
-        if fault.kind == "dead site":
-            world.switch_off(old_site)
-        await _promote(world, random, standbys)
-        await trio.sleep(fault.for_s)
-        world.event_log.add("!", f"the site {leader.site} returns")
-        for link in links:
-            world.network.reconnect(link)
-        world.switch_on()
-        await trio.sleep(random.choice(REJOIN_DELAYS_S))
-        has_new_log = leader.ledger and epoch_of(leader.ledger.log.last_term) > epoch
-        if has_new_log and not is_switching and leader is not world.damaged:
-            world.fail(Violation(f"W35: {leader.name} gave up its log before it was told to"))
-        operator.is_disaster = False
-        await _wait_until(world.has_one_epoch)
-        world.checks.end_fork()
-        world.operator.is_rebuilding = False
+        disaster = Disaster(
+            world=world, fault=fault, random=random, old=leader.site, new=standbys[0].site
+        )
+        if not fault.outage.is_standby_new:
+            disaster.is_switching = await _complicate(world, random, leader, standbys)
+        world.disaster_ended = trio.Event()
+        world.nursery.start_soon(disaster.run, fault.outage)
+        await world.disaster_ended.wait()
 
 
 async def _complicate(world: World, random: Random, leader: Member, standbys: list[Member]) -> bool:
@@ -92,44 +68,8 @@ async def _complicate(world: World, random: Random, leader: Member, standbys: li
     if Feature.SWITCH not in world.mix or random.random() >= COMPLICATION_PROBABILITY:
         return False
     world.faults.start_soon(world.site_operator.switch, standbys[0].site)
-    await _reaches(random.choice((leader, *standbys)), "switching")
+    await reaches(random.choice((leader, *standbys)), "switching")
     return True
-
-
-async def _promote(world: World, random: Random, standbys: list[Member]) -> None:
-    """Have the site promoted. Sometimes a member loses power, or a second operator acts too."""
-    operator = world.site_operator
-    operator.target, operator.is_disaster = standbys[0].site, True
-    if random.random() < COMPLICATION_PROBABILITY:
-        world.faults.start_soon(_interrupt, world, random.choice(standbys), "fenced", 0.5)
-    if random.random() < COMPLICATION_PROBABILITY:
-        await trio.sleep(random.uniform(0.0, 0.3))
-        world.faults.start_soon(operator.promote)
-    await _wait_until(operator.is_promoted)
-
-
-async def _interrupt(world: World, member: Member, state: str, for_s: float) -> None:
-    """Cut a member's power as soon as it is in this state."""
-
-    async def restart() -> None:
-        await trio.sleep(for_s)
-        await world.restart(member)
-
-    if await _reaches(member, state):
-        assert member.process is not None
-        world.event_log.add("!", f"{member.name} loses power while it is {state}")
-        world.injected[f"power cut while {state}"] += 1
-        member.process.lose_power()
-        world.faults.start_soon(restart)
-
-
-async def _reaches(member: Member, state: str) -> bool:
-    with trio.move_on_after(STEP_TIMEOUT_S):
-        await _wait_until(
-            lambda: bool(member.ledger and member.ledger.sites.state == state), STEP_INTERVAL_S
-        )
-        return True
-    return False
 
 
 async def _wait_for_standbys(world: World) -> tuple[Member, list[Member]]:
@@ -147,17 +87,3 @@ async def _wait_for_standbys(world: World) -> tuple[Member, list[Member]]:
 
 def _membership(member: Member) -> object:
     return member.ledger and (member.ledger.members.voters, member.ledger.members.folders())
-
-
-def _links_between(
-    world: World, site: list[Member], others: list[Member], with_name_server: bool
-) -> list[Link]:
-    machines = [member.machine for member in others]
-    machines += [world.namesrv_machine] if with_name_server else []
-    links = [(member.machine.address, machine.address) for member in site for machine in machines]
-    return links + [(target, source) for source, target in links]
-
-
-async def _wait_until(condition: Callable[[], bool], interval_s: float = POLL_INTERVAL_S) -> None:
-    while not condition():  # noqa: ASYNC110 - the state of other processes
-        await trio.sleep(interval_s)

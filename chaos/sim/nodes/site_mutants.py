@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Any
 
 from attrs import evolve
 
@@ -10,15 +11,32 @@ from chaos.sim.mutants.mutant import Patch
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault
+from chaos.sim.nodes.site_outages import EXAMPLES, SITE_LINKS, Effect, Outage, Role, Trouble
+from dledger_py.admin.sites import SiteAdmin
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.sites import promotion
+from dledger_py.broker.sites.lag import LagMeter
+from dledger_py.client import Client, ClientError
+from dledger_py.client.errors import AUTH_ERRORS
+from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.site_control import SiteControl
+from dledger_py.namesrv.name_owners import NameOwners
+from dledger_py.namesrv.routes import RouteTable
+from dledger_py.namesrv.sites import SiteTable
 from dledger_py.raft.promotion import LogSummary
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import Kind
+from dledger_py.remoting.commands.sites import StandbyLag
 
 original_lead, original_members_changed = Raft.lead, Registrar.members_changed
+original_probe, original_lag, original_send = SiteAdmin._probe, LagMeter.lag, Client.send
+original_state = vars(SiteControl)["state"].fget
+
+
+_ONLY_NAME_SERVER_REACHED = Outage(
+    (*SITE_LINKS, Trouble(Effect.CUT, Role.OLD_BROKERS, Role.OPERATOR))
+)
 
 
 def lead_without_loss_command(self: Raft, *entries: tuple[int, bytes]) -> None:
@@ -32,6 +50,42 @@ def choose_shortest_log(logs: Mapping[str, LogSummary]) -> str:
 def stay_in_routes(self: Registrar) -> None:
     if not self._is_routed:
         original_members_changed(self)
+
+
+async def announce_nothing(*_args: object) -> tuple[list[Any], dict[str, str]]:
+    return [], {}
+
+
+async def query_first_responder(_self: object, addresses: Any, _request: object, send: Any) -> Any:
+    try:
+        return await send(addresses[0])
+    except ClientError as error:
+        if not error.retryable:
+            raise
+        return await send(addresses[-1])
+
+
+async def probe_or_raise(*args: Any) -> bytes | ClientError:
+    if isinstance(result := await original_probe(*args), AUTH_ERRORS):
+        raise result
+    return result
+
+
+def state_without_log_while_rejoining(self: SiteControl) -> Any:
+    return "joining" if self.is_rejoining else original_state(self)
+
+
+def lag_at_last_contact(self: LagMeter) -> StandbyLag | None:
+    lag = original_lag(self)
+    return lag and evolve(lag, behind_ms=0)
+
+
+async def send_to_other_topic(self: Client, topic: str, body: bytes, **options: Any) -> Any:
+    return await original_send(self, "Other" if b"-000001" in body else topic, body, **options)
+
+
+def _disaster(outage: Outage, *, at_s: float = 4.0, for_s: float = 1.0, size: float = 1.0) -> Fault:
+    return evolve(_fault("disaster", at_s=at_s, for_s=for_s, size=size), outage=outage)
 
 
 def _fault(kind: str, *, at_s: float = 4.0, for_s: float = 1.0, size: float = 1.0) -> Fault:
@@ -51,24 +105,92 @@ def _mutant(name: str, finding: str, faults: tuple[Fault, ...], *patches: Patch)
     )
 
 
+def _in_outage(name: str, finding: str, outage: Outage, *patches: Patch) -> Mutant:
+    """Return a mutant whose cluster is healed early, so that the time limits apply."""
+    return evolve(_mutant(name, finding, (_disaster(outage),), *patches), seconds=6.0)
+
+
+_GRANT_ANY_NAME = (NameOwners, "claim", lambda *_args: None)
+
 MUTANTS = (
+    _in_outage(
+        "a promotion does not stop the members that the operator reaches",
+        "W39: two sites",
+        EXAMPLES["cut link"],
+        (SiteAdmin, "_announce", announce_nothing),
+    ),
+    _in_outage(
+        "a name server does not pass the promotion on",
+        "W39: the old leader",
+        _ONLY_NAME_SERVER_REACHED,
+        (SiteTable, "superseding_term", lambda *_args: None),
+    ),
+    _in_outage(
+        "a client believes the first name server that responds",
+        "W40",
+        EXAMPLES["surviving name server"],
+        (NameServerQueries, "query", query_first_responder),
+    ),
+    _in_outage(
+        "a name server gives the name of an absent group to an empty one",
+        "W41: ns",
+        EXAMPLES["rebuilt site"],
+        _GRANT_ANY_NAME,
+    ),
+    _in_outage(
+        "an empty group keeps the routes when the original returns",
+        "W41: a name server refuses",
+        EXAMPLES["rebuilt site"],
+        _GRANT_ANY_NAME,
+        (RouteTable, "remove_empty_rivals", lambda *_args: ()),
+    ),
+    _in_outage(
+        "an error of one member ends the command",
+        "W42",
+        EXAMPLES["expired certificate"],
+        (SiteAdmin, "_probe", probe_or_raise),
+    ),
+    _in_outage(
+        "a member that rejoins cannot be promoted",
+        "W42",
+        EXAMPLES["relapse"],
+        (SiteControl, "state", property(state_without_log_while_rejoining)),
+    ),
+    _in_outage(
+        "a standby member that has applied nothing does not register",
+        "W42",
+        EXAMPLES["new standby"],
+        (SiteControl, "is_at_inactive_site", False),
+    ),
+    _in_outage(
+        "the reported loss does not grow without contact",
+        "W43",
+        EXAMPLES["isolated site"],
+        (LagMeter, "lag", lag_at_last_contact),
+    ),
+    _in_outage(
+        "a message is lost long before a promotion",
+        "lost",
+        EXAMPLES["dead site"],
+        (Client, "send", send_to_other_topic),
+    ),
     _mutant(
         "the old site ignores a name server that knows of the promotion",
         "W33",
-        (_fault("site cut off", for_s=20.0),),
+        (_disaster(_ONLY_NAME_SERVER_REACHED, for_s=20.0),),
         (SiteControl, "learn_of_promotion", lambda *_args: None),
     ),
     _mutant(
         "the old site ignores the promoted leader",
         "W33",
-        (_fault("isolated site"), _fault("name server kill", at_s=9.0, for_s=20.0)),
+        (_disaster(EXAMPLES["isolated site"]),),
         (Driver, "_is_superseding", Driver.is_superseded_by),
     ),
     evolve(
         _mutant(
             "a promotion leaves no gap in the offsets",
             "skipped",
-            (_fault("dead site", at_s=8.0, size=4.0),),
+            (_disaster(evolve(EXAMPLES["dead site"], lag_s=4.0), at_s=8.0),),
             (Raft, "lead", lead_without_loss_command),
         ),
         mix=Mix.of(Workload.APPLICATIONS, Feature.PULLS, Feature.PROMOTION),
@@ -80,7 +202,7 @@ MUTANTS = (
             "W32",
             (
                 Fault(at_s=4.0, kind="cut", target=LEADER, other="n5", for_s=9.0),
-                _fault("dead site", at_s=6.0),
+                _disaster(EXAMPLES["dead site"], at_s=6.0),
             ),
             (promotion, "choose_log", choose_shortest_log),
         ),
@@ -89,7 +211,7 @@ MUTANTS = (
     _mutant(
         "the old site gives up its log without an operator",
         "W35",
-        (_fault("dead site"),),
+        (_disaster(EXAMPLES["dead site"]),),
         (Driver, "is_superseded_by", lambda *_args: False),
     ),
     _mutant(

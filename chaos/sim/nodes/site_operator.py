@@ -6,30 +6,40 @@ promotion that has started must be completed.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
+from typing import TypeVar
 
 import trio
 from attrs import define, field, frozen
 
-from chaos.sim.nodes.clients import Clients
-from chaos.sim.nodes.members import FIRST_GROUP, NAME_SERVER_ADDRESS, Member, newest_leader
+from chaos.sim.nodes.event_log import EventLog
+from chaos.sim.nodes.host import Process, client_environment
+from chaos.sim.nodes.members import FIRST_GROUP, Member, newest_leader
+from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.admin import Admin
 from dledger_py.admin.sites import GroupSites
 from dledger_py.client import ClientError
-from dledger_py.client.transport.connection import HeaderT, Reply, parse_address
+from dledger_py.client.credentials import Credentials
+from dledger_py.client.transport.connection import HeaderT, Reply, open_connection, parse_address
+from dledger_py.remoting.commands.sites import SiteStatus
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.terms import MAIN_SITE, epoch_of
 
 POLL_INTERVAL_S = 0.3
 
+ResultT = TypeVar("ResultT")
+
 
 @frozen
 class SimulatedAdmin(Admin):
-    """Sends the admin client's requests over the simulated network."""
+    """Sends the admin client's requests from a machine of the simulated network."""
 
-    clients: Clients = field(kw_only=True)
+    process: Process = field(kw_only=True)
+    credentials: Credentials | None = field(kw_only=True)
+    errors: dict[str, Callable[[str], ClientError]] = field(kw_only=True, factory=dict)
+    """The error with which each request to a machine fails, by IP address."""
 
     async def ask(
         self,
@@ -40,8 +50,14 @@ class SimulatedAdmin(Admin):
         accept: Collection[int] = (ResponseCode.SUCCESS,),
         timeout_s: float | None = None,
     ) -> Reply[HeaderT]:
-        timeout_s = timeout_s or self.timeout_s
-        async with self.clients.dial_address(*parse_address(address), timeout_s) as connection:
+        TASKS.set(self.process.tasks)
+        timeout_s, dial = timeout_s or self.timeout_s, client_environment(self.process).dial
+        host, port = parse_address(address)
+        async with open_connection(
+            host, port, connect_timeout_s=timeout_s, dial=dial, credentials=self.credentials
+        ) as connection:
+            if host in self.errors:
+                raise self.errors[host](address)
             return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
 
 
@@ -49,28 +65,24 @@ class SimulatedAdmin(Admin):
 class SiteOperator:
     """Follows the runbook for a standby site during one run."""
 
-    members: dict[str, Member]
-    clients: Clients
+    members: Mapping[str, Member]
+    admin: SimulatedAdmin
+    event_log: EventLog
     target: str = MAIN_SITE
     """The site that was to be promoted in the latest disaster."""
-    is_disaster: bool = False
-    """Whether the other site is considered lost. It may rejoin only afterwards."""
-
-    @property
-    def admin(self) -> Admin:
-        return SimulatedAdmin(NAME_SERVER_ADDRESS, clients=self.clients)
+    may_rejoin: bool = True
+    """False from the start of a disaster until the old site has returned."""
 
     async def run(self) -> None:
-        """Repeat promotions until they are complete, and let superseded members rejoin."""
+        """Promote again if the group stays without a leader, and let superseded members rejoin."""
         while True:
             await trio.sleep(POLL_INTERVAL_S)
             fenced = [m for m in self.members.values() if m.ledger and m.ledger.sites.is_fenced]
-            if (self.is_disaster or fenced) and not self.is_promoted():
+            old = [m.site for m in fenced if m.ledger and m.ledger.sites.is_superseded]
+            if fenced and not self.is_promoted():
                 await self.promote()
-            elif not self.is_disaster:
-                old = [m.site for m in fenced if m.ledger and m.ledger.sites.is_superseded]
-                if old:
-                    await self._command("rejoin", self.admin.rejoin_site, old[0])
+            elif old and self.may_rejoin:
+                await self._command("rejoin", self.admin.rejoin_site, old[0])
 
     def is_promoted(self) -> bool:
         """Check whether the target site has a leader, and no member knows of a later promotion."""
@@ -80,22 +92,31 @@ class SiteOperator:
         terms = (member.ledger.view.term for member in self.members.values() if member.ledger)
         return epoch_of(leader.ledger.view.term) == epoch_of(max(terms))
 
-    async def promote(self) -> None:
+    async def promote(self) -> SiteStatus | None:
+        """Promote the target site. Return what the command reports, or None if it fails."""
         promote_site = partial(self.admin.promote_site, accept_data_loss=True)
-        await self._command("promote", promote_site, self.target)
+        return await self._command("promote", promote_site, self.target)
 
     async def switch(self, site: str) -> bool:
         """Request a planned switch, and return whether it is known to have succeeded."""
-        return await self._command("switch", self.admin.switch_site, site)
+        return await self._command("switch", self.admin.switch_site, site) is not None
 
-    async def _command(
-        self, name: str, command: Callable[[GroupSites, str], Awaitable[object]], site: str
-    ) -> bool:
+    async def standbys(self) -> set[str]:
+        """Return the members that `site status` reports as `standby`."""
         try:
             (group,) = await self.admin.site_status(broker_name=FIRST_GROUP)
-            await command(group, site)
+        except ClientError:
+            return set()
+        return {node for node, status in group.statuses.items() if status.state == "standby"}
+
+    async def _command(
+        self, name: str, command: Callable[[GroupSites, str], Awaitable[ResultT]], site: str
+    ) -> ResultT | None:
+        try:
+            (group,) = await self.admin.site_status(broker_name=FIRST_GROUP)
+            result = await command(group, site)
         except ClientError as error:
-            self.clients.event_log.add("op", f"site {name} {site} failed: {error}")
-            return False
-        self.clients.event_log.add("op", f"site {name} {site} succeeded")
-        return True
+            self.event_log.add("op", f"site {name} {site} failed: {error}")
+            return None
+        self.event_log.add("op", f"site {name} {site} succeeded")
+        return result

@@ -1,4 +1,4 @@
-"""A simulated cluster with a broker group, a name server and clients.
+"""A simulated cluster with a broker group, name servers and clients.
 
 Invariant: A run is fully determined by its seed, its mix and its plan, in any process. `trace` is a
 checksum of all network traffic, log lines and responses, with their times.
@@ -39,7 +39,6 @@ from chaos.sim.nodes.lite_checks import LiteChecks
 from chaos.sim.nodes.members import (
     CLIENT_PORT,
     FIRST_GROUP,
-    NAME_SERVER,
     SECOND_GROUP,
     SECOND_GROUP_MEMBER,
     Member,
@@ -47,9 +46,10 @@ from chaos.sim.nodes.members import (
     config_of,
     newest_leader,
     peer_address_of,
-    run_name_server,
+    set_event,
 )
 from chaos.sim.nodes.mix import Feature, Mix, Workload
+from chaos.sim.nodes.name_servers import MACHINES, PORT, NameServerNode
 from chaos.sim.nodes.network import Link, Network, NetworkConditions
 from chaos.sim.nodes.operator import Operator
 from chaos.sim.nodes.pop_clients import PopClient
@@ -57,7 +57,7 @@ from chaos.sim.nodes.scheduling import Agenda, random_source
 from chaos.sim.nodes.sequence_clients import SequenceClients
 from chaos.sim.nodes.server_logs import ServerLogs
 from chaos.sim.nodes.site_checks import SiteChecks
-from chaos.sim.nodes.site_operator import SiteOperator
+from chaos.sim.nodes.site_operator import SimulatedAdmin, SiteOperator
 from chaos.sim.nodes.situations import BALANCERS, LoadBalancer, leave_gap, stable_address_of
 from chaos.sim.nodes.steadiness import Steadiness
 from chaos.sim.nodes.transaction_clients import TransactionClient
@@ -66,7 +66,8 @@ from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.client.credentials import Credentials
 from dledger_py.ledger.machine import RoleView
-from dledger_py.terms import epoch_of
+from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.terms import MAIN_SITE, epoch_of
 
 RESTART_DELAY_S = 0.5
 """The restart delay for a member that exits after the cluster has been healed."""
@@ -109,7 +110,7 @@ class World:
     closed_groups: list[str] = field(factory=list)
     """The broker groups that an operator has tried to close."""
     copies: list[Member] = field(factory=list)
-    """The restored copies of the group, which share only the bucket with it."""
+    """The restored copies of the group, and the brokers that have started empty in its place."""
     shared_settings: dict[str, Any] = field(init=False)
     clients: list[Clients] = field(factory=list)
     bucket: Bucket = field(init=False)
@@ -119,7 +120,10 @@ class World:
     faults: trio.Nursery = field(init=False)
     """The nursery in which faults run until the cluster is healed."""
     network: Network = field(init=False)
-    namesrv_machine: Machine = field(init=False)
+    name_servers: dict[str, NameServerNode] = field(factory=dict)
+    """The name server of each site."""
+    client_machines: list[Machine] = field(factory=list)
+    healed: trio.Event = field(factory=trio.Event)
     starts: int = 0
     damaged: Member | None = None
     """The member whose disk may be corrupt or was wiped."""
@@ -131,9 +135,8 @@ class World:
     """Held during a restore, a rescue, a switch or the loss of a site."""
     site_operator: SiteOperator = field(init=False)
     site_checks: SiteChecks = field(init=False)
-    _switched_off: list[Member] = field(factory=list)
+    disaster_ended: trio.Event = field(factory=set_event)
     operator: Operator = field(init=False)
-    _namesrv_enabled: trio.Event = field(factory=trio.Event)
     has_gaps: bool = False
     """Whether a loss has been reported, so that offsets need not be consecutive."""
     first_offset: int = 0
@@ -164,19 +167,36 @@ class World:
         self.event_log.on_server_event = self.server_logs.observe
         self.network = Network(self.agenda, random_source(self.seed, "network"), conditions)
         self.network.tap = self._guarded(self.checks.record_frame)
+        self.shared_settings = scale.settings_of(self.mix, self.folders.root)
+        self._create_name_servers()
         self._create_members(settings)
         if Feature.FOLLOWERS in self.mix:
             self._create_balancers()
         if Feature.TWO_GROUPS in self.mix:
             self._create_second_group(settings)
         self.operator = Operator(self.members, self.clients)
-        self.namesrv_machine = self.new_machine("ns", NAME_SERVER[0])
         self._create_clients(rng.choice((0.1, 0.4, 1.0)))
-        self.site_operator = SiteOperator(self.members, self.clients[0])
-        self.site_checks = SiteChecks(self.members, self.fail)
+        admin = SimulatedAdmin(
+            self.shared_settings["namesrv"],
+            process=self.new_machine("op", "10.0.5.1").boot(),
+            credentials=self.clients[0].credentials,
+        )
+        self.site_operator = SiteOperator(self.members, admin, self.event_log)
+        self.site_checks = SiteChecks(self.members, self.name_servers, self.checks, self.fail)
+
+    def _create_name_servers(self) -> None:
+        for site in MACHINES if self.standbys else (MAIN_SITE,):
+            machine = self.new_machine(*MACHINES[site])
+            config = NamesrvConfig(
+                listen=f"{machine.address}:{PORT}",
+                data_dir=self.folders.root / machine.name,
+                access=self.shared_settings["access"],
+            )
+            self.name_servers[site] = NameServerNode(machine, config, self.fail)
+        addresses = (name_server.config.listen for name_server in self.name_servers.values())
+        self.shared_settings["namesrv"] = tuple(addresses)
 
     def _create_members(self, settings: LedgerSettings) -> None:
-        self.shared_settings = scale.settings_of(self.mix, self.folders.root)
         self.bucket = Bucket({}, random_source(self.seed, "bucket"), self.fail)
         peers = {name: peer_address_of(name) for name in (*self.names, *self.standbys)}
         joining = evolve(settings, peers=peers, join=True)
@@ -220,18 +240,19 @@ class World:
         return tuple(names)
 
     def _create_clients(self, pause_s: float) -> None:
-        access = self.shared_settings["access"]
+        access, name_servers = self.shared_settings["access"], self.shared_settings["namesrv"]
         keys = access.read_keys()
         has_other_producers = self.mix.workloads & {Workload.ARCHIVE, Workload.APPLICATIONS}
         for number in range(2):
             self.clients.append(
                 Clients(
-                    self.new_machine(f"c{number}", f"10.0.2.{number + 1}"),
+                    self._new_client_machine(f"c{number}", f"10.0.2.{number + 1}"),
                     self.recorder,
                     self.event_log,
                     random_source(self.seed, f"client {number}"),
                     1.0 if has_other_producers else pause_s,
                     producers=1 if has_other_producers else 2,
+                    name_servers=name_servers[::-1] if number else name_servers,
                     credentials=Credentials(SERVER_USER, keys.server_secrets[0]) if keys else None,
                 )
             )
@@ -243,6 +264,7 @@ class World:
             self.bucket.upload_s = random_source(self.seed, "uploads").choice(UPLOADS_S)
             context = Context(
                 mix=self.mix,
+                name_servers=name_servers,
                 event_log=self.event_log,
                 exercised=self.exercised,
                 is_subscribed=self._is_subscribed,
@@ -260,11 +282,15 @@ class World:
                 members=self._entry_points(self.members),
                 access=access,
                 seed=self.seed,
-                new_machine=self.new_machine,
+                new_machine=self._new_client_machine,
             )
 
     def new_machine(self, name: str, address: str = "") -> Machine:
         return Machine(name, address or address_of(name), self.network, self.seed)
+
+    def _new_client_machine(self, name: str, address: str) -> Machine:
+        self.client_machines.append(self.new_machine(name, address))
+        return self.client_machines[-1]
 
     # ---- the run
 
@@ -288,8 +314,9 @@ class World:
             yield lite_checks
 
     async def start_processes(self, lite_checks: LiteChecks) -> None:
-        self.start_namesrv()
-        self.nursery.start_soon(self._keep_name_server_running)
+        for name_server in self.name_servers.values():
+            name_server.start()
+            self.nursery.start_soon(name_server.run)
         for member in filter(None, (*self.members.values(), self.second_group)):
             self.start(member)
         if Feature.INITIAL_GAP in self.mix:
@@ -337,11 +364,12 @@ class World:
             self.archive.clients.history.first_offset = self.first_offset
 
     def heal(self) -> None:
-        """Repair all faults except damaged disks and the permanent ones."""
+        """Repair all faults except damaged disks, a disaster and the permanent ones."""
         self.network.clear()
         self.bucket.heal()
-        self._switched_off, self.site_operator.is_disaster = [], False
-        self.start_namesrv()
+        self.healed.set()
+        for name_server in self.name_servers.values():
+            name_server.start()
         for member in self.members.values():
             machine = member.machine
             machine.disk.heal()
@@ -356,8 +384,8 @@ class World:
         for member in filter(None, (*self.members.values(), self.second_group, *self.copies)):
             if member.process is not None:
                 member.process.die()
-        if self.namesrv_machine.process is not None:
-            self.namesrv_machine.process.die()
+        for name_server in self.name_servers.values():
+            name_server.kill()
         # Cancel first, because workloads run on the clients' machines and do not expect PowerCut.
         self.nursery.cancel_scope.cancel()
         for clients in self.clients:
@@ -390,17 +418,13 @@ class World:
         everyone = filter(None, (*self.members.values(), self.second_group))
         return [member for member in everyone if member.config.broker_name == group]
 
-    def switch_off(self, members: list[Member]) -> None:
-        """Cut the power of these members until `switch_on` is called."""
-        self._switched_off = members
-        for member in members:
-            if member.process is not None:
-                member.process.lose_power()
-
-    def switch_on(self) -> None:
-        members, self._switched_off = self._switched_off, []
-        for member in members:
-            self.faults.start_soon(self.restart, member)
+    def stranger_in_place_of(self, member: Member) -> Member:
+        """Return a broker with the machine and settings of a member, but not of its group."""
+        stranger = Member(member.machine, member.config, self.event_log, lambda _member: None)
+        stranger.bucket = member.bucket
+        self.copies.append(stranger)
+        self.checks.strangers.add(member.machine.address)
+        return stranger
 
     def has_one_epoch(self) -> bool:
         """Check whether every living member has applied the latest promotion, if there was one."""
@@ -428,12 +452,8 @@ class World:
             await trio.sleep(RESTART_DELAY_S)
 
     def start(self, member: Member) -> None:
-        """Start a member unless it is running, dead, switched off or held down."""
-        if member.ended.is_set() and member not in (
-            self.dead,
-            *self._switched_off,
-            *self.held_down,
-        ):
+        """Start a member unless it is running, dead or held down."""
+        if member.ended.is_set() and member not in (self.dead, *self.held_down):
             member.ended = trio.Event()
             self.starts += 1
             self.nursery.start_soon(self._run_member, member)
@@ -509,32 +529,6 @@ class World:
 
         broker.context.ledger.after_turn(check_applied)
         broker.context.ledger.on_role_change(role_changed)
-
-    async def _keep_name_server_running(self) -> None:
-        while True:
-            await self._namesrv_enabled.wait()
-            await self._run_name_server()
-
-    async def _run_name_server(self) -> None:
-        try:
-            await run_name_server(
-                self.namesrv_machine,
-                self.event_log,
-                self.folders.root,
-                self.shared_settings["access"],
-            )
-        except Violation as violation:
-            self.fail(violation)
-
-    def start_namesrv(self) -> None:
-        self._namesrv_enabled.set()
-
-    def kill_namesrv(self) -> None:
-        # If the event is not set, the name server is already down and a task awaits the event.
-        if self._namesrv_enabled.is_set():
-            self._namesrv_enabled = trio.Event()
-        if self.namesrv_machine.process is not None:
-            self.namesrv_machine.process.die()
 
     # ---- checks
 

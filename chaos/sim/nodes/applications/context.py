@@ -13,7 +13,6 @@ from chaos.checkers.history import History
 from chaos.sim.nodes.applications.model import SECRET, USER
 from chaos.sim.nodes.event_log import EventLog
 from chaos.sim.nodes.host import Process, client_environment
-from chaos.sim.nodes.members import NAME_SERVER_ADDRESS
 from chaos.sim.nodes.mix import Feature, Mix
 from dledger_py.client import Client, connect
 
@@ -25,6 +24,7 @@ class Context:
     """The history of the applications, and the phase of the run."""
 
     mix: Mix
+    name_servers: tuple[str, ...]
     event_log: EventLog
     exercised: set[Feature]
     is_subscribed: Callable[[str, str], bool]
@@ -51,7 +51,7 @@ class Context:
         """Connect a client from this process, with the applications' account if one is needed."""
         is_secured = Feature.ACCESS_CONTROL in self.mix
         return connect(
-            NAME_SERVER_ADDRESS,
+            self.name_servers,
             access_key=USER if is_secured else None,
             secret_key=SECRET if is_secured else None,
             environment=client_environment(process),

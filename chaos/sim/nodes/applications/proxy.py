@@ -18,7 +18,6 @@ from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes.applications.model import SECRET, USER, Group
 from chaos.sim.nodes.event_log import EventLog
 from chaos.sim.nodes.host import Machine, client_environment
-from chaos.sim.nodes.members import NAME_SERVER_ADDRESS
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.access.settings import AccessSettings
 from dledger_py.proxy import clocks
@@ -61,6 +60,7 @@ class Proxy:
     """A standalone proxy."""
 
     machine: Machine
+    name_servers: tuple[str, ...]
     access: AccessSettings
     event_log: EventLog
     _service: MessagingService = field(init=False)
@@ -72,7 +72,7 @@ class Proxy:
         TASKS.set(process.tasks)
         with apply_patches(((clocks, "time", _WallClock(self.machine)),)):
             async with open_service(
-                [NAME_SERVER_ADDRESS],
+                self.name_servers,
                 access=self.access,
                 tls=None,
                 environment=client_environment(process),

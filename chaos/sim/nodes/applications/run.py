@@ -92,9 +92,8 @@ class Applications:
             async with trio.open_nursery() as nursery:
                 proxy = None
                 if Feature.GRPC in self.context.mix:
-                    proxy = Proxy(
-                        self.new_machine("px", "10.0.4.1"), self.access, self.context.event_log
-                    )
+                    machine, context = self.new_machine("px", "10.0.4.1"), self.context
+                    proxy = Proxy(machine, context.name_servers, self.access, context.event_log)
                     await nursery.start(proxy.run)
                 for number, (group, name) in enumerate(self._consumers(), 1):
                     consumer = GroupConsumer(
