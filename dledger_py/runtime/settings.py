@@ -442,7 +442,8 @@ def _parse_value(text: str, kind: Any, source: str) -> Any:
         _is_table_list_type(kind) or text.lstrip().startswith("[")
     ):
         item = get_args(kind)[0]
-        parts = (part.strip() for part in text.split(","))
+        # Clients read DLEDGER_NAMESRV too, and separate its addresses with semicolons.
+        parts = (part.strip() for part in text.replace(";", ",").split(","))
         return [_parse_value(part, item, source) for part in parts if part]
     try:
         (value,) = tomllib.loads(f"value = {text}").values()

@@ -200,6 +200,10 @@ def test_error_in_another_source_names_that_source(
     assert str(caught.value).startswith(complaint)
 
 
+def test_the_name_servers_can_be_separated_as_for_clients() -> None:
+    assert ("a:1", "b:2") == load(Config, None, {"DLEDGER_NAMESRV": "a:1;b:2"}).namesrv
+
+
 def test_missing_file_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match=r"none\.toml: No such file"):
         load(Config, tmp_path / "none.toml")
