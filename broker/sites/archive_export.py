@@ -142,11 +142,6 @@ class ArchiveExporter:
                 first = self._fork_offset(topic, queue_id)
                 counts[topic] += queue.gaps.count(first, queue.min_offset)
         self._page.missing.update(+counts)
-        self._page.problems += (
-            f"the topic {topic!r} was deleted at the old site, with its archived messages"
-            for topic in state.deletions.topics_since(self._page.fork_position)
-            if self._is_exported(topic)
-        )
 
     def _fork_offset(self, topic: str, queue_id: int) -> int:
         """Return the first offset of a queue that the promoted site is not known to have."""

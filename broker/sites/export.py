@@ -1,7 +1,7 @@
 """Reads the messages that producers sent to a superseded site after the fork.
 
-Invariants: The result depends on the log, and not on how much of it was applied, because a
-restarted member cannot learn that its last entries were acknowledged. A message is exported from
+Invariants: No message is omitted because its entry was not applied, since a restarted member cannot
+learn that its last entries were acknowledged. A message is exported from
 the entry that accepted it, which is its send or its commit, and never from a copy that a timer or a
 retry made. Only if the log was trimmed does a timer's copy stand for an original that may be gone.
 
@@ -131,13 +131,15 @@ class ExportHandler:
     def _messages(
         self, put: PutMessages, position: int, *, may_be_copy: bool = False
     ) -> Iterator[tuple[str, ExportedMessage]]:
-        config, offset = self.broker.config, put.records_at
+        config, deletions = self.broker.config, self.broker.state.deletions
+        offset = put.records_at
         for _queue, size, code in MESSAGE.iter_unpack(put.table):
             record = decode_record(put.payload, offset)
             key, message = as_sent(
                 config.broker_name, record, code, position + offset, may_be_copy=may_be_copy
             )
-            if is_application_topic(message.topic, config.cluster_name):
+            is_deleted = deletions.deleted_after(message.topic, position)
+            if is_application_topic(message.topic, config.cluster_name) and not is_deleted:
                 yield key, message
             offset += size
 

@@ -16,7 +16,9 @@ from dledger_py.broker.produce import message_types
 from dledger_py.broker.produce.routing import check_lite_message
 from dledger_py.broker.sites.sent_messages import is_recalled
 from dledger_py.broker.state import recalls
+from dledger_py.broker.state.change_times import BACKLOG_SKIP, subscription_name
 from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
+from dledger_py.broker.state.readers import readers_of
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 from dledger_py.remoting.commands.site_exports import ExportedMessage
@@ -93,8 +95,15 @@ class ResendRules:
     def _expiry(self, topic: TopicConfig, message: ExportedMessage) -> str:
         state, now_ms = self.broker.state, self.broker.now_ms()
         sent_ms = max(message.born_timestamp, _number(message, props.TIMER_DELIVER_MS))
-        if 0 < _number(message, props.TTL) < now_ms - sent_ms:
-            return "its time to live has passed"
+        is_request = props.REPLY_TO_CLIENT in message.properties
+        if is_request and 0 < _number(message, props.TTL) < now_ms - sent_ms:
+            return "it is a request whose sender has stopped waiting"
+        skip_times = [
+            state.change_times.get(BACKLOG_SKIP, subscription_name(group, topic.name)) or 0
+            for group in readers_of(state, topic.name)
+        ]
+        if min(skip_times, default=0) > max(0, self._promoted_ms, sent_ms):
+            return "every consumer group has skipped its backlog since the promotion"
         age_ms = now_ms - max(sent_ms, self._promoted_ms)  # The producer's clock may be slow.
         if lite_name := message.properties.get(props.LITE_TOPIC):
             is_deleted = state.lite_topics.get(topic.name, lite_name) is None

@@ -19,6 +19,8 @@ USER: Final = "user"
 """A user's time also covers the user's policies and quotas."""
 SUBSCRIPTION: Final = "subscription"
 """The name of a subscription comes from `subscription_name`."""
+BACKLOG_SKIP: Final = "backlog skip"
+"""When a subscription's offsets were reset to after the latest loss, or 0 after a further reset."""
 
 ROWS_PER_KIND_MAX: Final = 200_000
 """This is twice the limit on topics. Each kind has its own limit, so that short-lived topics cannot

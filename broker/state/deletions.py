@@ -57,10 +57,6 @@ class Deletions:
         deletion = self._topics.get(topic)
         return 0 if deletion is None else deletion.position
 
-    def topics_since(self, position: int) -> list[str]:
-        """Return the topics that were deleted after this log position."""
-        return [topic for topic in self._topics if self.deleted_after(topic, position)]
-
     def first_offset(self, topic: str, queue_id: int) -> int:
         """Return the initial offset of a queue: the end offset of its deleted predecessor, or 0."""
         return self.ends(topic).get(queue_id, 0)

@@ -6,6 +6,7 @@ because operators may remove messages.
 """
 
 import errno
+import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -65,6 +66,22 @@ def create_export(path: Path) -> Iterator[BinaryIO]:
             os.close(directory)
     except OSError as error:
         raise OSError(error.errno, error.strerror, str(path)) from error
+
+
+@contextmanager
+def lock_export(path: Path) -> Iterator[None]:
+    """Keep a second resend of the file from starting, because it would not see all of the first.
+
+    **Raises** Refused if the file is locked.
+    """
+    with path.open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Refused(f"another command is resending {path}") from None
+        except OSError:  # Some network file systems lock only files that are open for writing.
+            pass
+        yield
 
 
 def encode_line(value: ExportedMessage | ExportEnd) -> bytes:

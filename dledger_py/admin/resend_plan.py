@@ -126,6 +126,11 @@ class ResendPlan:
             (decision.queue_id, decision.replaces_value, decision.skip_reason, line),
         )
 
+    def skip_line(self, line: int, reason: str) -> None:
+        """Skip one message."""
+        query = "UPDATE lines SET reason = ? WHERE line = ? AND reason = ''"
+        self._database.execute(query, (reason, line))
+
     def skip_topic(self, topic: str, reason: str, broker_name: str | None = None) -> None:
         """Skip the remaining messages of a topic, in all broker groups or in one."""
         self._database.execute(

@@ -18,7 +18,14 @@ import msgspec
 from attrs import define, field
 from msgspec.structs import replace
 
-from dledger_py.admin.export_files import ExportEnd, InvalidExport, encode_line, read_export
+from dledger_py.admin import celery_messages
+from dledger_py.admin.export_files import (
+    ExportEnd,
+    InvalidExport,
+    encode_line,
+    lock_export,
+    read_export,
+)
 from dledger_py.admin.missing_groups import GroupsMissing, partial_results
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import Requester, preferred_address
@@ -73,9 +80,6 @@ _TEMPORARY_CODES: Final = (
     ResponseCode.SERVICE_NOT_AVAILABLE,
     ResponseCode.FLOW_CONTROL,
 )
-
-_KOMBU_TRANSIENT_TOPICS: Final = ("-exchange", "exchange-bindings")
-"""The endings of the topics that carry the state of running processes (see `kombu.formats`)."""
 
 
 @define(eq=False)
@@ -138,6 +142,7 @@ class Resender:
     _plan: ResendPlan = field(init=False)
     _groups: _Groups = field(init=False)
     _queue_counts: dict[tuple[str, str], int] = field(factory=dict, init=False)
+    _revoked_tasks: set[str] = field(factory=set, init=False)
     _oldest_ms: int = field(default=2**63 - 1, init=False)
     _fork_positions: dict[str, int] = field(factory=dict, init=False)
     _seen_positions: dict[tuple[str, str], int] = field(factory=dict, init=False)
@@ -156,7 +161,12 @@ class Resender:
         """Check the file, and send its messages. **Raises** ClientError at the first failure."""
         async with AsyncExitStack() as stack:
             self._plan = plan = stack.enter_context(closing(ResendPlan(self.from_line)))
+            if not self.dry_run:
+                stack.enter_context(lock_export(self.path))
             total = self._read_file()
+            for number, message in self._messages() if self._revoked_tasks else ():
+                if celery_messages.task_id(message) in self._revoked_tasks:
+                    plan.skip_line(number, "the task was revoked")
             self._groups = _Groups(admin, (await admin.cluster_routes()).broker_addr_table, stack)
             progress.begin("checking", total, "messages")
             await self._check_messages(progress)
@@ -208,8 +218,8 @@ class Resender:
     def _skip_reason(self, message: ExportedMessage) -> str:
         if message.transaction == "undecided" and not self.with_undecided:
             return UNDECIDED
-        is_kombu = b'"delivery_info"' in message.body or b'"exchange_type"' in message.body
-        if message.topic.endswith(_KOMBU_TRANSIENT_TOPICS) and (is_kombu or message.sys_flag):
+        if celery_messages.is_transient(message):
+            self._revoked_tasks.update(celery_messages.revoked_tasks(message))
             return "it was meant for the processes that were running at the time"
         return ""
 

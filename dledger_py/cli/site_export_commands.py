@@ -140,6 +140,8 @@ def _print_summary(topics: "list[TopicSummary]", *, as_json: bool) -> None:
 
 
 def _report(resender: "Resender", *, as_json: bool) -> None:
+    from dledger_py.admin.resend_plan import ALREADY_STORED
+
     sent, line, topics = resender.sent, resender.next_line, resender.topics or ()
     if as_json:
         print_json(
@@ -154,6 +156,11 @@ def _report(resender: "Resender", *, as_json: bool) -> None:
         say("nothing was sent, because this is a dry run")
     else:
         say(f"sent {sent:,} message{'s' * (sent != 1)}")
+    if skipped := sum(
+        count for topic in topics for why, count in topic.skipped.items() if why != ALREADY_STORED
+    ):
+        options = "--force TOPIC" + " or --undecided" * bool(resender.skipped_undecided)
+        hint(f"skipped {skipped:,} message{'s' * (skipped != 1)}; to override that, add {options}")
     for text in resender.missing:
         hint(f"the export is incomplete: {text}")
     for name, error in resender.failures.items():

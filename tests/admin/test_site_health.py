@@ -39,7 +39,7 @@ def test_a_standby_may_have_its_own_stable_address_and_many_entries_in_flight():
         (lag(missingChunks=2), "lacks 2 chunks"),
         ({"siteState": "joining"}, "first copy"),
         ({"siteState": "fenced"}, "repeat the promotion"),
-        (OLD_LOG | {"siteState": "active", "raftRole": "leader", "raftTerm": "3"}, "stop it"),
+        (OLD_LOG | {"siteState": "active", "raftRole": "leader", "raftTerm": "3"}, "repeat the"),
     ],
 )
 def test_a_problem_of_the_standby_only_degrades_the_group(standby, text):

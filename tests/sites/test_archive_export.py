@@ -122,9 +122,8 @@ async def test_what_the_archive_lacks_is_reported(tmp_path, run, file):
             del bucket.objects[name]
         (result,), _ = await run(sites, "export", "main", file, code=1)
         assert bodies(file) == [b"orders", b"more"]
-        unreadable, deleted, *counts = result["missing"]
+        unreadable, *counts = result["missing"]
         assert "'damaged' is missing or damaged" in unreadable
-        assert "'deleted' was deleted" in deleted
         assert [text.partition("lacks ")[2] for text in counts] == [
             f"up to 2 of their messages in the topic {topic!r}" for topic in ("damaged", "plain")
         ]

@@ -10,14 +10,17 @@ from attrs import evolve
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
-from dledger_py.admin import Admin, site_resend
+from dledger_py.admin import Admin, groups, site_resend
+from dledger_py.admin.export_files import lock_export
 from dledger_py.admin.site_resend import Resender
 from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.sites import fingerprints
 from dledger_py.client.errors import ResponseError
 from dledger_py.integrations.kombu import formats
+from dledger_py.remoting.commands.resets import ResetOffsets
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.site_resends import SendIfUnchanged
+from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import COMMIT, ROLLBACK
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -42,6 +45,12 @@ def trim_despite_the_old_site(monkeypatch):
 def line(body, properties=(), **fields):
     properties = {"UNIQ_KEY": body.hex(), **dict(properties)}
     return LINE | {"bodyBase64": b64encode(body).decode(), "properties": properties} | fields
+
+
+def celery_message(exchange, body, **headers):
+    properties = {"delivery_info": {"exchange": exchange}}
+    text = b64encode(json.dumps(body).encode()).decode()
+    return formats.encode({"body": text, "headers": headers, "properties": properties})
 
 
 def outcomes(result):
@@ -163,29 +172,77 @@ async def test_transient_and_expired_messages_are_skipped(tmp_path, run, file, m
         broker = sites.context("n1")
         later_ms = broker.now_ms() + 2 * HOUR_MS
         monkeypatch.setattr(broker, "now_ms", lambda: later_ms)
-        shutdown = formats.encode({"body": "shutdown", "properties": {"delivery_info": {}}})
+        shutdown = celery_message("celery.pidbox", {"method": "shutdown"})
+        revoke = {"method": "revoke", "arguments": {"task_id": "revoked"}}
         write(
             file,
             line(shutdown, topic=control),
             line(b'{"exchange_type": "direct"}', topic=bindings),
             line(b"price", topic="stock-exchange"),
-            line(b"request", {"TTL": "3000"}, topic="requests"),
+            *(line(celery_message("", [], id=n), topic="stock-exchange") for n in ("1", "revoked")),
+            line(celery_message("celery.pidbox", revoke), topic=control),
+            line(b"request", {"TTL": "3000", props.REPLY_TO_CLIENT: "me"}, topic="requests"),
+            line(b"the application's own property", {"TTL": "3000"}, topic="requests"),
             *(line(n.encode(), {props.LITE_TOPIC: n}, topic="lite") for n in ("idle", "x")),
             line(b"more", {props.LITE_TOPIC: "live"}, topic="lite"),
             *(line(b"x", topic=topic) for topic in ("short", "kept")),
             line(b"timer", {"TIMER_DELIVER_MS": str(later_ms + 1)}, topic="short"),
             END,
         )
-        transient = {"it was meant for the processes that were running at the time": 1}
+        transient = "it was meant for the processes that were running at the time"
         assert outcomes((await run(sites, "resend", file, "--dry-run"))[0]) == {
-            control: (0, transient),
-            bindings: (0, transient),
-            "stock-exchange": (1, {}),
-            "requests": (0, {"its time to live has passed": 1}),
+            control: (0, {transient: 2}),
+            bindings: (0, {transient: 1}),
+            "stock-exchange": (2, {"the task was revoked": 1}),
+            "requests": (1, {"it is a request whose sender has stopped waiting": 1}),
             "lite": (1, {"the lite topic has expired": 2}),
             "short": (1, {"the topic's retention has passed": 1}),
             "kept": (1, {}),
         }
+
+
+async def test_a_backlog_that_all_readers_have_skipped_is_not_sent(tmp_path, run, file):
+    async def reset(group, timestamp_ms):
+        (leader,) = await sites.admin.masters(None, None)
+        request = ResetOffsets(group=group, topic=TOPIC, timestamp=timestamp_ms, is_force=True)
+        await sites.admin.ask(leader, request)
+
+    async def outcome_after_reset(group, timestamp_ms):
+        await reset(group, timestamp_ms)
+        result, err = await run(sites, "resend", file, "--dry-run")
+        assert ("to override that, add --force" in err) == bool(outcomes(result)[TOPIC][1])
+        return outcomes(result)[TOPIC][0]
+
+    async with two_sites(tmp_path) as sites:
+        await sites.send(b"shared")
+        for group in ("billing", "audit"):
+            await groups.update(sites.admin, group, {})
+            await reset(group, 0)
+        async with only_at(sites) as old:
+            await put(old, b"lost", {})
+        await run(sites, "export", "main", file)
+        assert await outcome_after_reset("billing", -1) == 1
+        assert await outcome_after_reset("audit", -1) == 0
+        assert await outcome_after_reset("audit", 0) == 1
+
+
+async def test_what_the_old_site_has_deleted_is_not_exported(tmp_path, run, file):
+    async with two_sites(tmp_path) as sites:
+        async with only_at(sites) as old:
+            await put(old, b"deleted", {})
+            await old.call(DeleteTopic(topic=TOPIC))
+            await put(old, b"kept", {})
+        await run(sites, "export", "main", file)
+        await run(sites, "resend", file)
+        assert await sites.read("n1") == [b"shared", b"kept"]
+
+
+async def test_a_second_resend_of_a_file_does_not_start_during_the_first(tmp_path, run, file):
+    write(file, line(b"x"), END)
+    async with promoted(tmp_path, (TOPIC, "")) as (sites, _):
+        with lock_export(file):
+            assert "another command is resending" in (await run(sites, "resend", file, code=1))[1]
+        assert (await run(sites, "resend", file))[0]["sent"] == 1
 
 
 async def test_recalls_and_verdicts_of_the_promoted_site_are_respected(tmp_path, run, file):

@@ -3,7 +3,7 @@
 from attrs import frozen
 
 from dledger_py.broker.state import topics as topic_settings
-from dledger_py.broker.state.change_times import SUBSCRIPTION, subscription_name
+from dledger_py.broker.state.change_times import BACKLOG_SKIP, SUBSCRIPTION, subscription_name
 from dledger_py.broker.state.effects import (
     Effect,
     LimitReached,
@@ -178,10 +178,21 @@ class ResetOffsets:
             tables.offsets.put(group, topic, queue_id, offset)
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))
             tables.pops.drop((group, topic, queue_id))
+        self._record_skip(tables)
         rule = tables.retention_rule(topic)
         if rule is not None and rule.until_consumed:
             record_rule_change(tables, topic)  # The group may need consumed messages again.
         return Applied(Done(changed=True), [OffsetsReset(group, topic)])
+
+    def _record_skip(self, tables: Tables) -> None:
+        """Record whether the group still wants messages that were lost before they reached it."""
+        queues, name = tables.queues, subscription_name(self.group, self.topic)
+        if queues.lowest_new_offset:
+            is_skip = len(self.queues) >= len(queues.queue_ids(self.topic)) and all(
+                offset >= min(queues.lowest_new_offset, queues.next_offset(self.topic, queue_id))
+                for queue_id, offset in self.queues
+            )
+            tables.record_change(BACKLOG_SKIP, name, self.stamped_ms if is_skip else 0)
 
 
 @frozen(kw_only=True)
