@@ -39,7 +39,7 @@ from chaos.apache import programs
 from chaos.apache.load import open_load
 from chaos.checkers.streams import effects
 from chaos.sites.cluster import NAMESRV_PORT, TwoSites, open_sites
-from chaos.sites.network import DELAY_S, LINK, MAIN, WEST, isolate
+from chaos.sites.network import DELAY_S, LINK, MAIN, MAIN_CUT_OFF, WEST, isolate
 from dledger_py.client import Client, connect
 
 TOPIC: Final = "Standby"
@@ -293,8 +293,7 @@ async def _time_promotion(sites: TwoSites) -> tuple[float, float, float]:
     async with connect(sites.namesrv_address) as running, trio.open_nursery() as nursery:
         await running.send(TOPIC, bytes(BODY_BYTES))
         await sites.wait_replicated()
-        await sites.network.cut_link()
-        await sites.network.cut_clients()
+        await sites.network.block(MAIN_CUT_OFF)
         start_s = trio.current_time()
         nursery.start_soon(send, "running", running)
         await sites.shell(f"dledger site promote {WEST} --accept-data-loss")

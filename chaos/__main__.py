@@ -171,9 +171,15 @@ def _add_disk_scenarios(scenarios: "argparse._SubParsersAction[argparse.Argument
 
 def _add_sites_scenario(scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = scenarios.add_parser(
-        "sites", parents=[_common(1)], help="follow the runbook of a standby site (needs root)"
+        "sites",
+        parents=[_common(1)],
+        help="follow the runbook of a standby site (needs root and Java)",
     )
-    parser.add_argument("--fault", choices=sites.CASES, help="default: each in turn")
+    parser.add_argument(
+        "--fault", nargs="+", choices=[*sites.CASES, sites.RANDOM], help="default: all but random"
+    )
+    parser.add_argument("--seed", type=int, help="the seed of the first random failure")
+    parser.add_argument("--no-build", action="store_true", help="do not rebuild the Java program")
     parser.set_defaults(prepare=_sites)
 
 
@@ -391,12 +397,16 @@ def _machines(options: argparse.Namespace) -> tuple[str, Run]:
 def _sites(options: argparse.Namespace) -> tuple[str, Run]:
     if options.nodes != 3:
         sys.exit(f"chaos: --nodes must be 3 for this scenario, got {options.nodes}")
+    _build(() if options.no_build else ("java",))  # The new namespace reaches no package registry.
     try:
         site_network.isolate()
     except OSError as error:
         sys.exit(f"chaos: {error}")
-    cases = ([options.fault] if options.fault else list(sites.CASES)) * options.times
-    title = f"two sites of 3 nodes, cases: {', '.join(cases)}"
+    names = options.fault or (list(sites.CASES) if options.seed is None else [sites.RANDOM])
+    seed = random.randrange(1_000_000) if options.seed is None else options.seed
+    cases = sites.choose(names * options.times, seed)
+    title = f"two sites of 3 nodes, cases: {', '.join(name for name, _case in cases)}"
+    _print_progress(title)
     return title, lambda directory, say: sites.run(directory, cases, say=say)
 
 

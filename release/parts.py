@@ -116,7 +116,7 @@ PARTS: Final = (
         lane=ALONE,
     ),
     _chaos("mixed", 4, needs=(*_NETWORKS, needs.HISTORY, needs.JAVA, needs.SEAWEEDFS), lane=ALONE),
-    _chaos("sites", 4, needs=_NETWORKS, lane=ALONE),
+    _chaos("sites", 12, "", "FAULT=random", needs=(*_NETWORKS, needs.JAVA), lane=ALONE),
     _chaos("power-failures", 2, needs=_DISKS),
     _chaos("damaged-files", 2, needs=_DISKS),
     _interop(

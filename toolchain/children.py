@@ -55,6 +55,7 @@ class Children:
         *,
         folder: Path,
         env: Mapping[str, str] | None = None,
+        pass_fds: Sequence[int] = (),
     ) -> None:
         """Start `command` in `folder`, and write its output to a log there."""
         assert name not in self._processes, f"{name} was already started"
@@ -68,6 +69,7 @@ class Children:
                 stderr=log,
                 cwd=folder,
                 env={**os.environ, **(env or {})},
+                pass_fds=pass_fds,
                 process_group=0,  # Only this process should receive Ctrl-C.
             )
 
@@ -79,6 +81,14 @@ class Children:
         child = self._processes[name]
         child.send_signal(signal.SIGKILL)  # Popen never signals a process that it has reaped.
         await _wait_exited(child)
+
+    async def remove(self, name: str) -> None:
+        """Kill a server and forget it, so that `check` ignores it and it can be started again."""
+        await self.kill(name)
+        del self._processes[name]
+
+    def __contains__(self, name: str) -> bool:
+        return name in self._processes
 
     @contextmanager
     def paused(self) -> Iterator[None]:

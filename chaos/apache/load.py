@@ -17,6 +17,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Final
@@ -90,6 +91,7 @@ async def open_load(
     *,
     prefix: Sequence[str] = (),
     unordered: Collection[str] = (),
+    interval_ms: int = INTERVAL_MS,
 ) -> AsyncIterator[Load]:
     """Create the topics, start the programs, and wait until messages flow in every stream.
 
@@ -113,7 +115,8 @@ async def open_load(
             for stream in streams:
                 for role, nursery in (("consumer", consumers), ("producer", producers)):
                     ready = trio.Event()
-                    nursery.start_soon(run_program, stream, role, namesrv, folder, prefix, ready)
+                    run = partial(run_program, interval_ms=interval_ms)
+                    nursery.start_soon(run, stream, role, namesrv, folder, prefix, ready)
                     # JVMs that start together can be so slow that their requests time out.
                     with trio.move_on_after(START_TIMEOUT_S):
                         await ready.wait()
@@ -144,6 +147,8 @@ async def run_program(
     prefix: Sequence[str],
     ready: trio.Event,
     name: str = "",
+    *,
+    interval_ms: int = INTERVAL_MS,
 ) -> None:
     """Run one program until this task is cancelled. `name` distinguishes those with one role."""
     name = name or role
@@ -156,7 +161,7 @@ async def run_program(
         "group": f"{topic_of(stream)}-{name}",
         "count": UNLIMITED,
         "deadline-s": UNLIMITED,
-        "interval-ms": INTERVAL_MS,
+        "interval-ms": interval_ms,
         "ordered": str(stream.ordered).lower(),
         "no-retry": "true",
         "log": folder / "client.log",

@@ -5,7 +5,7 @@ from the old site after `SITE_CUT`. Only the operations between the two, and the
 producer `STRANDED`, are *in doubt*. All others must keep their usual guarantees.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from itertools import pairwise
 from typing import Final
@@ -30,7 +30,6 @@ from chaos.checkers.history import (
     Popped,
     Recalled,
     Received,
-    Sent,
     SentBack,
     Stored,
     Tried,
@@ -45,7 +44,6 @@ INAPPLICABLE: Final = (
     *(messages.holes, positions.gaps, order.left_out),  # A promotion leaves a gap in the offsets.
     *(order.keys_reordered, order.stored_reordered),  # A key can lose messages in the middle.
     order.owned_twice,  # A lock can be undone.
-    messages.repeated,  # Both sites can store a send that was retried across the promotion.
 )
 
 
@@ -79,14 +77,19 @@ def _excuse(event: Event) -> Event | None:
     return event
 
 
-def findings(history: History, stored: Mapping[str, Collection[str]]) -> list[str]:
-    """Run all checkers. `stored` has the values in each topic after the resend."""
-    usual = [c for c in (*messages.CHECKERS, *semantics.CHECKERS) if c not in INAPPLICABLE]
+def message_findings(history: History) -> list[str]:
+    """Check the plain sends and the batches, after the resend."""
     return [
-        *_run(usual, excused(history)),
-        *_run((undone, skipped, stored_twice, extra_gaps, keys_overtaken), history),
-        *(f"not_resent: {finding}" for finding in not_resent(history, stored)),
-        *(f"idle: there were no {what}" for what, count in coverage(history).items() if not count),
+        *_run([c for c in messages.CHECKERS if c not in INAPPLICABLE], excused(history)),
+        *_run((undone, skipped, extra_gaps), history),
+    ]
+
+
+def feature_findings(history: History) -> list[str]:
+    """Check the workloads of the features, before the resend."""
+    return [
+        *_run([c for c in semantics.CHECKERS if c not in INAPPLICABLE], excused(history)),
+        *_run((keys_overtaken,), history),
     ]
 
 
@@ -113,17 +116,6 @@ def skipped(history: History) -> tuple[str, ...]:
         f"{event.value} at queue {event.queue_id} offset {event.offset} was never delivered"
         for event in history.of(Stored)
         if _place(event) not in received and event.offset <= last.get(event.queue_id, -1)
-    )
-
-
-def stored_twice(history: History) -> tuple[str, ...]:
-    """Check that only a send which was in flight when the site was cut off is stored twice."""
-    doubtful = split(history)[1]
-    retried = {e.value for e in doubtful.of(Sent)} - {e.value for e in doubtful.of(Acknowledged)}
-    return tuple(
-        f"{value} is stored {count} times"
-        for value, count in Counter(event.value for event in history.of(Stored)).items()
-        if count > 1 + (value in retried)
     )
 
 
@@ -171,11 +163,23 @@ def not_resent(history: History, stored: Mapping[str, Collection[str]]) -> tuple
     )
 
 
-def coverage(history: History) -> Mapping[str, int]:
-    """Count the situations without which a run would prove nothing."""
+def divergence(history: History) -> Mapping[str, int]:
+    """Count what only the old site did. Without it, a run would prove nothing."""
+    received = set(map(_place, split(history)[1].of(Received)))
+    return {
+        "deliveries beyond the end of the standby's queues": len(
+            received - set(map(_place, history.of(Stored)))
+        ),
+        "sends that the old site acknowledged while it was cut off": sum(
+            ack.producer == STRANDED for ack in history.of(Acknowledged)
+        ),
+    }
+
+
+def carried_over(history: History) -> Mapping[str, int]:
+    """Count the pending work that the new site finished, if `SITE_CUT` preceded the promotion."""
     before, doubtful, after = split(history)
     sent = {event.value for event in before.of(Tried) if event.outcome is Outcome.DONE}
-    stored = set(map(_place, history.of(Stored)))
     cut_ms = max((event.at_ms for event in doubtful.of(Tried)), default=0)
     fired = {e.value for e in after.of(Found) if e.topic == timers.TOPIC and e.stored_ms > cut_ms}
     checked = {event.value for event in after.of(Checked)}
@@ -185,12 +189,6 @@ def coverage(history: History) -> Mapping[str, int]:
         "transactions from before the fork that the new site checked": len(sent & checked),
         "pops from before the fork that the new site redelivered": len(
             {event.value for event in before.of(Popped)} & popped_again
-        ),
-        "deliveries beyond the end of the standby's queues": len(
-            set(map(_place, doubtful.of(Received))) - stored
-        ),
-        "sends that the old site acknowledged while it was cut off": sum(
-            ack.producer == STRANDED for ack in after.of(Acknowledged)
         ),
     }
 

@@ -1,6 +1,6 @@
 """Clients that bypass the routes, to write to the old site and to read each member's own log."""
 
-from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from itertools import count, cycle
 from typing import Final
 
@@ -31,7 +31,7 @@ Contents = Mapping[tuple[str, int, int], tuple[str, int]]
 
 @define(eq=False)
 class StrandedProducer:
-    """A producer at the main site, which is cut off together with that site."""
+    """A producer at the main site, which reaches its members whatever else has failed."""
 
     sites: TwoSites
     recorder: Recorder
@@ -47,21 +47,34 @@ class StrandedProducer:
                 await self._send(node)
                 await trio.sleep(SEND_INTERVAL_S)
 
-    async def stop(self) -> list[str]:
-        """Make a last attempt at each old member, and return those that still accept a send."""
+    def stop(self) -> None:
         self._running.cancel()
-        return [node for node in self.sites.nodes(MAIN) if await self._send(node)]
 
-    async def _send(self, node: str) -> bool:
+    async def accepting(self, nodes: Collection[str]) -> list[str]:
+        """Send to these members at the same time, and return those that acknowledge the send."""
+        accepted = []
+
+        async def send(node: str, queue_id: int) -> None:
+            if await self._send(node, queue_id):
+                accepted.append(node)
+
+        async with trio.open_nursery() as nursery:
+            for queue_id, node in enumerate(nodes, 1):  # Each queue has one send in flight.
+                nursery.start_soon(send, node, queue_id)
+        return sorted(accepted)
+
+    async def _send(self, node: str, queue_id: int = 0) -> bool:
         number, sites = next(self._numbers), self.sites
         value, properties = f"{STRANDED}-{number:06d}", {props.UNIQ_KEY: f"{number:032X}"}
         request = SendMessage(
-            producer_group=STRANDED, topic=TOPIC, queue_id=0, properties=props.encode(properties)
+            producer_group=STRANDED,
+            topic=TOPIC,
+            queue_id=queue_id,
+            properties=props.encode(properties),
         )
-        address = f"{sites.network.local_host(MAIN)}:{sites.port(node)}"
         self.recorder.add(Sent(at_ns=now_ns(), producer=STRANDED, value=value))
         try:
-            reply = await sites.admin().ask(address, request, value.encode())
+            reply = await sites.admin().ask(sites.local_address(node), request, value.encode())
         except ClientError:
             return False
         self.acknowledged_s = trio.current_time()
@@ -71,7 +84,7 @@ class StrandedProducer:
                 producer=STRANDED,
                 value=value,
                 broker=BROKER_NAME,
-                queue_id=0,
+                queue_id=queue_id,
                 offset=reply.header.queue_offset,
             )
         )
@@ -84,7 +97,7 @@ async def compare(sites: TwoSites, topics: Sequence[str]) -> tuple[Contents, lis
     async with connect(sites.namesrv_address) as client:
         queues = [(t, queue.queue_id) for t in topics for queue in await client.queues(t)]
     contents = {}
-    for node in sites.members:
+    for node in sites.running(sites.members):
         async with open_connection(*parse_address(sites.address(node))) as connection:
             contents[node] = {
                 (topic, queue_id, record.queue_offset): (

@@ -1,6 +1,7 @@
 """A network namespace for each of two sites, and a slow link between them.
 
-This process is the clients' machine, and reaches both sites without a delay.
+This process is the clients' machine, and a third namespace is the operator's. Both reach the two
+sites without a delay.
 
 Invariants: Everything is created inside the namespace that `isolate` enters, so the host's network
 is neither changed nor reachable.
@@ -12,7 +13,7 @@ import shutil
 import socket
 import sys
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Final
@@ -26,6 +27,8 @@ from toolchain.children import Children, run_tool, wait_until
 MAIN: Final = "main"
 WEST: Final = "west"
 SITES: Final = (MAIN, WEST)
+CLIENTS: Final = "clients"
+OPERATOR: Final = "operator"
 LINK: Final = "link"
 DELAY_S: Final = 0.04
 """The delay between the sites, in each direction."""
@@ -40,7 +43,21 @@ connect = lambda: socket.create_connection((sys.argv[1], int(sys.argv[2]))).clos
 print(sorted(timeit.repeat(connect, number=1, repeat=9))[4])
 """
 
+_NAMESPACES: Final = (*SITES, OPERATOR)
 _subnets = count()
+
+
+@frozen
+class Block:
+    """A party cannot reach some ports of a site. A party is a site, the clients or the operator."""
+
+    party: str
+    site: str
+    ports: range = range(1, 1 << 16)
+
+
+LINK_DOWN: Final = (Block(MAIN, WEST), Block(WEST, MAIN))
+MAIN_CUT_OFF: Final = (*LINK_DOWN, Block(CLIENTS, MAIN), Block(OPERATOR, MAIN))
 
 
 def isolate() -> None:
@@ -70,32 +87,53 @@ class Network:
         """Return another address of a site, which is never cut off, for clients at that site."""
         return self._address(site, 2)
 
-    def inside(self, site: str) -> Sequence[str]:
-        """Return the prefix that runs a command at a site."""
-        return ["nsenter", "--net", f"--target={self.children.pid(site)}"]
+    def inside(self, party: str) -> Sequence[str]:
+        """Return the prefix that runs a command on a party's machine."""
+        if party == CLIENTS:
+            return ()
+        return ["nsenter", "--net", f"--target={self.children.pid(party)}"]
+
+    def listen(self, site: str, port: int) -> socket.socket:
+        """Return a socket that listens at a site."""
+        with (
+            open("/proc/thread-self/ns/net") as own,
+            open(f"/proc/{self.children.pid(site)}/ns/net") as other,
+        ):
+            _enter(other.fileno())
+            try:
+                return socket.create_server((self.host(site), port))
+            finally:
+                _enter(own.fileno())
 
     async def create(self, folder: Path) -> None:
         assert _is_apart(os.getppid()), "the devices must not be created in the host's network"
         children, ends = self.children, {site: f"from-{site}{self._subnet}" for site in SITES}
-        for site in SITES:
-            children.start(site, ["unshare", "--net", "sleep", "infinity"], folder=folder)
+        for name in _NAMESPACES:
+            children.start(name, ["unshare", "--net", "sleep", "infinity"], folder=folder)
         relay = [sys.executable, "-I", link.__file__, str(DELAY_S), *ends.values()]
         children.start(LINK, relay, folder=folder)
 
         async def exists() -> bool:
             children.check()
             devices = {name for _index, name in socket.if_nameindex()}
-            return devices >= {*ends.values()} and all(_is_apart(children.pid(s)) for s in SITES)
+            pids = map(children.pid, _NAMESPACES)
+            return devices >= {*ends.values()} and all(map(_is_apart, pids))
 
         await wait_until(exists, what="creating the namespaces", explain=children.tails)
         for site, other in (SITES, SITES[::-1]):
             device, pid = f"{site}{self._subnet}", children.pid(site)
+            operator = self._source(OPERATOR, site)
             await _ip(
                 (),
                 "link set lo up",
                 f"link add {device} up type veth peer name eth0 netns {pid}",
-                f"address add {self._client_host(site)}/24 dev {device}",
+                f"address add {self._source(CLIENTS, site)}/24 dev {device}",
                 f"link set {ends[site]} netns {pid}",
+            )
+            await _ip(
+                self.inside(OPERATOR),
+                f"link add {site} up type veth peer name eth1 netns {pid}",
+                f"address add {operator}/24 dev {site}",
             )
             await _ip(
                 self.inside(site),
@@ -103,6 +141,8 @@ class Network:
                 "link set eth0 up",
                 f"address add {self.host(site)}/24 dev eth0",
                 f"address add {self.local_host(site)}/24 dev eth0",
+                "link set eth1 up",
+                f"route add {operator} dev eth1",
                 f"link set {ends[site]} up mtu {link.MTU_BYTES}",
                 f"route add {self.host(other)} dev {ends[site]} src {self.host(site)}",
             )
@@ -112,29 +152,33 @@ class Network:
         command = [sys.executable, "-c", _TIME_HANDSHAKES, self.host(WEST), str(port)]
         return float(await run_tool([*self.inside(MAIN), *command], timeout_s=TOOL_TIMEOUT_S))
 
-    async def cut_link(self) -> None:
-        """Silently drop all packets between the sites."""
-        await self._drop(self.inside(WEST), self.host(MAIN), self.host(WEST))
-        await self._drop(self.inside(MAIN), self.host(WEST), self.host(MAIN))
+    async def block(self, blocks: Collection[Block]) -> None:
+        """Silently drop the packets of these connections, and let all others pass.
 
-    async def cut_clients(self) -> None:
-        """Silently drop all packets between the clients and the main site."""
-        await self._drop((), self.host(MAIN), self._client_host(MAIN))
-        await self._drop(self.inside(MAIN), self._client_host(MAIN), self.host(MAIN))
+        Packets are dropped where they arrive, because a sender would notice its own filter.
+        """
+        rules = dict.fromkeys((*_NAMESPACES, CLIENTS), "")
+        for block in blocks:
+            source, host = self._source(block.party, block.site), self.host(block.site)
+            ports = f"{block.ports[0]}-{block.ports[-1]}"
+            rules[block.site] += f"ip saddr {source} ip daddr {host} tcp dport {ports} drop; "
+            rules[block.party] += f"ip saddr {host} ip daddr {source} tcp sport {ports} drop; "
+        table = f"table ip cut{self._subnet}"
 
-    async def heal(self) -> None:
-        """Undo both cuts."""
-        for prefix in (*map(self.inside, SITES), ()):
-            await trio.run_process([*prefix, "nft", f"delete table ip cut{self._subnet}"])
+        async def replace(party: str) -> None:
+            chain = f"chain input {{ type filter hook input priority 0; {rules[party]}}}"
+            script = f"add {table}\ndelete {table}\n{table} {{ {chain}; }}\n"
+            await trio.run_process([*self.inside(party), "nft", "-f", "-"], stdin=script.encode())
 
-    async def _drop(self, prefix: Sequence[str], source: str, destination: str) -> None:
-        """Drop packets where they arrive, because a sender would notice its own filter."""
-        rule = f"type filter hook input priority 0; ip saddr {source} ip daddr {destination} drop;"
-        table = f"table ip cut{self._subnet} {{ chain input {{ {rule} }}; }}\n"
-        await trio.run_process([*prefix, "nft", "-f", "-"], stdin=table.encode())
+        async with trio.open_nursery() as nursery:
+            for party in rules:
+                nursery.start_soon(replace, party)
 
-    def _client_host(self, site: str) -> str:
-        return self._address(site, 100)
+    def _source(self, party: str, site: str) -> str:
+        """Return the address from which a party connects to a site."""
+        if party in SITES:
+            return self.host(party)
+        return self._address(site, 100 if party == CLIENTS else 101)
 
     def _address(self, site: str, number: int) -> str:
         return f"10.{self._subnet}.{SITES.index(site)}.{number}"
@@ -143,6 +187,11 @@ class Network:
 def _is_apart(pid: int) -> bool:
     """Check whether a process is in another network namespace than this one."""
     return Path(f"/proc/{pid}/ns/net").readlink() != Path("/proc/self/ns/net").readlink()
+
+
+def _enter(namespace_fd: int) -> None:
+    if ctypes.CDLL(None).setns(namespace_fd, CLONE_NEWNET) != 0:
+        raise OSError("cannot enter a network namespace")
 
 
 async def _ip(prefix: Sequence[str], *commands: str) -> None:

@@ -13,6 +13,7 @@ DISASTER: Final = "A disaster"
 WAY_BACK: Final = "The way back"
 
 _STATUS: Final = "dledger site status"
+_MIRROR: Final = {"main": "west", "west": "main", "lost": "lost-at-west"}
 _STEP: Final = re.compile(r"^ *\$ (dledger .*)$|Wait\s+until[^.`]*`(\w+)`", re.MULTILINE)
 
 
@@ -28,6 +29,13 @@ class Wait:
     """The instruction to wait until the old site's members are in a state."""
 
     state: str
+
+
+def mirrored(step: Command | Wait) -> Command | Wait:
+    """Return the step for a disaster at `west`. Its export needs another file."""
+    if isinstance(step, Wait):
+        return step
+    return Command(re.sub(r"\b(main|west|lost)\b", lambda word: _MIRROR[word[0]], step.line))
 
 
 def steps(title: str) -> list[Command | Wait]:

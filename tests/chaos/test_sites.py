@@ -1,4 +1,4 @@
-"""Tests how the scenario `sites` reads the runbook, and which losses its checkers excuse."""
+"""Tests how the scenario `sites` reads the runbook, draws failures and excuses losses."""
 
 import pytest
 
@@ -14,7 +14,8 @@ from chaos.checkers.history import (
     Stored,
     Tried,
 )
-from chaos.sites import fork, runbook
+from chaos.sites import failures, fork, runbook
+from chaos.sites.network import CLIENTS, MAIN, OPERATOR, WEST
 
 LINK_CUT, SITE_CUT = (Fault(at_ns=0, what=w, nodes=()) for w in (fork.LINK_CUT, fork.SITE_CUT))
 TIMER = Tried(at_ms=0, topic=timers.TOPIC, value="t", outcome=Outcome.DONE)
@@ -50,14 +51,55 @@ def test_the_runbook_has_the_steps_that_the_scenario_relies_on(title, expected):
         ("undone", [LINK_CUT, ACK, SITE_CUT, RESENT], [ACK, LINK_CUT, SITE_CUT, RESENT]),
         ("undone", [LINK_CUT, SITE_CUT, ACK, STORED], [LINK_CUT, SITE_CUT, ACK, RESENT]),
         ("skipped", [ACK, RECEIVED, STORED], [ACK, STORED]),
-        ("stored_twice", [LINK_CUT, SENT, RESENT, LATER], [LINK_CUT, SENT, ACK, STORED, RESENT]),
+        ("repeated", [LINK_CUT, SENT, RESENT], [LINK_CUT, SENT, RESENT, LATER]),
         ("extra_gaps", [STORED, RESENT], [STORED, RESENT, LATER]),
         ("keys_overtaken", [FIRST, THIRD, FIRST], [THIRD, FIRST]),
     ],
 )
 def test_a_promotion_excuses_only_the_operations_in_doubt(checker, allowed, forbidden):
     def failing(events):
-        return {finding.partition(":")[0] for finding in fork.findings(History(events), {})}
+        history = History(events)
+        findings = [*fork.message_findings(history), *fork.feature_findings(history)]
+        findings += ["not_resent" for _ in fork.not_resent(history, {})]
+        return {finding.partition(":")[0] for finding in findings}
 
     assert checker not in failing(allowed)
     assert checker in failing(forbidden)
+
+
+def test_a_mirrored_step_exchanges_the_sites_and_uses_another_file():
+    step = runbook.mirrored(runbook.Command("dledger site export main lost.jsonl"))
+
+    assert step == runbook.Command("dledger site export west lost-at-west.jsonl")
+
+
+def test_a_seed_determines_its_failure():
+    assert failures.draw(1) == failures.draw(1) != failures.draw(2)
+
+
+def test_the_parties_see_every_server_of_the_old_site_differently_in_some_failure():
+    drawn = [failures.draw(seed) for seed in range(500)]
+
+    for server in failures.SERVERS[MAIN]:
+        views = {
+            tuple(bool(failure.reached(party, [server])) for party in (OPERATOR, CLIENTS, WEST))
+            for failure in drawn
+        }
+        assert len(views) == 8, server
+
+
+@pytest.mark.parametrize(
+    "open_path, is_noticed",
+    [
+        (None, False),
+        ((OPERATOR, "n1"), True),
+        ((OPERATOR, "namesrv-main"), True),
+        ((WEST, "namesrv-main"), True),
+        ((MAIN, "namesrv-west"), True),
+        ((CLIENTS, "namesrv-main"), False),
+    ],
+)
+def test_the_old_site_must_stop_if_the_news_has_a_path_to_it(open_path, is_noticed):
+    unreachable = failures.NAMED["disaster"].unreachable - {open_path}
+
+    assert failures.Failure(unreachable=unreachable).is_noticed == is_noticed
