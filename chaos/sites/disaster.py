@@ -19,6 +19,7 @@ from chaos.checkers import streams
 from chaos.checkers.history import (
     Acknowledged,
     Checked,
+    Enqueued,
     History,
     OffsetCommitted,
     OffsetRead,
@@ -26,6 +27,7 @@ from chaos.checkers.history import (
     Received,
 )
 from chaos.checkers.messages import duplicates, write_gaps
+from chaos.checkers.sequences import KEYED_TOPIC, LITE_TOPIC, PRIORITY_TOPIC
 from chaos.checkers.streams import Limit, Stream
 from chaos.load import QUEUES, RECOVERY_TIMEOUT_S, TOPIC, Load, Say, under_load
 from chaos.recorder import Recorder, now_ns
@@ -155,7 +157,7 @@ class _Disaster:
     async def prepare(self) -> None:
         await self.conflicts.create_topics()
         await warm_up(self.load)
-        for topic in (TOPIC, topic_of(self.java), *semantics.TOPICS):
+        for topic in (TOPIC, topic_of(self.java), *semantics.TOPICS, KEYED_TOPIC, PRIORITY_TOPIC):
             await retention.set_rule(self.sites.admin(), topic, "forever")
         await _commit_idle_offset(self.sites, self.load)
 
@@ -211,14 +213,10 @@ class _Disaster:
         rejoin = next(n for n, step in enumerate(steps) if "site rejoin" in str(step))
         await self._reconnect(superseded)
         for step in steps[:rejoin]:
-            if (
-                self.failure.keeps_serving
-                and isinstance(step, runbook.Command)
-                and "site export" in step.line
-            ):
-                step = runbook.Command(
-                    f"{step.line} || test $? = 1"
-                )  # Lite topics are not archived.
+            match step:
+                case runbook.Command(line) if self.failure.keeps_serving and "site export" in line:
+                    # Lite topics cannot be archived, so the export is incomplete.
+                    step = runbook.Command(f"{line} || test $? = 1")
             await follow(self.sites, self.load, step)
         self.report(await self.conflicts.findings())
         match self.failure.ending:
@@ -352,7 +350,11 @@ async def _verdict(disaster: _Disaster, history: History, counts: Mapping[str, i
     )
     findings += unexpected_errors(sites.directory, expected=expected)
     findings += fork.message_findings(history)
-    findings += [f"not_resent: {finding}" for finding in fork.not_resent(history, stored)]
+    trimmed = LITE_TOPIC if disaster.failure.keeps_serving else None  # It cannot have a rule.
+    kept = History(
+        [e for e in history.events if not (isinstance(e, Enqueued) and e.topic == trimmed)]
+    )
+    findings += [f"not_resent: {finding}" for finding in fork.not_resent(kept, stored)]
     findings += streams.findings(java, (), streams.NO_LIMIT)
     missing = java.acknowledged.keys() - await _keys(sites, topic_of(java))
     findings += [
