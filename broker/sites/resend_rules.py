@@ -1,7 +1,7 @@
 """Decides whether the promoted site still wants a message that only the old site has.
 
 Invariants: A reason contains nothing that varies between the messages of a topic, so that the tool
-can count the messages by reason. A message is skipped if the evidence has been deleted.
+can count the messages by reason.
 
 See also: `dledger_py.admin.resend_plan` adds the rules that compare messages with each other, and
 docs/operations/site-export.md lists all rules.
@@ -84,12 +84,6 @@ class ResendRules:
         forgotten_ms = moves.delivered_up_to_ms - recalls.RETENTION_MS
         if moves.recalls_count and max(0, self._promoted_ms) < due_ms < forgotten_ms:
             return "it is too late to tell whether the message was recalled"
-        if (
-            message.transaction == "committed"
-            and message.born_timestamp <= self._promoted_ms
-            and state.log_losses.in_log(self.fork_position) < self.broker.ledger.first_position
-        ):
-            return "it is too late to tell whether the transaction was rolled back"
         return ""
 
     def _expiry(self, topic: TopicConfig, message: ExportedMessage) -> str:
@@ -111,12 +105,7 @@ class ResendRules:
                 return "the lite topic has expired"
         rule = state.retention_rule(topic.name)
         age_max_ms = rule.age_ms if rule else self.broker.config.retention_hours * 3_600_000
-        first_offset = state.first_readable_offset if rule else state.queues.min_offset
-        has_deleted_newer = not message_types.is_compacted(topic) and any(
-            0 < state.queues.lowest_new_offset < first_offset(topic.name, queue_id)
-            for queue_id in state.queues.queue_ids(topic.name)
-        )
-        if has_deleted_newer or 0 < (age_max_ms or 0) < age_ms:
+        if 0 < (age_max_ms or 0) < age_ms:
             return "the topic's retention has passed"
         return ""
 

@@ -89,7 +89,10 @@ async def export_site(
     """
     plans = [_plan(group, site) for group in groups]
     if not any(request for _, request in plans):
-        raise Refused(f"the site {site!r} is not superseded, so there is nothing to export")
+        raise Refused(
+            f"the site {site!r} is not superseded, so there is nothing to export",
+            hint="if it has rejoined, it has deleted the messages that only it had",
+        )
     with (
         create_export(path) as file,
         closing(sqlite3.connect(f"{file.name}.db")) as database,

@@ -267,7 +267,7 @@ async def test_recalls_and_verdicts_of_the_promoted_site_are_respected(tmp_path,
         assert len(sites.context("n1").state.transactions) == 0
 
 
-async def test_a_message_is_skipped_if_the_evidence_has_been_deleted(tmp_path, run, file):
+async def test_a_trimmed_log_skips_only_what_may_have_been_recalled(tmp_path, run, file):
     async with promoted(tmp_path, ("kept", "+reserve.mode=forever"), **SMALL_LOG) as (sites, new):
         broker = sites.context("n1")
         await sites.send(b"resent")
@@ -280,8 +280,8 @@ async def test_a_message_is_skipped_if_the_evidence_has_been_deleted(tmp_path, r
         committed = line(b"x", HALF, topic="kept", transaction="committed")
         write(file, line(b"resent"), timer, committed, END)
         result = outcomes((await run(sites, "resend", file))[0])
-        assert result[TOPIC] == (0, {"the topic's retention has passed": 1})
-        assert [reason[:22] for reason in result["kept"][1]] == ["it is too late to tell"] * 2
+        assert result[TOPIC] == (1, {})  # A duplicate does less harm than a loss.
+        assert result["kept"] == (1, {"it is too late to tell whether the message was recalled": 1})
 
 
 async def test_all_broker_groups_are_asked(tmp_path, run, file, monkeypatch):
