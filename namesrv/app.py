@@ -23,6 +23,8 @@ from dledger_py.namesrv.handlers import (
 )
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.monitor import NameServerMonitor
+from dledger_py.namesrv.name_owners import NameOwners
+from dledger_py.namesrv.owners_file import OwnersFile
 from dledger_py.namesrv.policy_settings import PolicyFile, PolicySettings
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.users import RegisteredUsers, UserRegistrations
@@ -59,6 +61,8 @@ class NameServer:
         clock = self._now_ms
         file = KvFile(self.config.data_dir)
         self.table = RouteTable(self.config.policy)
+        owners_file = OwnersFile(self.config.data_dir)
+        self.table.owners = NameOwners(owners_file.load(), owners_file.save)
         entries = ConfigEntryHandler(file.load(), file)
         keys = self.config.access.read_keys()
         users = RegisteredUsers(keys)

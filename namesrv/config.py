@@ -30,7 +30,7 @@ class NamesrvConfig:
     )
     data_dir: Path = setting(
         Path("data/namesrv"),
-        doc="the directory for kvConfig.json and for settings that are changed at runtime",
+        doc="the directory for kvConfig.json, reserved broker names and changed settings",
     )
     expiry_scan_ms: int = setting(
         5000, doc="the interval between scans for expired brokers, in ms (the same as in RocketMQ)"

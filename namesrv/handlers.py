@@ -29,6 +29,7 @@ from dledger_py.namesrv.sites import Standby
 from dledger_py.namesrv.views import in_zone, with_listed_queues
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.peers import RemoveBrokerGroup
 from dledger_py.remoting.commands.queue_lists import format_queue_list, queue_counts
 from dledger_py.remoting.commands.registrations import decode_registration, registration_crc
 from dledger_py.remoting.commands.routes import (
@@ -66,7 +67,7 @@ from dledger_py.remoting.commands.routing import (
     SettingReply,
     UnregisterBroker,
 )
-from dledger_py.remoting.commands.sites import AnnouncePromotion, RegisterStandby
+from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import DataVersion
 from dledger_py.remoting.router import (
@@ -200,11 +201,9 @@ class RegistrationHandler:
         self._note_conflict(request, context, objection if origin.directory_ids else None)
         return Response(ClaimNameReply(objection=objection))
 
-    @handles(AnnouncePromotion)
-    def announce_promotion(
-        self, request: AnnouncePromotion, context: RequestContext
-    ) -> Response[None]:
-        self._compare_epochs(request, request.term, context.connection)
+    @handles(RemoveBrokerGroup)
+    def release_name(self, request: RemoveBrokerGroup, context: RequestContext) -> Response[None]:
+        self.table.owners.release(request.broker_name)
         return Response()
 
     @handles(UnregisterBroker)
@@ -286,10 +285,7 @@ class RegistrationHandler:
             )
 
     def _compare_epochs(
-        self,
-        request: RegisterBroker | RegisterStandby | AnnouncePromotion,
-        term: int,
-        connection: Connection,
+        self, request: RegisterBroker | RegisterStandby, term: int, connection: Connection
     ) -> int | None:
         """Return the term of a promotion that the broker has missed, if there is one.
 

@@ -8,7 +8,7 @@ Invariants: An empty group never gets the name of a group with messages, unless 
 that group's addresses. The data directories of that group have then been replaced.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
 from attrs import define, field
@@ -30,21 +30,25 @@ OWNERS_MAX: Final = 4096  # One for each broker group that a name server can hav
 class NameOwners:
     """The group that owns each broker name, and the connected brokers that want one of them."""
 
+    _owners: dict[str, RegistrationOrigin] = field(factory=dict)
+    _on_change: Callable[[Mapping[str, RegistrationOrigin]], None] = lambda owners: None
     conflicts: dict[ConnectionId, NameConflict] = field(factory=dict, init=False)
-    _owners: dict[str, RegistrationOrigin] = field(factory=dict, init=False)
 
     def is_owned(self, name: str) -> bool:
         return name in self._owners
 
     def record(self, name: str, origin: RegistrationOrigin) -> None:
         """Reserve the name for a group that has messages."""
-        self.release(name)
+        previous = self._owners.pop(name, None)
         self._owners[name] = origin
         if len(self._owners) > OWNERS_MAX:
-            self.release(next(iter(self._owners)))
+            del self._owners[next(iter(self._owners))]
+        if origin != previous:
+            self._on_change(self._owners)
 
     def release(self, name: str) -> None:
-        self._owners.pop(name, None)
+        if self._owners.pop(name, None) is not None:
+            self._on_change(self._owners)
 
     def claim(self, name: str, origin: RegistrationOrigin) -> str | None:
         """Return the reason why a member without messages may not use the name, if there is one."""
@@ -58,7 +62,8 @@ class NameOwners:
             f"broker name {name!r} belongs to a group that has messages and members at "
             f"{', '.join(sorted(owner.addresses - origin.addresses or owner.addresses))}, whereas "
             "this group is empty. To join that group, empty the data directory and set "
-            "ledger.join. If that group is gone for good, restart the name servers"
+            "ledger.join. If that group is gone for good, run 'dledger admin removeBrokerGroup "
+            f"-b {name}'"
         )
 
 

@@ -95,6 +95,8 @@ class RegistrationOrigin:
                 "copy (if this group was moved, stop the members that are still running at the "
                 "old addresses)"
             )
+        elif self.has_messages:
+            detail = "The two groups were created separately, and this one has messages"
         else:
             detail = (
                 "The two groups were created separately (to merge them, give all members the same "

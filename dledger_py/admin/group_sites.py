@@ -53,6 +53,11 @@ class GroupSites:
                 failures[address] = Refused("a member of another broker group is at its address")
             else:
                 statuses[status.node] = status
+        if leaders := [status for status in statuses.values() if status.leads]:
+            leader = max(leaders, key=_recency)
+            for node, status in statuses.items():
+                if status.lag and not status.lag.in_contact:
+                    statuses[node] = _compared(status, leader)
         members = {  # An old site may still run members that the promoted site has removed.
             member.node: member
             for status in statuses.values()
@@ -107,6 +112,13 @@ class GroupSites:
             f"{old_site}, run 'dledger site promote {new_site} --accept-data-loss'"
         )
 
+    def describe_failures(self) -> str:
+        """Return the reasons why members count as down, in parentheses after a space."""
+        down = (member.node for member in self.members if member.node not in self.statuses)
+        reasons = [f"{node}: {self.failure_of(node)}" for node in down]
+        text = "; ".join(reasons or map(str, self.failures.values()))
+        return f" ({text})" if text else ""
+
     def failure_of(self, node: str) -> str | None:
         """Return the reason why a member counts as down, or None if it has responded."""
         if node in self.statuses:
@@ -139,10 +151,7 @@ class GroupSites:
             raise UnknownName(f"there is no site {site!r} (the sites are {', '.join(sites)})")
         nodes = [m.node for m in self.members if m.site == site and m.node in self.statuses]
         if not nodes:
-            down = (member.node for member in self.members if member.site == site)
-            reasons = [f"{node}: {self.failure_of(node)}" for node in down]
-            detail = "; ".join(reasons or map(str, self.failures.values()))
-            reason = "none of its members responded" + f" ({detail})" * bool(detail)
+            reason = f"none of its members responded{self.describe_failures()}"
             raise Unreachable(f"the site {site!r}", reason)
         return sorted((self.statuses[node] for node in nodes), key=_recency, reverse=True)
 
@@ -157,7 +166,9 @@ class Promotion(SiteStatus):
     stopped: tuple[str, ...] = ()
     """The members of the other site that were still active, and that the promotion stops."""
     unreached: Mapping[str, str] = Factory(dict)
-    """The other site's members and the name servers that were not reached, with the reasons."""
+    """The other site's members and the name servers that were not notified, with the reasons."""
+    still_active: tuple[str, ...] = ()
+    """Those of `unreached` that had responded as active members, and so may accept writes."""
 
     @classmethod
     def of(
@@ -176,18 +187,22 @@ class Promotion(SiteStatus):
         }
         stopped = [status for status in others if status.node in active]
         for status in stopped:  # The old leader knows exactly what the chosen log lacks.
-            if (
-                active[status.node].leads
-                and chosen.lag
-                and _log_epoch(status) == _log_epoch(chosen)
-            ):
-                messages = max(0, status.messages - chosen.messages)
-                chosen = evolve(chosen, lag=evolve(chosen.lag, messages=messages, in_contact=True))
+            if active[status.node].leads:
+                chosen = _compared(chosen, status, in_contact=True)
         return cls(
             **asdict(chosen, recurse=False),
             stopped=tuple(sorted(status.node for status in stopped)),
             unreached=unreached,
+            still_active=tuple(sorted(active.keys() & unreached.keys())),
         )
+
+
+def _compared(status: SiteStatus, leader: SiteStatus, *, in_contact: bool = False) -> SiteStatus:
+    """Count the messages that a standby member lacks, if it has the same history as a leader."""
+    if status.lag is None or _log_epoch(status) != _log_epoch(leader):
+        return status
+    messages = max(0, leader.messages - status.messages)
+    return evolve(status, lag=evolve(status.lag, messages=messages, in_contact=in_contact))
 
 
 def _log_epoch(status: SiteStatus) -> int:

@@ -1,8 +1,11 @@
-"""Removes a broker group that will not return from the other groups' records."""
+"""Removes a broker group that will not return from the other groups' and name servers' records."""
 
+from contextlib import suppress
+from itertools import compress
 from typing import Final
 
 from dledger_py.admin import resizing
+from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.all_groups import GroupEndpoint, change_all
 from dledger_py.admin.definitions import INTERNAL_TOPIC_PREFIXES
@@ -10,7 +13,7 @@ from dledger_py.admin.key_moves import KeyMove
 from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import map_concurrently
-from dledger_py.client.errors import Refused
+from dledger_py.client.errors import ClientError, Refused
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
 from dledger_py.remoting.commands.queue_lists import queue_counts
@@ -29,6 +32,7 @@ async def preview(
     """
     info = await admin.cluster_routes()
     absent = set(info.lost_groups or ())
+    absent |= names & {conflict.broker_name for conflict in info.name_conflicts or ()}
     if running := sorted(names & info.broker_addr_table.keys()):
         raise Refused(f"broker group {running[0]!r} is running; stop all its members first")
     if (unknown := sorted(names - absent)) and not is_repeated:
@@ -56,7 +60,7 @@ async def preview(
 
 
 async def remove(admin: Admin, names: frozenset[str]) -> tuple[str, ...]:
-    """Remove these broker groups, and return the groups that have recorded it.
+    """Remove these broker groups, and return the groups and name servers that have recorded it.
 
     **Raises** PartlyChanged if only some groups have confirmed it.
     """
@@ -74,8 +78,16 @@ async def remove(admin: Admin, names: frozenset[str]) -> tuple[str, ...]:
         results = [await group.try_request(code, request) for request in requests]
         return all(results)
 
-    if not (
-        recorded := [name for name, done in (await change_all(groups, record)).items() if done]
-    ):
+    async def release(name_server: str) -> bool:
+        with suppress(ClientError):  # Running groups pass the removal on to it.
+            for name in sorted(names):
+                await admin.ask(name_server, RemoveBrokerGroup(broker_name=name))
+            return True
+        return False
+
+    recorded = [name for name, done in (await change_all(groups, record)).items() if done]
+    servers = await expand_names(admin.name_servers)
+    released = list(compress(servers, await map_concurrently(servers, release)))
+    if not (recorded or (released and not groups)):
         raise Refused("no running broker group can record the removal")
-    return tuple(recorded)
+    return tuple(recorded or released)

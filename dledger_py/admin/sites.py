@@ -3,9 +3,9 @@
 They need only one name server and the members of one site, and never wait long for the other site.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 import anyio
 from attrs import frozen
@@ -20,18 +20,27 @@ from dledger_py.admin.requester import (
     decode_response,
     map_concurrently,
 )
-from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused, Unreachable
+from dledger_py.client.errors import (
+    AUTH_ERRORS,
+    ClientError,
+    Indefinite,
+    Refused,
+    ResponseError,
+    Unreachable,
+)
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.commands.sites import (
     AnnouncePromotion,
     GetSiteStatus,
     PromoteSite,
+    RegisterStandby,
     RejoinSite,
     SiteStatus,
     StandbyLag,
     SwitchSite,
 )
+from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
 from dledger_py.terms import epoch_of, promotion_term
 
@@ -76,8 +85,8 @@ class SiteAdmin(Requester):
         """
         if group.responding_at(site)[0].state != "active" and group.leader is None:
             raise Refused(
-                "a switch needs a leader, but none responded; if the active site is lost, use "
-                f"'dledger site promote {site}'"
+                f"a switch needs a leader, but none responded{group.describe_failures()}; if the "
+                f"active site is lost, use 'dledger site promote {site}'"
             )
         if group.outdated:
             raise Refused(f"{group.describe_outdated()}; no switch is possible until then")
@@ -113,7 +122,7 @@ class SiteAdmin(Requester):
             down = {m.node: group.failure_of(m.node) for m in group.members if m.site != site}
             failures = {node: reason for node, reason in down.items() if reason}
             return Promotion.of(group, chosen, others, failures)
-        announced = await self._announce(group, chosen, term)
+        stopped, failures = await self._announce(group, chosen, term)
         if not is_active:
             try:
                 chosen = await coordinate(dry_run=False)
@@ -121,7 +130,10 @@ class SiteAdmin(Requester):
                 error.hint = "the other site may have been stopped, so repeat the promotion"
                 raise
         await self._wait_for_leader(group, site)
-        return Promotion.of(group, chosen, *announced)
+        for status in await self._stopped_since(group, failures):
+            stopped.append(status)
+            del failures[status.node]
+        return Promotion.of(group, chosen, stopped, failures)
 
     async def rejoin_site(self, group: GroupSites, site: str) -> tuple[str, ...]:
         """Make the superseded members at *site* copy the promoted site's log, and return them.
@@ -159,22 +171,36 @@ class SiteAdmin(Requester):
         self, group: GroupSites, chosen: SiteStatus, term: int
     ) -> tuple[list[SiteStatus], dict[str, str]]:
         """Stop the other site. Return its members' statuses, and why servers were not reached."""
-        request = AnnouncePromotion(
+        request = AnnouncePromotion(term=term, ledger_folders=chosen.fingerprint)
+        members = {m.address: m.node for m in group.members if m.site != chosen.site and m.address}
+        # Name servers of every release learn of a promotion from a registration of its term.
+        expired_registration = RegisterStandby(
+            cluster_name="",
             broker_name=group.broker_name,
+            broker_addr=group.address_of(chosen.node),
             term=term,
+            heartbeat_timeout_millis=-1,
             ledger_cluster=chosen.cluster_id,
             ledger_folders=chosen.fingerprint,
         )
-        members = {m.address: m.node for m in group.members if m.site != chosen.site and m.address}
         addresses = (*members, *await expand_names(self.name_servers))
-        results = await map_concurrently(addresses, lambda at: self._probe(at, request))
+        results = await map_concurrently(
+            addresses,
+            lambda at: self._probe(at, request if at in members else expired_registration),
+        )
         stopped, failures = [], {}
         for address, result in zip(addresses, results, strict=True):
             if isinstance(result, ClientError):
-                failures[members.get(address, f"the name server {address}")] = str(result)
+                failures[members.get(address, f"the name server {address}")] = _reason(result)
             elif address in members:
                 stopped.append(decode_response(SiteStatus, result, address))
         return stopped, failures
+
+    async def _stopped_since(self, group: GroupSites, nodes: Collection[str]) -> list[SiteStatus]:
+        """Return the statuses of the members that have learned of the promotion in another way."""
+        addresses = [group.address_of(node) for node in nodes if node in group.statuses]
+        results = (await self._statuses(addresses)).values()
+        return [s for s in results if isinstance(s, SiteStatus) and s.state == "superseded"]
 
     async def _registrations(self) -> list[ClusterInfo]:
         """Return the responses of the name servers. **Raises** an error only if there is none."""
@@ -195,6 +221,8 @@ class SiteAdmin(Requester):
             if group.broker_name == name
             for address in group.members.values()
         }
+        conflicts = (conflict for info in registrations for conflict in info.name_conflicts or ())
+        registered |= {conflict.address for conflict in conflicts if conflict.broker_name == name}
         results = await self._statuses(sorted(registered))
         statuses = [result for result in results.values() if isinstance(result, SiteStatus)]
         listed = {member.address for status in statuses for member in status.members}
@@ -217,12 +245,18 @@ class SiteAdmin(Requester):
         except ClientError as error:
             return error
 
-    async def _probe(self, address: str, request: Request[None]) -> bytes | ClientError:
+    async def _probe(self, address: str, request: Request[Any]) -> bytes | ClientError:
         """Return the response or the error, because no server at a failing site may stop a call."""
         try:
             return bytes((await self.ask(address, request, timeout_s=PROBE_TIMEOUT_S)).body)
         except ClientError as error:
             return error
+
+
+def _reason(error: ClientError) -> str:
+    if isinstance(error, ResponseError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+        return "its release cannot be stopped by a request, so stop its process"
+    return str(error)
 
 
 def _listed_groups(info: ClusterInfo) -> Iterator[BrokerData]:

@@ -25,7 +25,8 @@ def remove_broker_group(
     """Declare that a stopped broker group will not return (not in mqadmin).
 
     Its keys move to the other groups, and tools stop reporting it as missing. No data is deleted.
-    If the group is started again, it rejoins the cluster, and the keys move back.
+    If the group is started again, it rejoins the cluster, and the keys move back. An empty group
+    may take over its name.
     """
     from dledger_py.admin import removal
     from dledger_py.admin.wording import listing

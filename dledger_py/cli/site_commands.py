@@ -20,7 +20,7 @@ from dledger_py.cli.output import (
 )
 
 if TYPE_CHECKING:
-    from dledger_py.admin import Admin, GroupSites, StandbyLag
+    from dledger_py.admin import Admin, GroupSites, Promotion, StandbyLag
 
 BROKER_GROUP = click.option(
     "-b", "--brokerName", "broker_name", help="Apply only to this broker group."
@@ -47,6 +47,7 @@ class _Outcome:
     document: dict[str, object]
     exit_code: int = DONE
     notes: tuple[str, ...] = ()
+    """Lines to print before `text`."""
 
 
 def _of_lag(field: Field) -> Field:
@@ -150,9 +151,6 @@ def promote(
     A site that it cannot reach keeps acknowledging the writes of the clients that can reach it.
     Repeat the command once that site is reachable.
     """
-    from dledger_py.admin.sites import describe_loss
-    from dledger_py.terms import epoch_of
-
     if not (dry_run or accept_data_loss):
         raise click.UsageError(
             f"a promotion loses the writes that {name} has not received; use --dry-run to see the "
@@ -161,25 +159,7 @@ def promote(
 
     async def change(admin: "Admin", group: "GroupSites") -> _Outcome:
         chosen = await admin.promote_site(group, name, accept_data_loss=not dry_run)
-        verb = "would be" if dry_run else "was"
-        notes = [f"{node} {verb} stopped at the other site" for node in chosen.stopped]
-        if chosen.state != "active" or epoch_of(chosen.term):
-            notes += [
-                f"{server} was not reached: {why}" for server, why in chosen.unreached.items()
-            ]
-        other_site = {"stopped": chosen.stopped, "notReached": chosen.unreached}
-        if chosen.state == "active":
-            document = {"promoted": False, **other_site}
-            return _Outcome(f"{name} is already active", document, notes=tuple(notes))
-        loss = describe_loss(chosen.lag)
-        if (before := group.statuses.get(chosen.node)) and before.state == "superseded":
-            loss = "everything that the other site has stored since its own promotion"
-        return _Outcome(
-            f"{name} {verb} promoted with the log of {chosen.node}, losing {loss}",
-            {"promoted": not dry_run, "member": chosen.node, **other_site}
-            | (as_document(chosen.lag, LAG) if chosen.lag else {}),
-            notes=tuple(notes),
-        )
+        return _promotion_outcome(group, chosen, dry_run=dry_run)
 
     _change_groups(name_servers, broker_name, change, as_json=as_json)
 
@@ -216,6 +196,36 @@ def rejoin(
     _change_groups(name_servers, broker_name, change, as_json=as_json)
 
 
+def _promotion_outcome(group: "GroupSites", chosen: "Promotion", *, dry_run: bool) -> _Outcome:
+    from dledger_py.admin.sites import describe_loss
+    from dledger_py.terms import epoch_of
+
+    verb, is_needed = "would be" if dry_run else "was", chosen.state != "active"
+    text = f"{chosen.site} is already active"
+    document: dict[str, object] = {
+        "promoted": is_needed and not dry_run,
+        "stopped": chosen.stopped,
+        "notReached": chosen.unreached,
+        "stillActive": chosen.still_active,
+    }
+    if is_needed:
+        loss = describe_loss(chosen.lag)
+        if (before := group.statuses.get(chosen.node)) and before.state == "superseded":
+            loss = "everything that the other site has stored since its own promotion"
+        text = f"{chosen.site} {verb} promoted with the log of {chosen.node}, losing {loss}"
+        document |= {"member": chosen.node} | (as_document(chosen.lag, LAG) if chosen.lag else {})
+    notes = [f"{node} {verb} stopped at the other site" for node in chosen.stopped]
+    if chosen.unreached and (is_needed or epoch_of(chosen.term)):
+        notes += [f"{server} was not reached: {why}" for server, why in chosen.unreached.items()]
+        notes.append(
+            "if the other site is running, it may still acknowledge writes; stop it, or repeat "
+            "this command from a machine that reaches it"
+        )
+    if chosen.still_active:
+        text += f"; SPLIT BRAIN: {', '.join(chosen.still_active)} could not be stopped"
+    return _Outcome(text, document, FAILED if chosen.still_active else DONE, tuple(notes))
+
+
 def _change_groups(
     name_servers: str,
     broker_name: str | None,
@@ -242,10 +252,10 @@ def _change_groups(
     if as_json:
         print_json([{"brokerName": name} | outcome.document for name, outcome in outcomes.items()])
     for name, outcome in outcomes.items():
-        if outcome.exit_code:
-            hint(f"{name}: {outcome.text}")
-        elif not as_json:
-            for line in (*outcome.notes, outcome.text):
+        for line in (*outcome.notes, outcome.text):
+            if outcome.exit_code:
+                hint(f"{name}: {line}")
+            elif not as_json:
                 say(printable(f"{name}: {line}"))
     click.get_current_context().exit(max(outcome.exit_code for outcome in outcomes.values()))
 

@@ -5,8 +5,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from dledger_py.admin import removal
 from dledger_py.client.errors import ResponseError
+from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.name_owners import NameOwners
+from dledger_py.namesrv.owners_file import FILE_NAME
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
@@ -19,7 +22,7 @@ def is_reserved(sites):
 
 
 def forget(sites, *names):
-    """Give name servers the memory that they have after a restart."""
+    """Give name servers the state that they have after losing their disks."""
     for name in names:
         sites.name_servers[name].table.owners = NameOwners()
 
@@ -122,7 +125,12 @@ async def test_a_rebuilt_site_that_has_accepted_messages_does_not_prevent_a_prom
         assert "another broker group" in group.failure_of("n0")
         assert "another broker group" in (await sites.promote()).unreached["n0"]
         await wait_until(lambda: sites.name_servers["west"].table.owners.conflicts)
-        assert not (await sites.admin.health()).healthy
+        health = await sites.admin.health()
+        assert not health.healthy
+        assert not any("empty data directory" in finding.text for finding in health.findings)
+        await sites.stop("n1")
+        await sites.start("n1")  # Now it is neither in the routes nor a standby member.
+        await sites.wait_state("active", "n1")
         await sites.stop("n0")
         await assert_routed(sites, "n1")
 
@@ -141,11 +149,24 @@ async def test_the_same_holds_without_a_standby_site(tmp_path, is_forgotten):
         await assert_refused(sites, "n1")
 
 
-async def test_restarted_name_servers_let_an_empty_group_replace_a_lost_one(tmp_path):
+async def test_a_reservation_survives_a_restart_of_the_name_server(tmp_path):
+    async with two_groups(tmp_path) as (sites, start_other):
+        server = sites.name_servers["west"]
+        forget(sites, "main")
+        server.table.owners = NameServer(server.config).table.owners
+        await start_other()
+        await assert_refused(sites, "n1")
+        (server.config.data_dir / FILE_NAME).write_text("damaged")
+        assert not NameServer(server.config).table.owners.is_owned("broker-a")
+
+
+async def test_a_removal_lets_an_empty_group_replace_a_lost_one(tmp_path):
     async with two_groups(tmp_path) as (sites, start_other):
         await start_other()
         await assert_refused(sites, "n1")
-        forget(sites, "main", "west")
+        names = frozenset({"broker-a"})
+        assert await removal.preview(sites.admin, names, is_repeated=False) == ((), [])
+        assert await removal.remove(sites.admin, names) == tuple(sites.addresses.values())
         await sites.send(b"new")
         await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
         assert (await sites.admin.health()).healthy

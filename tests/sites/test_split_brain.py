@@ -19,6 +19,7 @@ from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.peer_link import PeerLink
 from dledger_py.proxy import name_servers
 from dledger_py.proxy.connections import Connections
+from dledger_py.remoting.commands.sites import AnnouncePromotion
 from dledger_py.terms import epoch_of
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
@@ -82,6 +83,7 @@ async def test_a_promotion_stops_the_old_site_that_only_the_operator_reaches(tmp
         preview = await sites.admin.promote_site(await sites.status(), "west")
         assert (preview.stopped, preview.lag.messages) == (("n0",), 2)
         group = await sites.status()
+        assert group.best_standby.lag.messages == 2
         await sites.send(b"lost 3", at=sites.main)
         promotion = await sites.admin.promote_site(group, "west", accept_data_loss=True)
         assert (promotion.stopped, promotion.lag.messages) == (("n0",), 3)
@@ -96,6 +98,19 @@ async def test_the_old_name_server_stops_the_members_that_are_out_of_reach(tmp_p
         hide(monkeypatch, sites.context("n0").config.advertised)
         assert list((await sites.promote()).unreached) == ["n0"]
         assert not sites.routed("main")
+        await wait_until(lambda: sites.context("n0").ledger.sites.is_superseded)
+
+
+async def test_an_old_release_that_keeps_serving_is_reported(tmp_path, monkeypatch):
+    async with cut_sites(tmp_path, monkeypatch) as sites:
+        del sites.context("n0").routes.by_code[AnnouncePromotion.code]
+        hidden = hide(monkeypatch, sites.addresses["main"])
+        result = await run_site(sites, "promote", "west", "--accept-data-loss")
+        assert result.exit_code == 1
+        assert "so stop its process" in result.stderr
+        assert "SPLIT BRAIN: n0 could not be stopped" in result.stderr
+        hidden.clear()
+        await sites.promote()  # Its name server can stop it.
         await wait_until(lambda: sites.context("n0").ledger.sites.is_superseded)
 
 
@@ -125,6 +140,7 @@ async def test_the_status_reports_a_split_brain_and_a_repeated_promotion_ends_it
         result = await run_site(sites, "promote", "west", "--accept-data-loss")
         expected = "n0 was not reached" if is_member_hidden else "n0 was stopped"
         assert expected in result.stdout
+        assert ("may still acknowledge writes" in result.stdout) == is_member_hidden
         await wait_until(lambda: sites.context("n0").ledger.sites.is_superseded)
         await assert_main_is_stopped(sites)
         assert (await run_site(sites, "status")).exit_code == 0
@@ -175,8 +191,8 @@ async def test_a_server_with_an_expired_certificate_counts_as_down(tmp_path, mon
         assert result.exit_code == 0
         assert "n0 is down: " in result.stdout
         assert "certificate has expired" in result.stdout
-        result = await run_site(sites, "switch", "main")
-        assert "certificate has expired" in result.stderr
+        for name in ("main", "west"):
+            assert "certificate has expired" in (await run_site(sites, "switch", name)).stderr
         promotion = await sites.promote()
         assert "certificate has expired" in promotion.unreached["n0"]
         assert sites.context("n1").leadership.leads

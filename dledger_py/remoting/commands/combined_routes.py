@@ -84,6 +84,8 @@ def _combine_clusters(infos: Sequence[ClusterInfo]) -> ClusterInfo:
         cluster_addr_table=clusters,
         lost_groups={name: group for name, group in lost.items() if name not in groups} or None,
         standby_groups=_best_entries(standby) or None,
+        name_conflicts=tuple({c: None for info in infos for c in info.name_conflicts or ()})
+        or None,
     )
 
 

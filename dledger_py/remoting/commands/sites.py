@@ -53,14 +53,10 @@ class PromoteSite(Request[None]):
 
 @frozen(kw_only=True)
 class AnnouncePromotion(Request[None]):
-    """Stop a member, or remove a group's routes from a name server, if they are from an earlier
-    epoch. A member's response body is its `SiteStatus`. Code 59140.
-    """
+    """Stop a member of an earlier epoch. The response body is a `SiteStatus`. Code 59140."""
 
     code = RequestCode.ANNOUNCE_PROMOTION
-    broker_name: str
     term: int
-    ledger_cluster: str
     ledger_folders: str
 
 

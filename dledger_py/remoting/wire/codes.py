@@ -152,7 +152,7 @@ class RequestCode(IntEnum):
     GET_DEFINITION_SUMMARY = 59130  # extension: from admin tools and brokers to brokers
     GET_DEFINITIONS = 59131  # extension: from admin tools and brokers to brokers
     COPY_USERS = 59132  # extension: from admin tools to brokers
-    ANNOUNCE_PROMOTION = 59140  # extension: from admin tools to brokers and name servers
+    ANNOUNCE_PROMOTION = 59140  # extension: from admin tools to brokers
     CLAIM_NAME = 59141  # extension: from brokers to name servers
     CHECK_LOST_MESSAGES = 59160  # extension: from admin tools to brokers
     LIST_FINGERPRINTS = 59161  # extension: from admin tools to brokers
