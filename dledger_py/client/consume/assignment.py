@@ -395,8 +395,16 @@ class QueueAssignment:
                 async with anyio.create_task_group() as tasks:
                     for address in route.addresses[route.addresses.index(first_address) + 1 :]:
                         tasks.start_soon(add_members_listed_by, address)
+        if members - self._known_members.get(route.topic, members):
+            self._tasks.start_soon(self._check_route, route, name=f"{self.group} checks a route")
         self._known_members[route.topic] = members
         return tuple(sorted(members))
+
+    async def _check_route(self, route: TopicRoute) -> None:
+        """Fetch the route that a new consumer has, because different routes overlap the shares."""
+        with suppress(ClientError):
+            if await self._services.routes.refresh(route.topic, route) != route:
+                self.rebalance_soon()
 
     async def _query_consumer_ids(self, address: str) -> tuple[str, ...]:
         connection = await self._services.pool.get(address)

@@ -10,6 +10,7 @@ from dledger_py.remoting.wire.frame import Frame, encode_response
 from tests.client.consume.fake_locks import Locks, locking, receives_nothing
 from tests.client.fake_broker import COMMIT, MEMBERS, NOTIFY, FakeBroker, connected
 from tests.client.fake_servers import Peer, on_both_loops, running
+from tests.polling import wait_until
 
 SEND_BACK = 36
 
@@ -163,3 +164,16 @@ async def test_a_consumer_keeps_its_queues_while_any_broker_lists_it() -> None:
                 del follower.groups["g"]["~other"]
                 await rebalance()
                 assert len(messages.queues) == 2
+
+
+@on_both_loops
+async def test_a_consumer_adopts_the_route_of_one_that_joins() -> None:
+    """With the old route, both would read the same queues until the next periodic refresh."""
+    async with connected(queues=1) as (cluster, mq), mq.consumer("g", "t") as messages:
+        broker = cluster.broker
+        await wait_until(lambda: messages.queues)
+        cluster.names.route("t", broker, queues=4)
+        broker.groups["g"]["~other"] = next(iter(broker.groups["g"].values()))
+        await broker.notify(NOTIFY, {"consumerGroup": "g"})
+        with anyio.fail_after(assignment.REBALANCE_INTERVAL_S / 2):
+            await wait_until(lambda: len(messages.queues) == 2)
