@@ -105,7 +105,6 @@ class Brokers:
         pools = [pool for kind in kinds for pool in (kind.shared, kind.overflow)]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._freezes.run)
-            nursery.start_soon(self._name_servers.compare_regularly)
             while True:
                 with suppress(Transient):
                     await self._name_servers.refresh()

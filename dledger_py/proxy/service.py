@@ -134,6 +134,7 @@ async def open_service(
         for pool in pools:  # Brokers report lite evictions on the connection of a client's request.
             pool.handle_requests(relays.on_request)
         nursery.start_soon(SessionRegistrar(proxy.sessions, name_server_client, registrations).run)
+        nursery.start_soon(name_server_client.compare_regularly)
         nursery.start_soon(brokers.run)
         nursery.start_soon(brokers.track_clock_offsets)
         users = UserTables(access, keys, name_server_client, brokers) if keys else None
