@@ -18,15 +18,12 @@ from attrs import define, field
 from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.client.transport.masters import identify
-from dledger_py.remoting.commands.routing import ClaimName
+from dledger_py.remoting.commands.routing import ClaimName, GetSetting
 
 log = structlog.get_logger()
 
 RESPONSE_WAIT_S: Final = 1.0
 """How long an empty group waits for a name server that neither responds nor refuses to connect."""
-
-TIMEOUT_S: Final = 3.0
 
 POLL_INTERVAL_S: Final = 0.25
 """How often to look for the first message. An event for it would burden the send path."""
@@ -70,11 +67,9 @@ class NameClaim:
     async def submit(self, name_server: Hashable, connection: Connection, claim: ClaimName) -> bool:
         """Check that a name server does not object. **Raises** ClientError if it is unreachable."""
         objection = None
-        if not self.has_messages:
-            await identify(connection, TIMEOUT_S)  # Apache's release 4 ignores unknown requests.
-            if connection.software is not None and not connection.software.is_apache:
-                with suppress(ResponseError):  # Earlier releases reserve no names.
-                    objection = (await connection.call(claim)).header.objection
+        if not self.has_messages and not await _is_apache(connection):
+            with suppress(ResponseError):  # Earlier releases reserve no names.
+                objection = (await connection.call(claim)).header.objection
         self.responded(name_server, objection if claim.ledger_folders else objection and "")
         return objection is None
 
@@ -99,3 +94,11 @@ class NameClaim:
                 for name_server in tuple(self._awaited):
                     self.unreachable(name_server)
         self.on_change()
+
+
+async def _is_apache(connection: Connection) -> bool:
+    """Identify a name server with a standard request, because Apache's release 4 ignores others."""
+    if connection.software is None:
+        with suppress(ResponseError):
+            await connection.call(GetSetting(namespace="dledger", key="software"))
+    return connection.software is not None and connection.software.is_apache

@@ -21,9 +21,9 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.offsets import GetMinOffset
-from dledger_py.remoting.commands.operations import GetFeatureLevel
-from dledger_py.remoting.commands.routing import ClaimName, GetRoute, RegisterBroker
+from dledger_py.remoting.commands.routing import ClaimName, GetRoute, GetSetting, RegisterBroker
 from dledger_py.remoting.commands.topics import CreateTopic
+from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame, encode_frame, encode_response
 from tests.broker.registration.creating_requests import CREATING
 from tests.broker.running_brokers import brokers, dial, send
@@ -162,7 +162,8 @@ async def test_topic_creation_completes_once_the_name_server_knows_the_topic(
 
 async def test_users_and_claims_are_not_sent_to_apaches_name_server(tmp_path) -> None:
     server = FakeServer()
-    for request in (GetFeatureLevel, RegisterBroker):
+    server.handlers |= dict.fromkeys(RequestCode, lambda _peer, _frame: None)  # As release 4 does.
+    for request in (GetSetting, RegisterBroker):
         server.handlers[request.code] = lambda _peer, frame: encode_frame(
             Frame(code=0, flag=1, opaque=frame.opaque, language="JAVA")
         )
