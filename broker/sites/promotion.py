@@ -34,7 +34,11 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     """
     members = broker.ledger.members
     site = members.own_site
-    nodes = (broker.config.node, *broker.other_members())
+    nodes = [
+        node
+        for node in (broker.config.node, *broker.other_members())
+        if members.site_of(node) == site or not request.after_dry_run
+    ]
     statuses, failures = await request_statuses(broker, nodes, GetSiteStatus())
     highest_term = max((request.highest_term, *(status.term for status in statuses.values())))
     for status in statuses.values():
@@ -49,7 +53,7 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
         return chosen
     if request.dry_run:
-        return _without_contact(evolve(chosen, state="standby"))
+        return _without_contact(evolve(chosen, state="standby", term=highest_term))
     term = promotion_term(site, highest_term)
     fenced, failures = await request_statuses(broker, local, FenceMember(term=term))
     chosen = _choose(broker, fenced, failures, _REPEAT)

@@ -109,14 +109,14 @@ class SiteAdmin(Requester):
         """
         address = group.address_of(group.responding_at(site)[0].node)
 
-        async def coordinate(*, dry_run: bool) -> SiteStatus:
-            request = PromoteSite(dry_run=dry_run, highest_term=group.highest_term)
+        async def coordinate(request: PromoteSite) -> SiteStatus:
             reply = await self.ask(address, request, timeout_s=MOVE_TIMEOUT_S)
             return decode_response(SiteStatus, reply.body, address)
 
-        chosen = await coordinate(dry_run=True)
+        chosen = await coordinate(PromoteSite(dry_run=True, highest_term=group.highest_term))
         is_active = chosen.state == "active"
-        term = chosen.term if is_active else promotion_term(site, group.highest_term)
+        highest_term = max(group.highest_term, chosen.term)
+        term = chosen.term if is_active else promotion_term(site, highest_term)
         if not accept_data_loss:
             others = [status for status in group.statuses.values() if status.site != site]
             down = {m.node: group.failure_of(m.node) for m in group.members if m.site != site}
@@ -125,7 +125,9 @@ class SiteAdmin(Requester):
         stopped, failures = await self._announce(group, chosen, term)
         if not is_active:
             try:
-                chosen = await coordinate(dry_run=False)
+                chosen = await coordinate(
+                    PromoteSite(highest_term=highest_term, after_dry_run=True)
+                )
             except ClientError as error:
                 error.hint = "the other site may have been stopped, so repeat the promotion"
                 raise

@@ -43,12 +43,14 @@ class SwitchSite(Request[None]):
 @frozen(kw_only=True)
 class PromoteSite(Request[None]):
     """Ask a standby member to coordinate the forced promotion of its site. The response body is
-    the `SiteStatus` of the member whose log is chosen. Code 59033.
+    the `SiteStatus` of the member whose log is chosen, with the highest term in a dry run. Code
+    59033.
     """
 
     code = RequestCode.PROMOTE_SITE
     dry_run: bool = False
     highest_term: int = 0  # The caller may reach members that the coordinator cannot.
+    after_dry_run: bool = False  # The other site was just queried, so it need not be waited for.
 
 
 @frozen(kw_only=True)
