@@ -102,7 +102,7 @@ class _Group:
     zone_name: str | None = None
     leaderless_scans: int = 0
     closed: bool | None = None
-    epoch: int = 0
+    term: int = 0
 
     def id_of(self, address: str) -> int | None:
         return next((id_ for id_, assigned in self.addresses.items() if assigned == address), None)
@@ -115,7 +115,7 @@ class _Group:
             enable_acting_master=self.enable_acting_master,
             zone_name=self.zone_name,
             closed=self.closed or None,
-            epoch=self.epoch or None,
+            term=self.term or None,
         )
 
 
@@ -198,7 +198,8 @@ class RouteTable:
         self._release_other_ids(group, registration)
         group.enable_acting_master = bool(registration.enable_acting_master)
         group.zone_name = registration.zone_name
-        group.epoch = epoch_of(registration.version.state_version)
+        if registration.origin is not None:
+            group.term = max(group.term, registration.version.state_version)
         group.addresses[registration.broker_id] = registration.address
         if registration.broker_id == MASTER_ID:
             group.leaderless_scans = 0

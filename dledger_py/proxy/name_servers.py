@@ -76,7 +76,7 @@ class NameServers:
         return await self._query(GetRoute(topic=topic, accept_standard_json_only=True), TopicRoute)
 
     async def compare_regularly(self) -> None:
-        """Leave any name server that has missed a promotion, until cancelled."""
+        """Leave any name server that has missed a change of leader, until cancelled."""
         while len(self._addresses) > 1:
             await trio.sleep(COMPARE_INTERVAL_S)
             with suppress(Transient):

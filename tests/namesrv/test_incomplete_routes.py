@@ -15,7 +15,7 @@ from dledger_py.remoting.commands.registrations import encode_registration
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute, RegisterBroker
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.terms import first_term_of
+from dledger_py.terms import epoch_of, first_term_of
 from tests.namesrv.registrations import N0, N1, N2, registration
 
 
@@ -73,7 +73,9 @@ async def test_followers_are_incomplete_only_after_longer_than_an_election(serve
 async def test_a_route_has_the_epoch_of_a_promoted_group(server):
     register(server, -1, N0, term=first_term_of(3) + 1)
 
-    assert [3] == [group.epoch for group in server.table.topic_route("Orders").broker_datas]
+    assert [3] == [
+        epoch_of(group.term) for group in server.table.topic_route("Orders").broker_datas
+    ]
 
 
 async def test_only_java_clients_without_a_route_and_their_unused_connections_are_closed(server):

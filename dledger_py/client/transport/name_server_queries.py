@@ -5,8 +5,8 @@ Invariants:
 * While the preferred name server responds promptly and completely, no query waits for another.
 * A name server may be cut off from some brokers, so "no route" and an incomplete response prove
   nothing. The other name servers are then queried too, and the responses are combined.
-* A name server stays the preferred one until it fails, is slow, or has missed a promotion that
-  another one knows. Only a comparison can reveal that, so long-running callers make one regularly.
+* A name server stays the preferred one until it fails, is slow, or has missed a change of
+  leader. Only a comparison can reveal that, so long-running callers make one regularly.
 
 See also: docs/decisions/incomplete-routes.md.
 """

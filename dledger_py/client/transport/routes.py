@@ -42,6 +42,9 @@ logger = logging.getLogger(__name__)
 REFRESH_INTERVAL_S = 30.0
 """How often cached routes are refreshed. All RocketMQ clients use this interval."""
 
+COMPARISONS_PER_REFRESH = 10
+"""How often the name servers are compared in each interval while requests fail."""
+
 DEFAULT_PORT = 9876
 """The default port of name servers."""
 
@@ -96,6 +99,8 @@ class RouteCache:
         self._route_counts: Counter[str] = Counter()
         """The number of cached routes that contain each broker address."""
         self._lookups: dict[str, _Lookup] = {}
+        self._is_doubted = False
+        """Whether a route has been refreshed since the name servers were last compared."""
 
     def get_cached(self, topic: str) -> TopicRoute | None:
         """Return the cached route of *topic*, or None."""
@@ -122,6 +127,7 @@ class RouteCache:
         self, topic: str, stale_route: TopicRoute | None, *, publish: bool = False
     ) -> TopicRoute:
         """Return a route that is newer than *stale_route*. Concurrent callers share one lookup."""
+        self._is_doubted |= stale_route is not None
         while True:
             cached_route = self._routes.get(topic)
             if (
@@ -242,7 +248,8 @@ class RouteCache:
             await anyio.sleep(FIRST_PAUSE_S)
 
     async def _compare_name_servers(self) -> None:
-        """Leave a name server that has missed a promotion. One topic per set of groups will do."""
+        """Leave a name server that has missed a new leader. One topic per set of groups will do."""
+        self._is_doubted = False
         topics = {frozenset(route.groups): topic for topic, route in self._routes.items()}
         for topic in topics.values():
             with suppress(ClientError):
@@ -251,9 +258,13 @@ class RouteCache:
     async def run(self) -> None:
         """Refresh all cached routes periodically until the client closes."""
         while True:
-            await anyio.sleep(REFRESH_INTERVAL_S)
-            if len(self._name_servers) > 1:
-                await self._compare_name_servers()
+            if len(self._name_servers) == 1:
+                await anyio.sleep(REFRESH_INTERVAL_S)
+            else:
+                for remaining in reversed(range(COMPARISONS_PER_REFRESH)):
+                    await anyio.sleep(REFRESH_INTERVAL_S / COMPARISONS_PER_REFRESH)
+                    if self._is_doubted or not remaining:
+                        await self._compare_name_servers()
             for topic, route in list(self._routes.items()):
                 try:
                     await self.refresh(topic, route, publish=route.inherited)
@@ -261,3 +272,4 @@ class RouteCache:
                     return
                 except ClientError as error:
                     logger.warning("could not refresh the route for topic %r: %s", topic, error)
+            self._is_doubted = False

@@ -1,7 +1,8 @@
 """Combines the responses of name servers that each know only a part of the cluster.
 
 Invariants: A broker group's entry comes from one name server, so it never mixes the members of two
-sites. The later promotion wins, then an entry with a leader, and then the earlier response.
+sites. The later promotion wins, then an entry with a leader, then the later term, and then the
+earlier response.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -11,6 +12,7 @@ from attrs import evolve
 
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicList, TopicRoute
 from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.terms import epoch_of
 
 Body = TopicRoute | ClusterInfo | TopicList
 
@@ -41,13 +43,13 @@ def combine(bodies: Sequence[Body]) -> Body:
 
 
 def superseded(bodies: Mapping[str, Body]) -> list[str]:
-    """Return the keys of the responses that list a site over which another has been promoted."""
+    """Return the keys of the responses that have missed a promotion or an election."""
     listed = {key: _groups_in(body) for key, body in bodies.items()}
     best = _best_entries(group for groups in listed.values() for group in groups)
     return [
         key
         for key, groups in listed.items()
-        if any(group.epoch != best[group.broker_name].epoch for group in groups)
+        if any((group.term or 0) < (best[group.broker_name].term or 0) for group in groups)
     ]
 
 
@@ -96,6 +98,6 @@ def _best_entries(groups: Iterable[BrokerData]) -> dict[str, BrokerData]:
         best[group.broker_name] = max(
             best.get(group.broker_name, group),
             group,
-            key=lambda entry: (entry.epoch or 0, 0 in entry.members),
+            key=lambda entry: (epoch_of(entry.term or 0), 0 in entry.members, entry.term or 0),
         )
     return dict(sorted(best.items()))

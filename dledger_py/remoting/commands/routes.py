@@ -25,8 +25,8 @@ class BrokerData:
     """
     closed: bool | None = None
     """Whether an operator has closed the group to producers. This field is an extension, too."""
-    epoch: int | None = None
-    """The epoch of the group's latest forced promotion. This field is an extension, too."""
+    term: int | None = None
+    """The highest Raft term that a member has registered. This field is an extension, too."""
 
     @property
     def members(self) -> Mapping[int, str]:

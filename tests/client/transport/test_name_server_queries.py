@@ -15,6 +15,7 @@ from dledger_py.client.transport.name_server_queries import (
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, QueueData, TopicRoute
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
+from dledger_py.terms import first_term_of
 
 NO_ROUTE = ResponseError(17, "no route")
 LOADING = ResponseError(14, "no users yet")
@@ -23,9 +24,9 @@ DOWN = Unreachable("main", "connection refused")
 SILENT = None
 
 
-def group(name: str, site: str, *, leads: bool = True, epoch: int | None = None) -> BrokerData:
+def group(name: str, site: str, *, leads: bool = True, term: int | None = None) -> BrokerData:
     addresses = {0 if leads else 1: site}
-    return BrokerData(broker_name=name, cluster="c", broker_addrs=addresses, epoch=epoch)
+    return BrokerData(broker_name=name, cluster="c", broker_addrs=addresses, term=term)
 
 
 def route(*groups: BrokerData, incomplete: bool | None = None) -> TopicRoute:
@@ -102,7 +103,7 @@ async def test_groups_that_are_active_at_different_sites_are_combined(autojump_c
 
 
 async def test_a_promoted_group_without_a_leader_is_preferred_to_its_old_site(autojump_clock):
-    promoted = route(group("a", "west", leads=False, epoch=1), incomplete=True)
+    promoted = route(group("a", "west", leads=False, term=first_term_of(1)), incomplete=True)
     old = route(A_MAIN, incomplete=True)
 
     assert promoted == await Servers(old, promoted).ask() == await Servers(promoted, old).ask()
@@ -143,3 +144,12 @@ async def test_a_silent_name_server_loses_its_place(autojump_clock):
 
     assert (route(A_WEST), HEAD_START_S) == (await servers.ask(), servers.elapsed_s)
     assert (route(A_WEST), ["west"]) == (await servers.ask(), servers.queried)
+
+
+async def test_a_comparison_leaves_the_name_server_that_has_missed_a_switch(autojump_clock):
+    current = route(group("a", "west", term=9))
+    servers = Servers(route(group("a", "main", term=7)), current)
+
+    assert current != await servers.ask()
+    await servers.queries.query(("main", "west"), GetRoute(topic="t"), servers.send, compare=True)
+    assert (current, ["west"]) == (await servers.ask(), servers.queried)
