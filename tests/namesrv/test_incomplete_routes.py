@@ -8,6 +8,7 @@ from dledger_py.client.transport.connection import open_connection
 from dledger_py.namesrv import apache_clients
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.namesrv.records import RegistrationOrigin
 from dledger_py.namesrv.routes import LEADERLESS_SCANS
 from dledger_py.namesrv.sites import Standby
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -15,7 +16,6 @@ from dledger_py.remoting.commands.registrations import encode_registration
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
 from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute, RegisterBroker
 from dledger_py.remoting.wire.frame import Frame
-from dledger_py.terms import epoch_of, first_term_of
 from tests.namesrv.registrations import N0, N1, N2, registration
 
 
@@ -70,12 +70,12 @@ async def test_followers_are_incomplete_only_after_longer_than_an_election(serve
     assert [True, True] == await flags(server)
 
 
-async def test_a_route_has_the_epoch_of_a_promoted_group(server):
-    register(server, -1, N0, term=first_term_of(3) + 1)
+async def test_a_route_has_the_highest_term_of_its_group(server):
+    origin = RegistrationOrigin(cluster="c")
+    register(server, -1, N0, term=9, origin=origin)
+    register(server, -2, N1, 2, term=8, origin=origin)
 
-    assert [3] == [
-        epoch_of(group.term) for group in server.table.topic_route("Orders").broker_datas
-    ]
+    assert [9] == [group.term for group in server.table.topic_route("Orders").broker_datas]
 
 
 async def test_only_java_clients_without_a_route_and_their_unused_connections_are_closed(server):
