@@ -56,7 +56,9 @@ async def announce_nothing(*_args: object) -> tuple[list[Any], dict[str, str]]:
     return [], {}
 
 
-async def query_first_responder(_self: object, addresses: Any, _request: object, send: Any) -> Any:
+async def query_first_responder(
+    _self: object, addresses: Any, _request: object, send: Any, **_options: object
+) -> Any:
     try:
         return await send(addresses[0])
     except ClientError as error:
