@@ -48,7 +48,7 @@ class SiteMonitor:
         site, view = ledger.members.own_site, ledger.view
         if self._state == "superseded" != previous:
             self.events.report("site.superseded", site, f"{node} {describe_outdated(self._state)}")
-        if self._state == "standby" or ledger.sites.is_fenced:
+        if ledger.sites.is_at_inactive_site:
             self._awaits_first_leader = True
         elif self._awaits_first_leader and view.leader in ledger.members.voters_at(site):
             self._awaits_first_leader = False
