@@ -127,6 +127,9 @@ async def open_site(folder, names=("old", "new"), *, secured=False):
         ((host, port),) = await nursery.start(NameServer(config).run)
         namesrv = f"{host}:{port}"
         addresses = {name: await nursery.start(run_group, name) for name in names}
+        if secured:  # Otherwise the new group could adopt the users that a test adds to the old.
+            state = groups["new"].members["n0"].broker.context.state
+            await wait_until(lambda: state.adoption.founded_ms and not state.adoption.is_pending)
         admin = Admin(namesrv, **credentials)
         migration = Migration(admin=admin, source="old", target="new", settle_s=0)
         site = Site(migration, addresses, [], groups)

@@ -83,6 +83,7 @@ async def test_the_users_at_the_end_of_the_log_decide_who_may_promote(tmp_path, 
         assert [user.name for user in sites.context("n1").users] == ["shop"]
 
 
+@pytest.mark.slow
 async def test_a_member_is_joining_until_a_power_failure_cannot_undo_its_admission(
     tmp_path, monkeypatch
 ):

@@ -13,6 +13,7 @@ from dledger_py.broker.node import Node, live
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.sites import FenceMember, TakeOver
@@ -126,7 +127,9 @@ class TwoSites:
 
     async def send(self, *messages: bytes, at=None, topic: str = TOPIC) -> list[int]:
         """Send messages to the leader among `at`, and return their offsets."""
-        async with self.dial(await self.leader(at)) as connection:
+        leader = await self.leader(at)
+        await wait_until(lambda: self.context(leader).state.topics.get(DEFAULT_TOPIC))
+        async with self.dial(leader) as connection:
             return [(await send(connection, topic, body)).header.queue_offset for body in messages]
 
     async def read(self, name: str, offset: int = 0, topic: str = TOPIC) -> list[bytes]:
