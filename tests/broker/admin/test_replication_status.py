@@ -24,22 +24,21 @@ async def test_members_report_their_replication_progress_and_term_boundaries(tmp
         leader = await group.wait_leader()
         followers = [member for member in group.members.values() if member is not leader]
         await group.wait_initialised()
-        async with dial(leader) as client:
+        log = leader.broker.context.ledger.log
+        async with dial(leader) as client, dial(followers[0]) as follower_client:
             await send(client, "orders", b"hello")
-            await group.wait_all_applied()
-            while True:  # The followers' last responses may still be in flight.
+            while True:  # Responses may be in flight, and a new leader appends entries of its own.
+                end = log.end_position
+                await group.wait_all_applied()
                 body = (await client.call(GetReplicationStatus())).body
                 status = decode_body(ReplicationStatus, body)
-                if status.in_sync_slave_nums == 2 and not any(
-                    follower.diff for follower in status.ha_connection_info
-                ):
+                epochs = decode_body(Epochs, (await client.call(GetEpochs())).body)
+                body = (await follower_client.call(GetReplicationStatus())).body
+                own = decode_body(ReplicationStatus, body)
+                is_behind = any(follower.diff for follower in status.ha_connection_info)
+                if status.in_sync_slave_nums == 2 and not is_behind and end == log.end_position:
                     break
-            epochs = decode_body(Epochs, (await client.call(GetEpochs())).body)
-        async with dial(followers[0]) as client:
-            body = (await client.call(GetReplicationStatus())).body
-            own = decode_body(ReplicationStatus, body)
 
-        end = leader.broker.context.ledger.log.end_position
         term = leader.broker.context.ledger.view.term
         addresses = {member.broker.context.config.advertised for member in followers}
         leader_address = leader.broker.context.config.advertised
