@@ -109,6 +109,19 @@ class TooManyHalfMessages(Refused):
         )
 
 
+class TooManyIdempotencyKeys(Refused):
+    """Too many sends with new idempotency keys have arrived in the current half hour."""
+
+    code = ResponseCode.SERVICE_NOT_AVAILABLE
+    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
+
+    def __init__(self, topic: str, keys_max: int) -> None:
+        super().__init__(
+            f"too many idempotency keys: topic {topic!r} has used up its share of the limit of "
+            f"{keys_max} per half hour; nothing was stored, so try again later or omit the key"
+        )
+
+
 class TooManyLiteTopics(Refused):
     """The message would create a lite topic beyond the limit."""
 

@@ -51,6 +51,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
 from dledger_py.broker.produce.fast_sends import FastSends
+from dledger_py.broker.produce.idempotent_sends import IdempotentSends
 from dledger_py.broker.produce.message_encoding import MessageEncoder
 from dledger_py.broker.produce.replies import ReplyHandler
 from dledger_py.broker.produce.send_handler import SendHandler
@@ -96,7 +97,7 @@ def request_handlers(
         routes(
             (
                 FastSends(broker, duplicates, encoder),
-                SendHandler(broker, topic_checks, duplicates, encoder),
+                SendHandler(broker, topic_checks, duplicates, encoder, IdempotentSends(broker)),
                 SendBackHandler(broker, topic_checks),
                 EndTransactionHandler(broker),
                 ResumeHandler(broker),

@@ -70,6 +70,8 @@ class Original:
     For a batch, they come from the first message.
     """
 
+    unique_id: str | None = None
+    """The original's unique id, if it may differ from that of the duplicate."""
     store_host: bytes
     queue_id: int
     """The destination queue, even if the message is still waiting in another queue."""

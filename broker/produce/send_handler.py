@@ -1,9 +1,9 @@
 """The send handler, which stores messages or batches and responds with their offsets.
 
 The handler applies the quotas (`quotas.sends`), checks the topic (`topic_checks`), encodes the
-messages (`message_encoding`), checks for a duplicate (`duplicate_lookup`), and adds the messages to
-the put batch for this event-loop iteration (`put_batch`). It responds once the entry is durable on
-a quorum and applied, because offsets are not assigned until then.
+messages (`message_encoding`), checks for a duplicate (`duplicate_lookup` or `idempotent_sends`),
+and adds the messages to the put batch for this event-loop iteration (`put_batch`). It responds once
+the entry is durable on a quorum and applied, because offsets are not assigned until then.
 
 See also: `fast_sends` contains the fast path, which handles most sends.
 
@@ -19,6 +19,7 @@ from attrs import define, evolve
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup, Original
+from dledger_py.broker.produce.idempotent_sends import IdempotentSends
 from dledger_py.broker.produce.message_encoding import REGION, EncodedMessages, MessageEncoder
 from dledger_py.broker.produce.put_batch import Completed, Failed
 from dledger_py.broker.produce.topic_checks import SendTarget, TopicChecks, rejected_put_error
@@ -34,6 +35,7 @@ from dledger_py.remoting.commands.send import (
 )
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 from dledger_py.remoting.wire import message as records
+from dledger_py.remoting.wire.codes import RequestCode
 
 _REPLY_TEMPLATE: Final = send_reply_template(REGION, trace_on=True)
 
@@ -46,13 +48,14 @@ consumers also compress the body again, which makes an incompressible body sligh
 
 @define(eq=False)
 class SendHandler:
-    """Handles single, one-way and batch sends (codes 10, 310 and 320)."""
+    """Handles single, one-way, batch and idempotent sends (codes 10, 310, 320 and 59190)."""
 
     broker: BrokerContext
     topic_checks: TopicChecks
     duplicates: DuplicateLookup | None
     """The duplicate lookup, or None if deduplication is disabled."""
     encoder: MessageEncoder
+    idempotent_sends: IdempotentSends
 
     @handles(SendMessage)
     def send(
@@ -69,9 +72,12 @@ class SendHandler:
     ) -> Response[Any] | DeferredResponse[Any]:
         """Store a send that its quotas allow, or forward it if this member is not the leader."""
         broker, body = self.broker, context.frame.body
+        has_key = context.frame.code == RequestCode.SEND_ONCE
         if not broker.leadership.leads:
-            return broker.leadership.relay(context, repeatable=self._is_deduplicated(request))
+            repeatable = has_key or self._is_deduplicated(request)
+            return broker.leadership.relay(context, repeatable=repeatable)
         broker.disk.admit()
+        key = self.idempotent_sends.key_of(request) if has_key else None
         target = self.topic_checks.find_target(request, context)
         body_bytes_max = broker.config.max_message_bytes
         if names.is_retry_topic(request.topic):
@@ -94,8 +100,9 @@ class SendHandler:
             body_bytes=len(body),
             deferred=context.deferred(),
         )
-        identity = self._identity(request, encoded.messages)
-        if identity and self.duplicates is not None:
+        if key is not None:
+            self.idempotent_sends.store_once(target.topic.name, key, send)
+        elif self.duplicates is not None and (identity := self._identity(request, send.messages)):
             self.duplicates.look_up(identity, send)
         else:
             send.store(0)
@@ -136,11 +143,15 @@ class _Send:
     def messages(self) -> Sequence[Message]:
         return self.encoded.messages
 
-    def store(self, identity: int) -> None:
-        """Create any missing topic or consumer group, then add the messages to the put batch."""
-        handler, broker, messages = self.handler, self.handler.broker, self.messages
+    def create_missing(self) -> None:
+        """Create any missing topic or consumer group."""
         for creation in self.target.creations:
-            handler.topic_checks.create(creation)
+            self.handler.topic_checks.create(creation)
+
+    def store(self, identity: int) -> None:
+        """Add the messages to the put batch."""
+        handler, broker, messages = self.handler, self.handler.broker, self.messages
+        self.create_missing()
         completed: Completed = self.stored
         failed: Failed = self.failed
         if messages[0][0] == names.HALF_TOPIC:
@@ -188,7 +199,7 @@ class _Send:
 
     def respond_as_duplicate(self, replies: Sequence[MessageReply], original: Original) -> None:
         """Send the same response as for the original message."""
-        target, unique_id = self.target, self.encoded.unique_id
+        target, unique_id = self.target, original.unique_id or self.encoded.unique_id
         if isinstance(replies[0], Reason):
             self.failed(rejected_put_error(replies[0], target.topic, target.queue_id))
             return

@@ -105,6 +105,9 @@ UNSUBSCRIBING: Final = 8
 ADOPTION: Final = 8
 """A new group obtains the users and consumer groups of older ones, and users can be copied."""
 
+IDEMPOTENCY: Final = 8
+"""A send can have an idempotency key (see `idempotency_keys`)."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -16,6 +16,7 @@ from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.commands.losses import leave_gaps, note_loss
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.put_messages import HEAD, PutMessages
+from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied, is_loss_command
 
@@ -57,4 +58,7 @@ class ReplicatedState(Tables):
         command = decode_command(payload)
         if isinstance(command, PutMessages):
             return self.put_messages(command, position)
-        return command.apply(self, position)
+        applied = command.apply(self, position)
+        if not isinstance(applied.reply, Declined):
+            self.idempotency_keys.forget(command.stamped_ms)
+        return applied

@@ -2,7 +2,7 @@
 
     offset  size  field                                    integers are big-endian
     0       1     tag (1)
-    1       1     version (1, or 2 if some records belong to lite topics)
+    1       1     version (1, `LITE_VERSION` or `IDEMPOTENT_VERSION`)
     2       8     stamped_ms
     10      2     number of queues q
     12      4     number of messages m
@@ -29,6 +29,8 @@ TAG: Final = 1
 VERSION: Final = 1
 LITE_VERSION: Final = 2
 """This version has the same layout, but members also add its records to their lite topics."""
+IDEMPOTENT_VERSION: Final = 3
+"""Like `LITE_VERSION`, but the command has one record, whose idempotency key members record."""
 
 HEAD = struct.Struct(">BBqHI")
 assert HEAD.size == 16
@@ -60,7 +62,8 @@ class PutMessages(Struct, frozen=True, kw_only=True):
     """The offset of the first record within the payload."""
     payload: memoryview
     lite_records: memoryview | None = None
-    """The records, if the command has `LITE_VERSION`."""
+    """The records, if some of them may belong to lite topics."""
+    is_idempotent: bool = False
 
 
 def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
@@ -94,6 +97,11 @@ def with_lite_version(payload: bytes) -> bytes:
     return bytes((TAG, LITE_VERSION)) + payload[2:]
 
 
+def with_idempotent_version(payload: bytes) -> bytes:
+    """Mark an encoded `PutMessages` as containing one message with an idempotency key."""
+    return bytes((TAG, IDEMPOTENT_VERSION)) + payload[2:]
+
+
 def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     """Decode the payload of a `PutMessages` command.
 
@@ -106,7 +114,7 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
     try:
         tag, version, stamped_ms, queue_count, message_count = HEAD.unpack_from(view)
         assert tag == TAG
-        if version not in (VERSION, LITE_VERSION):
+        if version not in (VERSION, LITE_VERSION, IDEMPOTENT_VERSION):
             raise UnknownCommand(tag, version)
         offset = HEAD.size
         queues = []
@@ -132,5 +140,6 @@ def decode_put_messages(payload: bytes | memoryview) -> PutMessages:
         table=view[offset:records_at],
         records_at=records_at,
         payload=view,
-        lite_records=view[records_at:] if version == LITE_VERSION else None,
+        lite_records=None if version == VERSION else view[records_at:],
+        is_idempotent=version == IDEMPOTENT_VERSION,
     )

@@ -31,6 +31,7 @@ from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.change_times import ChangeTimeRow
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.idempotency_keys import BucketRow, generation_rows
 from dledger_py.broker.state.lite_subscriptions import SubscriptionRow, subscription_rows
 from dledger_py.broker.state.lite_topics import ParentRow
 from dledger_py.broker.state.packed_table import PackedTable, bucket_rows
@@ -97,6 +98,7 @@ class SectionKind(IntEnum):
     CLOSURE = 41
     SETTINGS = 42
     ADOPTION = 44
+    IDEMPOTENCY_KEYS = 45
 
 
 @frozen(kw_only=True)
@@ -435,6 +437,13 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         tuple[int | None, bool],
         lambda tables: tables.adoption.row(),
         lambda tables, row: tables.adoption.restore(row),
+    ),
+    SectionKind.IDEMPOTENCY_KEYS: _table_section(
+        BucketRow,
+        lambda tables: tables.idempotency_keys.copy_buckets(),
+        lambda tables, row: tables.idempotency_keys.restore(*row),
+        key=itemgetter(0, 1),
+        bodies=lambda generations: _lazy_bodies(generation_rows(generations), LARGE_ROWS_MAX),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

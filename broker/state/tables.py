@@ -24,8 +24,15 @@ from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.deletions import Deletions
 from dledger_py.broker.state.effects import IndexMessages, LimitReached
-from dledger_py.broker.state.feature_level import ARCHIVE, CHANGE_TIMES, FAIR_SHARES, FeatureLevel
+from dledger_py.broker.state.feature_level import (
+    ARCHIVE,
+    CHANGE_TIMES,
+    FAIR_SHARES,
+    IDEMPOTENCY,
+    FeatureLevel,
+)
 from dledger_py.broker.state.groups import GroupConfig, Groups
+from dledger_py.broker.state.idempotency_keys import IdempotencyKeys, keyed_message
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import LiteTopics, lite_messages
 from dledger_py.broker.state.locks import Locks
@@ -85,6 +92,7 @@ class Tables:
     closure: Closure = field(factory=Closure)
     settings: RecordedSettings = field(factory=RecordedSettings)
     adoption: Adoption = field(factory=Adoption)
+    idempotency_keys: IdempotencyKeys = field(factory=IdempotencyKeys)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -128,8 +136,13 @@ class Tables:
     def put_messages(self, command: PutMessages, position: int) -> Applied:
         """Store messages. `position` is the log position of the command's payload."""
         for_lite_topics = lite_messages(command, position)
+        has_key = command.is_idempotent and self.feature_level.has(IDEMPOTENCY)
+        keyed = keyed_message(command) if has_key else None
         applied = self.queues.put(command, self.topics, position)
         self._begin_transactions(applied, command.stamped_ms)
+        if keyed is not None:
+            self.idempotency_keys.forget(command.stamped_ms)
+            keyed.record_in(self.idempotency_keys, applied.reply[0])
         if not for_lite_topics:
             return applied
         first = self.queues.extend(names.LITE_INDEX, len(for_lite_topics), command.stamped_ms)
@@ -231,6 +244,7 @@ class Tables:
             *map(list, self.writers.rows()),
             *map(list, self.change_times.rows()),
             *self.peers.state(),
+            *self.idempotency_keys.state(),
             *filter(None, self.settings.rows()),
             *(["closed"] if self.closure.is_closed else []),
             *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),

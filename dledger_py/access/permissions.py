@@ -339,6 +339,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.RECALL_MESSAGE: (_topic(PUB),),
     Code.SEND_MESSAGE_V2: (_topic(PUB, "b"),),
     Code.SEND_BATCH_MESSAGE: (_topic(PUB, "b"),),
+    Code.SEND_ONCE: (_topic(PUB, "b"),),
     Code.END_TRANSACTION: (_topic(PUB, optional=True),),
     Code.SEND_REPLY_MESSAGE: (),
     Code.SEND_REPLY_MESSAGE_V2: (),

@@ -59,6 +59,10 @@ READ_BYTES: Final = 64 << 10
 )
 @click.option("--lite-topic", help="Lite topic to send to. TOPIC is its parent, of type LITE.")
 @click.option(
+    "--idempotency-key",
+    help="A name for this send. For one hour, repeating the send stores no further message.",
+)
+@click.option(
     "--property",
     "properties",
     multiple=True,
@@ -79,6 +83,7 @@ def send(
     delay: float | None,
     priority: int | None,
     lite_topic: str | None,
+    idempotency_key: str | None,
     properties: tuple[str, ...],
     lines: bool,
     as_json: bool,
@@ -101,6 +106,8 @@ def send(
     """
     if lines and body is not None:
         raise click.UsageError("BODY cannot be used with --lines, which reads standard input")
+    if lines and idempotency_key is not None:
+        raise click.UsageError("--idempotency-key names one message, so --lines cannot be used")
     property_values = dict(_parse_property(text) for text in properties)
     delivery_delay = None if delay is None else timedelta(seconds=delay)
 
@@ -115,6 +122,7 @@ def send(
             delay=delivery_delay,
             priority=priority,
             lite_topic=lite_topic,
+            idempotency_key=idempotency_key,
         )
         if lines:
             return await _send_lines(send_body, 1 if group or lite_topic else IN_FLIGHT_MAX)

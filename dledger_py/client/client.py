@@ -40,7 +40,11 @@ from dledger_py.client.messages import (
 from dledger_py.client.pop_consumer import PopConsumer
 from dledger_py.client.pop_opening import open_pop_consumer
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
-from dledger_py.client.produce.message_properties import delay_properties, render_properties
+from dledger_py.client.produce.message_properties import (
+    delay_properties,
+    idempotency_properties,
+    render_properties,
+)
 from dledger_py.client.produce.message_types import with_message_type
 from dledger_py.client.produce.producer import Producer, Sender
 from dledger_py.client.produce.recall import recall
@@ -183,6 +187,7 @@ class Client:
         delay: float | timedelta | datetime | None = None,
         priority: int | None = None,
         lite_topic: str | None = None,
+        idempotency_key: str | None = None,
         compression: Compression | None = None,
         timeout_s: float | None = None,
     ) -> Receipt:
@@ -206,6 +211,8 @@ class Client:
           larger numbers first. The topic has one priority level per queue.
         - *lite_topic*: the lite topic to send to. *topic* is its parent, which must have the type
           LITE. The first message creates the lite topic.
+        - *idempotency_key*: a name for this send, such as `"invoice-17"`. For one hour, further
+          sends to the topic with this key store nothing, and return the receipt of the first one.
         - *compression*: `"zlib"`, or with the `compression` extra, `"lz4"` or `"zstd"`. The body is
           compressed only if that makes it smaller. Consumers decompress it automatically.
         - *timeout_s*: the total timeout across all attempts. The default is the client's timeout.
@@ -227,6 +234,8 @@ class Client:
             )
         if delay is not None:
             properties = {**(properties or {}), **delay_properties(delay)}
+        if idempotency_key is not None:
+            properties = {**(properties or {}), **idempotency_properties(idempotency_key)}
         encoded = EncodedSend(
             RequestCode.SEND_MESSAGE_V2,
             checked_topic(topic),
@@ -236,11 +245,15 @@ class Client:
             lite_topic or group,
             queue,
         )
+        if idempotency_key is not None:
+            encoded.send_once(idempotency_key)
         if compression is not None:
             encoded.compress(compression)
         frame, stored_queue = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
+        if idempotency_key is not None:
+            encoded.unique_id = frame.fields.get("transactionId", unique_id)
         return parse_receipt(encoded, frame, stored_queue)
 
     async def recall(self, receipt: Receipt) -> None:

@@ -21,6 +21,7 @@ CODES_WITHOUT_RULE = {
     Code.LITE_PULL_MESSAGE: CONSUMES,
     Code.QUERY_ASSIGNMENT: CONSUMES,
     Code.BATCH_ACK_MESSAGE: CONSUMES,
+    Code.SEND_ONCE: {("Topic:{topic}", "Pub")},
     Code.UPDATE_AND_CREATE_TOPIC_LIST: {("Topic:{topic}", "Create")},
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP: {("Group:{group}", "Create Update")},
     Code.UPDATE_AND_CREATE_SUBSCRIPTIONGROUP_LIST: {("Group:{group}", "Create Update")},

@@ -6,6 +6,7 @@ from dledger_py.client.bodies import compress_bodies
 from dledger_py.client.errors import SendUncertain
 from dledger_py.client.messages import Receipt
 from dledger_py.client.queues import Queue
+from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.compression import Compression
 from dledger_py.remoting.wire.frame import Frame
 
@@ -23,8 +24,17 @@ class EncodedSend:
     properties: bytes
     body: bytes
     key: str | None
+    """The text that determines the queue, if every attempt must go to the same one."""
     queue_id: int | None
     sys_flag: int = 0
+    is_ordered: bool = True
+    """Whether `key` is a message group or a lite topic, rather than an idempotency key."""
+
+    def send_once(self, idempotency_key: str) -> None:
+        """Send every repetition to the same broker group. A message group already ensures that."""
+        self.code = RequestCode.SEND_ONCE
+        if self.key is None:
+            self.key, self.is_ordered = idempotency_key, False
 
     def compress(self, compression: Compression) -> None:
         """Compress the body of a single message, if that makes it smaller."""

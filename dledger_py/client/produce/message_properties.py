@@ -21,6 +21,7 @@ _ARGUMENTS = {
     property_text.TAGS: "tag",
     property_text.KEYS: "keys",
     property_text.SHARDING_KEY: "group",
+    property_text.IDEMPOTENCY_KEY: "idempotency_key",
 }
 
 _RESENT_EXTRA_BYTES = 256
@@ -125,6 +126,15 @@ def delay_properties(delay: float | timedelta | datetime) -> dict[str, str]:
     if delay.tzinfo is None:
         raise ValueError(f"delay {delay} has no time zone; use .astimezone() or datetime.now(UTC)")
     return {property_text.TIMER_DELIVER_MS: str(-((_EPOCH - delay) // _MILLISECOND))}
+
+
+def idempotency_properties(key: str) -> dict[str, str]:
+    """Return the properties for an idempotency key. **Raises** ValueError or TypeError."""
+    if not isinstance(key, str):
+        raise not_a_string("idempotency_key", key)
+    if not key:
+        raise ValueError("idempotency_key must not be empty; omit it if the send has no key")
+    return {property_text.IDEMPOTENCY_KEY: key}
 
 
 def checked_tag(tag: str) -> str:

@@ -77,9 +77,11 @@ PROVISIONAL_REFRESH_INTERVAL_S = 1.0
 A route is provisional if it was copied from the template topic or has no leader.
 """
 
+_NO_IDEMPOTENCY = "idempotency keys require the brokers of dledger-py 0.10.0 or later"
+
 _render = msgspec.json.encode
 
-# The compact header of request codes 310 and 320 (a = producer group, b = topic, and so on).
+# The compact header of request codes 310, 320 and 59190 (a = producer group, b = topic, and so on).
 _FIELDS = (
     b'{"a":%b,"b":%b,"c":"%b","d":"%d","e":"%d","f":"%d","g":"%%d","h":"0","i":%%b,'
     b'"j":"0","k":"false","m":"%b","n":%b}'
@@ -405,7 +407,9 @@ class Producer:
         if decision is RetryDecision.GIVE_UP or (
             decision is RetryDecision.TRY_ELSEWHERE and has_no_alternative
         ):
-            raise attempts.final_error(encoded, retryable=False)
+            lacks_feature = frame.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED
+            hint = _NO_IDEMPOTENCY * (lacks_feature and encoded.code == RequestCode.SEND_ONCE)
+            raise attempts.final_error(encoded, retryable=False, hint=hint)
         attempts.broker_to_avoid = queue.broker
         group = route.groups[queue.broker]
         if decision is RetryDecision.UNCERTAIN:
@@ -435,9 +439,10 @@ class Producer:
                 raise NoRoute(encoded.topic, "the topic has no writable queues", hint=hint)
             raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
         if encoded.key is not None:
-            queue = queue_choice.by_key(queues, encoded.key)
+            choose = queue_choice.by_key if encoded.is_ordered else queue_choice.by_idempotency_key
+            queue = choose(queues, encoded.key)
             if queue.broker in route.unwritable_brokers:
-                raise queue_choice.unwritable_error(route, queue)
+                raise queue_choice.unwritable_error(route, queue, is_ordered=encoded.is_ordered)
             return queue
         # A chosen queue stays in one broker group until that fails. Apache's may lack a feature.
         is_pinned = encoded.queue_id is not None and not self._pool.has_met_apache

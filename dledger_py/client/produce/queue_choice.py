@@ -2,10 +2,12 @@
 
 Messages without a message group are distributed round-robin, and retries prefer a different broker
 group. If a message has a message group (FIFO key), its queue depends only on the key and the
-topic's queue list. It waits for that queue, because order matters more than latency.
+topic's queue list. It waits for that queue, because order matters more than latency. A message
+with an idempotency key likewise waits for the one broker group that remembers that key.
 """
 
 from collections.abc import Sequence
+from hashlib import blake2b
 
 from attrs import define
 
@@ -24,14 +26,29 @@ def by_key(queues: Sequence[Queue], key: str) -> Queue:
     return queues[abs(tags_code(key)) % len(queues)]
 
 
-def unwritable_error(route: TopicRoute, queue: Queue) -> NoRoute:
-    """Return the error for a message group whose broker group is down or closed."""
+def by_idempotency_key(queues: Sequence[Queue], key: str) -> Queue:
+    """Return the queue for an idempotency key. All releases must choose the same broker group.
+
+    The choice uses rendezvous hashing (Thaler and Ravishankar, 1998), so it does not depend on the
+    numbers of queues, and a new broker group takes only its own share of the keys.
+    """
+    brokers = {queue.broker for queue in queues}
+    broker = max(brokers, key=lambda name: blake2b(f"{name}\0{key}".encode()).digest())
+    return by_key([queue for queue in queues if queue.broker == broker], key)
+
+
+def unwritable_error(route: TopicRoute, queue: Queue, *, is_ordered: bool) -> NoRoute:
+    """Return the error for a key whose broker group is down or closed."""
     is_closed = queue.broker in route.groups
+    subject, risk = (
+        ("the message group's queue is in", "another queue would break its order")
+        if is_ordered
+        else ("the idempotency key belongs to", "another group could store a duplicate")
+    )
     return NoRoute(
         route.topic,
-        f"the message group's queue is in broker group {queue.broker!r}, which is "
-        f"{'closed to producers' if is_closed else 'not running'}, and another queue would break "
-        "its order",
+        f"{subject} broker group {queue.broker!r}, which is "
+        f"{'closed to producers' if is_closed else 'not running'}, and {risk}",
         hint="addWritePerm reopens it" if is_closed else "start it, or remove it for good",
     )
 

@@ -1,7 +1,8 @@
 """The requests that send and recall messages.
 
-Three request codes share the class `SendMessage`. SEND_MESSAGE uses full field names, whereas
-SEND_MESSAGE_V2 and SEND_BATCH_MESSAGE use single letters.
+Four request codes share the class `SendMessage`. SEND_MESSAGE uses full field names, whereas the
+others use single letters. SEND_ONCE is a send with an idempotency key. It has its own code so that
+a broker without this feature rejects the message, instead of ignoring the key.
 """
 
 from typing import Final
@@ -11,6 +12,9 @@ from msgspec.json import encode as json_encode
 
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.schema import Int32, Reply, Request, add_variant, wire
+
+IDEMPOTENCY_WINDOW_MS: Final = 3_600_000
+"""How long a broker group remembers an idempotency key. A change requires a new feature level."""
 
 
 @frozen(kw_only=True)
@@ -77,6 +81,7 @@ SHORT_FIELD_NAMES: Final = {
 }
 add_variant(SendMessage, RequestCode.SEND_MESSAGE_V2, **SHORT_FIELD_NAMES)
 add_variant(SendMessage, RequestCode.SEND_BATCH_MESSAGE, {"batch": True}, **SHORT_FIELD_NAMES)
+add_variant(SendMessage, RequestCode.SEND_ONCE, **SHORT_FIELD_NAMES)
 
 
 @frozen(kw_only=True)

@@ -25,6 +25,7 @@ TIMER_OUT_MS: Final = "TIMER_OUT_MS"
 TIMER_ENQUEUE_MS: Final = "TIMER_ENQUEUE_MS"
 TIMER_DEQUEUE_MS: Final = "TIMER_DEQUEUE_MS"
 UNIQ_KEY: Final = "UNIQ_KEY"
+IDEMPOTENCY_KEY: Final = "IDEMPOTENCY_KEY"  # An extension, which only SEND_ONCE interprets.
 RETRY_TOPIC: Final = "RETRY_TOPIC"
 ORIGIN_MESSAGE_ID: Final = "ORIGIN_MESSAGE_ID"
 RESEND_PROOF: Final = "RESEND_PROOF"  # An extension; see `admin.dead_letters`.

@@ -85,7 +85,12 @@ from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.ordered_pops import Refill
 from dledger_py.broker.state.peers import PeerTopic
-from dledger_py.broker.state.put_messages import Message, encode_put_messages, with_lite_version
+from dledger_py.broker.state.put_messages import (
+    Message,
+    encode_put_messages,
+    with_idempotent_version,
+    with_lite_version,
+)
 from dledger_py.broker.state.recorded_settings import MemberFiles
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig
@@ -477,6 +482,16 @@ MESSAGES: list[Message] = [
 
 def lite_message(parent: str, name: str, queue_id: int = 0) -> Message:
     """Return a message for a lite topic."""
+    return _message(parent, queue_id, f"__LITE_TOPIC\x01{name}\x02")
+
+
+def put_idempotent(stamped_ms: int, topic: str, key: str, queue_id: int = 0) -> bytes:
+    """Encode a `PutMessages` command for one message with an idempotency key."""
+    message = _message(topic, queue_id, f"UNIQ_KEY\x01U1\x02IDEMPOTENCY_KEY\x01{key}\x02")
+    return with_idempotent_version(encode_put_messages(stamped_ms, [message]))
+
+
+def _message(topic: str, queue_id: int, properties: str) -> Message:
     host = pack_host("10.0.0.1", 10911)
     record = encode_record(
         queue_id=queue_id,
@@ -487,10 +502,10 @@ def lite_message(parent: str, name: str, queue_id: int = 0) -> Message:
         store_timestamp_ms=2,
         store_host=host,
         body=b"x",
-        topic=parent,
-        properties=f"__LITE_TOPIC\x01{name}\x02".encode(),
+        topic=topic,
+        properties=properties.encode(),
     )
-    return parent, queue_id, 0, record
+    return topic, queue_id, 0, record
 
 
 def put_lite(stamped_ms: int, lite_messages: list[Message]) -> bytes:
@@ -897,6 +912,7 @@ payloads: st.SearchStrategy[bytes] = st.one_of(
         _times,
         st.lists(st.builds(lite_message, _names, _lite_names, _queue_ids), max_size=4),
     ),
+    st.builds(put_idempotent, _times, _names, st.sampled_from("ab"), _queue_ids),
     st.builds(encode_move, _moves, messages),
     st.builds(encode_redelivery, _redeliveries, messages),
 )

@@ -235,8 +235,8 @@ def test_truncated_messages_are_malformed(payload: bytes) -> None:
 
 
 def test_messages_of_another_version_are_unknown() -> None:
-    with pytest.raises(UnknownCommand, match="tag 1, version 3"):
-        decode_command(b"\x01\x03" + PUT[2:])
+    with pytest.raises(UnknownCommand, match="tag 1, version 4"):
+        decode_command(b"\x01\x04" + PUT[2:])
 
 
 END = END_HEAD.pack(15, 1, 1, 4711, Verdict.COMMITTED)
@@ -274,9 +274,9 @@ def test_a_malformed_end_transaction_is_rejected(payload: bytes) -> None:
         decode_command(payload)
 
 
-@pytest.mark.parametrize("payload", [b"\x0f\x03" + END[2:] + PUT, END + b"\x01\x03" + PUT[2:]])
+@pytest.mark.parametrize("payload", [b"\x0f\x04" + END[2:] + PUT, END + b"\x01\x04" + PUT[2:]])
 def test_an_end_transaction_of_another_version_is_unknown(payload: bytes) -> None:
-    with pytest.raises(UnknownCommand, match="version 3"):
+    with pytest.raises(UnknownCommand, match="version 4"):
         decode_command(payload)
 
 

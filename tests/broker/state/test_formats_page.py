@@ -44,6 +44,7 @@ def test_every_command_is_on_the_page() -> None:
         for tag, version, command in (
             (put_messages.TAG, put_messages.VERSION, PutMessages),
             (put_messages.TAG, put_messages.LITE_VERSION, PutMessages),
+            (put_messages.TAG, put_messages.IDEMPOTENT_VERSION, PutMessages),
             (delays.MOVE_TAG, delays.MOVE_VERSION, delays.MoveMessages),
             (transactions.END_TAG, transactions.END_VERSION, transactions.EndTransaction),
             (pops.REDELIVER_TAG, pops.REDELIVER_VERSION, pops.RedeliverMessages),

@@ -28,6 +28,7 @@ from dledger_py.broker.state.deletions import Deletion, Deletions
 from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
+from dledger_py.broker.state.idempotency_keys import IdempotencyKeys
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import GroupProgress, LiteTopics, Parent
 from dledger_py.broker.state.locks import Locks, QueueLock
@@ -68,6 +69,7 @@ from tests.broker.state.example_commands import (
     lite_message,
     log_of,
     payloads,
+    put_idempotent,
     put_lite,
 )
 
@@ -171,6 +173,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=8)),
             encode_command(DeleteTopic(stamped_ms=1_700_000_009_500, name="drafts")),
             encode_command(EXAMPLES["54-record-peer-topics"]),
+            put_idempotent(1_700_000_009_600, "orders", "invoice-17"),
             encode_command(EXAMPLES["55-remove-peer"]),
             encode_command(EXAMPLES["56-place-topic"]),
             encode_command(EXAMPLES["58-set-closed"]),
@@ -333,6 +336,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         )
     }
     fields[Archive] = {f.name for f in attrs.fields(Archive)}
+    fields[IdempotencyKeys] = {f.name for f in attrs.fields(IdempotencyKeys)}
     fields[RuleChanges] = {f.name for f in attrs.fields(RuleChanges)}
     fields[UserQuotas] = {f.name for f in attrs.fields(UserQuotas)}
     fields[Subscribers] = {f.name for f in attrs.fields(Subscribers)}
@@ -354,6 +358,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
                 "closure",
                 "settings",
                 "adoption",
+                "idempotency_keys",
                 "feature_level",
                 "users",
                 "lite_topics",
@@ -368,6 +373,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         },
         Topics: {"data_version", "by_name", "_sorted"},  # The last is derived from the others.
         Groups: {"data_version", "by_name"},
+        IdempotencyKeys: {"_generations"},
         Queues: {"messages_total", "bytes_total", "by_topic", "lowest_new_offset"},
         QueueRange: {"min_offset", "next_offset", "last_stored_ms", "gaps"},
         Offsets: {"_groups", "_pairs"},  # The last is derived from the first.
