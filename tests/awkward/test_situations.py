@@ -51,7 +51,9 @@ async def test_a_client_meets_every_situation(open_name_server, tmp_path, monkey
     async with open_name_server(tmp_path) as address, connect(address, timeout_s=30) as client:
         admin = Admin(address, PATIENCE_S)
         await client.create_topic("Orders", queues=1)
-        receipts = [await client.send("Orders", b"x") for _ in range(2)]
+        # The first group may respond before the second has created the topic. Unlike round-robin,
+        # a message group waits for its own queue.
+        receipts = [await client.send("Orders", b"x", group=key) for key in "ab"]
         assert 2 == len({receipt.broker for receipt in receipts})
         assert min(receipt.queue_offset for receipt in receipts) > OFFSET_GAP_MIN
 
