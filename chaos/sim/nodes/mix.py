@@ -69,6 +69,8 @@ class Feature(StrEnum):
     TWO_GROUPS = "two-groups"
     # The plain clients' queues start after a gap in their offsets.
     INITIAL_GAP = "initial-gap"
+    # A repeated send with an idempotency key has been acknowledged.
+    IDEMPOTENCY = "idempotency"
 
 
 class Workload(StrEnum):
@@ -154,7 +156,7 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
-    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES, *SITUATIONS)
+    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES, *SITUATIONS, Feature.IDEMPOTENCY)
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
     }
@@ -177,4 +179,6 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.STANDBY)
         features.update(move for move in moves if random.random() < SITE_MOVE_PROBABILITY)
     features.update(feature for feature in SITUATIONS if random.random() < SITUATION_PROBABILITY)
+    if random.random() < density:
+        features.add(Feature.IDEMPOTENCY)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

@@ -25,6 +25,7 @@ from chaos.sim.nodes.applications.model import (
 )
 from chaos.sim.nodes.applications.producers import Producer
 from chaos.sim.nodes.applications.proxy import Proxy
+from chaos.sim.nodes.applications.repeated_sends import RepeatedSends
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.host import Machine
@@ -56,6 +57,7 @@ class Applications:
     administrator: Administrator = field(init=False)
     started: trio.Event = field(factory=trio.Event)
     """Set once everything is defined."""
+    _repeated_sends: RepeatedSends | None = None
     _produced: trio.Event = field(factory=trio.Event)
     _scope: trio.CancelScope = field(factory=trio.CancelScope)
 
@@ -109,6 +111,13 @@ class Applications:
                     random = self._random("greedy tenant")
                     tenant = GreedyTenant(clients=self.clients, members=self.members, random=random)
                     nursery.start_soon(tenant.run)
+                if Feature.IDEMPOTENCY in self.context.mix:
+                    self._repeated_sends = RepeatedSends(
+                        context=self.context,
+                        machine=self.new_machine("r", "10.0.3.102"),
+                        random=self._random("repeated sends"),
+                    )
+                    nursery.start_soon(self._repeated_sends.run)
 
     async def _wait_for_queue_lists(self) -> None:
         """Wait until the topics span both broker groups. Until then, their keys may still move."""
@@ -188,6 +197,8 @@ class Applications:
         for checker in deliveries.CHECKERS:
             for finding in checker(history):
                 return f"{checker.__name__}: {finding}"
+        if self._repeated_sends and (stored_twice := self._repeated_sends.finding()):
+            return stored_twice
         subscribed = {event.group for event in history.of(Subscribed)}
         for group in self.administrator.groups:
             name, topic = group.name, group.topic.name
