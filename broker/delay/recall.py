@@ -14,12 +14,13 @@ from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.recall_shares import RecallShares
-from dledger_py.broker.delay.requested_delays import RecallHandle, decode_handle
+from dledger_py.broker.delay.requested_delays import decode_handle
 from dledger_py.broker.errors import IllegalOperation, TopicNotFound
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands import delays as commands
 from dledger_py.broker.state.replies import Reply
 from dledger_py.broker.state.timer_wheel import DELAY_MAX_MS
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage, RecallReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
 

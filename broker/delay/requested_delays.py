@@ -10,12 +10,9 @@ A message whose delivery time has passed is delivered immediately. Times have mi
 and can be up to a century ahead, whereas RocketMQ has one-second precision and a limit of three
 days.
 
-Source: docs/development/protocol/transactions-delays-pop.md; RocketMQ's `HookUtils.java`,
-`RecallMessageHandle.java`.
+Source: docs/development/protocol/transactions-delays-pop.md; RocketMQ's `HookUtils.java`.
 """
 
-import base64
-import binascii
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final
@@ -32,6 +29,7 @@ from dledger_py.broker.state.timer_wheel import (
     queue_for_level,
     queue_for_time,
 )
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.wire import properties as props
 
 TIMER_PROPERTIES: Final = (
@@ -43,9 +41,6 @@ TIMER_PROPERTIES: Final = (
 
 INTEGER_PATTERN = re.compile(r"[+-]?[0-9]{1,18}", re.ASCII)
 _LEVEL_PATTERN = re.compile(r"[+]?[0-9]{1,9}", re.ASCII)
-
-HANDLE_VERSION: Final = "v1"
-HANDLE_CHARACTERS_MAX: Final = 2048
 
 
 class Delay(Struct, frozen=True, kw_only=True):
@@ -154,38 +149,9 @@ def parse_delay_level(properties: Mapping[str, str]) -> int:
     return int(text) if text and _LEVEL_PATTERN.fullmatch(text) else 0
 
 
-class RecallHandle(Struct, frozen=True, kw_only=True):
-    """The token that a producer uses to recall a timed message."""
-
-    topic: str
-    broker_name: str
-    deliver_ms: int
-    unique_id: str
-
-    def encode(self) -> str:
-        """Encode the handle as five space-separated fields in Base64."""
-        message = f"{self.topic} {self.broker_name} {self.deliver_ms} {self.unique_id}"
-        return base64.urlsafe_b64encode(f"{HANDLE_VERSION} {message}".encode()).decode()
-
-
 def decode_handle(text: str) -> RecallHandle:
-    """Decode the output of `RecallHandle.encode`, ignoring anything after the fifth field.
-
-    **Raises** `IllegalOperation` if the text is not a valid handle.
-    """
-    if len(text) > HANDLE_CHARACTERS_MAX:
-        raise IllegalOperation(
-            f"invalid recall handle: too long ({len(text)} characters, the limit is "
-            f"{HANDLE_CHARACTERS_MAX})"
-        )
+    """Decode a recall handle. **Raises** `IllegalOperation` if the text is not a valid handle."""
     try:
-        words = base64.b64decode(text.encode(), altchars=b"-_", validate=True).decode().split(" ")
-    except (binascii.Error, ValueError) as error:
-        raise IllegalOperation(f"invalid recall handle {text[:60]!r}: {error}") from error
-    if len(words) < 5 or words[0] != HANDLE_VERSION or not INTEGER_PATTERN.fullmatch(words[3]):
-        raise IllegalOperation(
-            f"invalid recall handle {text[:60]!r}; use the handle from the send result"
-        )
-    return RecallHandle(
-        topic=words[1], broker_name=words[2], deliver_ms=int(words[3]), unique_id=words[4]
-    )
+        return RecallHandle.decode(text)
+    except ValueError as error:
+        raise IllegalOperation(str(error)) from None

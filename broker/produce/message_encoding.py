@@ -22,7 +22,6 @@ from dledger_py.broker.delay.delayed_records import (
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import (
     Delay,
-    RecallHandle,
     convert_start_deliver_time,
     parse_delay,
     parse_delay_for_topic,
@@ -53,6 +52,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.client.produce.unique_ids import UniqueIds
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props

@@ -256,16 +256,17 @@ class Client:
             encoded.unique_id = frame.fields.get("transactionId", unique_id)
         return parse_receipt(encoded, frame, stored_queue)
 
-    async def recall(self, receipt: Receipt) -> None:
+    async def recall(self, receipt: Receipt | str) -> None:
         """Cancel a delayed message that is not due yet.
 
-        *receipt* is the value that `send` returned for the message.
+        *receipt* is the value that `send` returned for the message, or its `recall_handle`, which
+        any process can use. Recalling a message again before it is due has no effect.
 
         **Durability**: when this method returns, the message will not be delivered, even after a
         leader change.
 
         **Raises** ResponseError with code 604 if the message was already delivered, and ValueError
-        if it was sent without a delay.
+        if it was sent without a delay or the text is not a recall handle.
         """
         await recall(receipt, self._services, self._timeout_s)
 

@@ -346,7 +346,7 @@ class Client:
         return receipt
 
     @_same_signature_as(AsyncClient.recall)
-    def recall(self, receipt: Receipt) -> None:
+    def recall(self, receipt: Receipt | str) -> None:
         """Cancel a delayed message that is not due yet."""
         self._call(AsyncClient.recall, receipt)
 

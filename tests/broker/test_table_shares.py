@@ -6,7 +6,6 @@ import pytest
 
 from dledger_py.access.policies import PolicyRule
 from dledger_py.access.users import User
-from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state import (
     groups,
@@ -27,6 +26,7 @@ from dledger_py.broker.state.feature_level import FAIR_SHARES
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.replies import Done
 from dledger_py.broker.state.subscribers import SubscriberRow
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage
 from tests.broker.harness import BROKER, header
 from tests.broker.pop.work_queue_harness import PARENT, WorkQueueHarness

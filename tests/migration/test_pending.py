@@ -5,7 +5,6 @@ from collections import defaultdict
 
 import pytest
 
-from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.record_copies import encode_for_client
 from dledger_py.broker.state import names
 from dledger_py.broker.state.codec import encode_command
@@ -20,6 +19,7 @@ from dledger_py.migration.pending.transactions import (
     ROCKSDB_HALF_TOPIC,
     ROCKSDB_OP_TOPIC,
 )
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.transactions import COMMIT, EndTransaction
 from dledger_py.remoting.wire import properties as props

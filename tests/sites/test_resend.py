@@ -13,10 +13,10 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, groups, site_resend
 from dledger_py.admin.export_files import lock_export
 from dledger_py.admin.site_resend import Resender
-from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.sites import fingerprints
 from dledger_py.client.errors import ResponseError
 from dledger_py.integrations.kombu import formats
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.resets import ResetOffsets
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.site_resends import SendIfUnchanged

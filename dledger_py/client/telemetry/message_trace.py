@@ -159,10 +159,10 @@ class Tracer:
             _flag(from_check),
         )
 
-    def record_recall(self, receipt: Receipt, success: bool) -> None:
+    def record_recall(self, topic: str, message_id: str, success: bool) -> None:
         """Record an attempt to recall a delayed message."""
-        values = (self._now_ms(), REGION, self._group, receipt.topic, receipt.message_id)
-        self._add((receipt.message_id,), "Recall", *values, _flag(success))
+        values = (self._now_ms(), REGION, self._group, topic, message_id)
+        self._add((message_id,), "Recall", *values, _flag(success))
 
     def record_delivery(self, message: Message, group: str) -> None:
         """Record that *message* was delivered to the application."""

@@ -11,9 +11,7 @@ Invariants:
 Source: RocketMQ's SendMessageActivity.java, ProducerProcessor.java.
 """
 
-from base64 import urlsafe_b64decode
 from collections.abc import Sequence
-from contextlib import suppress
 from functools import lru_cache
 from typing import ClassVar, Final
 
@@ -33,6 +31,7 @@ from dledger_py.proxy.produce.transactions import HalfMessageLocation, Transacti
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import OK, ProxyError, common_status, to_proxy_error
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.topics import PERM_WRITE
 from dledger_py.remoting.wire import message as records
@@ -42,7 +41,6 @@ from dledger_py.remoting.wire.frame import Frame
 
 MESSAGES_MAX: Final = 1024  # per request, since each message may need a task
 ORDER_KEYS_MAX: Final = 4096  # the number of message groups whose queue is cached
-HANDLE_CHARS_MAX: Final = 2048  # the brokers' limit
 
 _DEFAULT_QUEUE_COUNT: Final = str(DEFAULT_TOPIC_QUEUES)
 _SINGLE_OK_RESPONSE: Final = rpc.SendMessageResponse(
@@ -138,7 +136,10 @@ class SendMessageHandler:
         """Cancel the delivery of a delayed message."""
         topic = await self.proxy.metadata.topic(caller.topic(request.topic, PUB))
         topic.check_type("DELAY")
-        broker = _parse_broker_name(request.recall_handle)
+        try:
+            broker = RecallHandle.decode(request.recall_handle).broker_name
+        except ValueError:
+            broker = ""
         if broker not in topic.queues:
             raise ProxyError(pb.INTERNAL_SERVER_ERROR, "recall handle is invalid")
         recall = RecallMessage(topic=topic.name, recall_handle=request.recall_handle)
@@ -262,11 +263,3 @@ def consistent_hash(key: int, buckets: int) -> int:
         key = (key * 2862933555777941757 + 1) % 2**64
         next_bucket = int((bucket + 1) / (((key >> 33) + 1) / 2**31))
     return bucket
-
-
-def _parse_broker_name(recall_handle: str) -> str:
-    """Return the broker name in a recall handle, or an empty string if the handle is invalid."""
-    if len(recall_handle) <= HANDLE_CHARS_MAX:
-        with suppress(ValueError, IndexError):
-            return urlsafe_b64decode(recall_handle).decode().split(" ")[2]
-    return ""

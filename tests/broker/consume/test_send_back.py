@@ -2,12 +2,12 @@
 
 import pytest
 
-from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
 from dledger_py.ledger.errors import NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, CreateGroups
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.commands.topics import CreateTopic

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dledger_py.broker.delay.deliveries import BYTES_MAX, PAUSE_MS, REST_MS
-from dledger_py.broker.delay.requested_delays import RecallHandle, decode_handle
+from dledger_py.broker.delay.requested_delays import decode_handle
 from dledger_py.broker.errors import MessagesTrimmed, TooBusy
 from dledger_py.broker.leadership.scheduler import IN_FLIGHT_MAX, SLEEP_MAX_S
 from dledger_py.broker.settings.config import BrokerConfig
@@ -21,6 +21,7 @@ from dledger_py.broker.state.timer_wheel import LEVELS_MS, WHEEL_QUEUES, queue_f
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.progress import GetDelayOffsets
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.retry_policies import DEFAULT_POLICY

@@ -4,7 +4,6 @@ import pytest
 import trio
 from attrs import evolve
 
-from dledger_py.broker.delay.requested_delays import RecallHandle
 from dledger_py.broker.quotas.returns import CREDIT_MS
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC
 from dledger_py.broker.transaction.check_back import CheckTimes
@@ -13,6 +12,7 @@ from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pop import PeekMessage
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.quotas import is_throttled
+from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.relays import SendReplyMessage
 from dledger_py.remoting.commands.send import RecallMessage
 from dledger_py.remoting.commands.send_back import SendBack

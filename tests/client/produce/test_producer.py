@@ -419,11 +419,11 @@ def test_an_argument_of_the_wrong_type_is_named_in_the_error(
 
 
 @on_both_loops
-async def test_recall_requires_a_receipt() -> None:
+async def test_recall_requires_a_receipt_or_a_handle() -> None:
     async with connected() as (_, mq):
         receipt = await mq.send("t", b"x")
         with pytest.raises(TypeError, match="expects the Receipt"):
-            await mq.recall(receipt.message_id)  # type: ignore[arg-type]
+            await mq.recall(receipt.recall_handle)  # type: ignore[arg-type]
 
 
 @on_both_loops
