@@ -4,6 +4,7 @@ import inspect
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import Context
 from datetime import timedelta
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
@@ -12,6 +13,7 @@ from attrs import evolve
 
 from dledger_py.client import Sql, connect
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
+from dledger_py.worker.contexts import isolate
 from dledger_py.worker.handlers import Handler, check_compatible
 from dledger_py.worker.hooks import Hook, HookKind, check_surrounds, surround
 from dledger_py.worker.options import (
@@ -52,6 +54,8 @@ class Worker:
         self._handlers: list[Handler] = []
         self._hooks: list[Hook] = []
         self._around: list[Function] = []
+        self._create_context: Callable[[], Context] | None = None
+        """Set for a Django project. It returns the context for one call of a handler."""
         self._watchdog: Watchdog | None = None
         """Set by `dledger worker`. Inside another program, a worker must not end the process."""
 
@@ -211,7 +215,10 @@ class Worker:
     def _surrounded(self, item: R) -> R:
         if not self._around:
             return item
-        return evolve(item, function=surround(item.function, self._around))
+        function = surround(item.function, self._around)
+        if self._create_context is not None and isinstance(item, Handler):
+            function = isolate(function, self._create_context)
+        return evolve(item, function=function)
 
     def _add(self, handler: Handler) -> None:
         if handler.ordered and handler.timeout_s is not None and not is_async(handler.function):

@@ -1,7 +1,9 @@
-"""Gives each call of a handler the clean-up that Django gives a request.
+"""Gives each call of a handler the state and the clean-up that Django gives a request.
 
 Invariants:
 
+* A call starts with empty `Local` objects, in which Django keeps its cache clients, the language,
+  the time zone and the URL settings. Some cache clients cannot be used by two threads.
 * A database connection is closed only by the thread that opened it, as Django requires.
 * A connection does not outlive its thread. Django would leave it to the garbage collector, and a
   worker's threads end whenever they have been idle for a few seconds.
@@ -11,24 +13,50 @@ import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
-from typing import Any
+from contextlib import contextmanager, suppress
+from contextvars import Context, copy_context
+from typing import Any, Final
 
 from asgiref.sync import ThreadSensitiveContext
 from django import db
+from django.conf import settings
 from django.core.cache import close_caches
 from django.db.backends.signals import connection_created
+from django.urls import set_script_prefix
 
 from dledger_py.worker import Worker
+
+_LOCAL: Final = "asgiref.local"
+"""The name of the context variable of each `asgiref.local.Local`."""
 
 _thread = threading.local()
 
 
 def manage_connections(app: Worker) -> None:
-    """Close the stale connections around each call of *app*, and those of threads that end."""
+    """Treat each call of *app* like a request, and close the connections of threads that end."""
+    app._create_context = _context_without_locals
     app.around_calls(_around_plain_call)
     app.around_calls(_around_async_call)
     connection_created.connect(_remember)
+
+
+def _context_without_locals() -> Context:
+    """Copy the other context variables, such as the current span and those that a hook has set."""
+    context = Context()
+    for variable, value in copy_context().items():
+        if variable.name != _LOCAL:
+            context.run(variable.set, value)
+    return context
+
+
+@contextmanager
+def _like_a_request() -> Iterator[None]:
+    if settings.FORCE_SCRIPT_NAME is not None:
+        set_script_prefix(settings.FORCE_SCRIPT_NAME)
+    try:
+        yield
+    finally:
+        close_caches()
 
 
 def _around_plain_call() -> Iterator[None]:
@@ -41,10 +69,10 @@ def _around_plain_call() -> Iterator[None]:
         if is_unchecked and connection.connection is not None and not connection.is_usable():
             connection.close()
     try:
-        yield
+        with _like_a_request():
+            yield
     finally:
         db.close_old_connections()
-        close_caches()
 
 
 async def _around_async_call() -> AsyncIterator[None]:
@@ -52,8 +80,9 @@ async def _around_async_call() -> AsyncIterator[None]:
 
     Otherwise all calls would share one thread and one connection, and wait for each other.
     """
-    async with ThreadSensitiveContext():
-        yield
+    with _like_a_request():
+        async with ThreadSensitiveContext():
+            yield
 
 
 class _ThreadConnections:
