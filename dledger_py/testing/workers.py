@@ -14,6 +14,7 @@ from contextlib import (
     asynccontextmanager,
     contextmanager,
 )
+from copy import copy
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
@@ -143,7 +144,6 @@ class WorkerUnderTest(_WorkerHandle):
     """The worker's client, which the test may use to send messages."""
 
     wait_idle = blocking(_WorkerWatch.wait_idle)
-    _create_topics = blocking(_WorkerWatch.create_topics)
 
 
 class AsyncWorkerUnderTest(_WorkerHandle):
@@ -174,12 +174,28 @@ class WorkerFixture:
         if not isinstance(app, Worker):
             raise TypeError(f"rocketmq_worker() needs a dledger_py.worker.Worker, not {app!r:.80}")
         cluster = self._thread.opened.result()
-        running = app.running(cluster.address, **{"connect_wait_s": self._timeout_s, **options})
         watch = _WorkerWatch(cluster, app.handlers, self._timeout_s)
+        async_worker = AsyncWorkerUnderTest(self._thread, watch)
+        running = _creating_topics(app, async_worker).running(
+            cluster.address, **{"connect_wait_s": self._timeout_s, **options}
+        )
         return _WorkerContext(
             _open_blocking(WorkerUnderTest(self._thread, watch), running, backend),
-            _open_async(AsyncWorkerUnderTest(self._thread, watch), running),
+            _open_async(async_worker, running),
         )
+
+
+def _creating_topics(app: Worker, worker: AsyncWorkerUnderTest) -> Worker:
+    """Return a copy of *app* that creates the topics which its own hooks have not created."""
+
+    async def create_topics() -> AsyncIterator[None]:
+        await worker._create_topics()
+        yield
+
+    app = copy(app)
+    app._hooks = app._hooks.copy()
+    app.lifespan(create_topics)
+    return app
 
 
 @contextmanager
@@ -187,7 +203,6 @@ def _open_blocking(
     worker: WorkerUnderTest, running: AbstractAsyncContextManager[RunningWorker], backend: str
 ) -> Iterator[WorkerUnderTest]:
     watch = worker._target
-    worker._create_topics()
     loop = LoopThread(backend)
     try:
         with watch.holding_clock(), loop.open(running) as watch.running:
@@ -203,7 +218,6 @@ async def _open_async(
     worker: AsyncWorkerUnderTest, running: AbstractAsyncContextManager[RunningWorker]
 ) -> AsyncIterator[AsyncWorkerUnderTest]:
     watch = worker._target
-    await worker._create_topics()
     with watch.holding_clock():
         async with running as watch.running:
             worker.client = watch.running.client

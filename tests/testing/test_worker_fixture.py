@@ -123,3 +123,19 @@ def test_mistakes_are_explained(rocketmq_worker):
         rocketmq_worker(bill)
     with pytest.raises(AttributeError, match=r"use `with rocketmq_worker\(app\) as worker:`"):
         rocketmq_worker(app).wait_idle()
+
+
+@pytest.mark.slow
+def test_a_start_up_hook_decides_how_its_topic_is_created(rocketmq_worker):
+    app = Worker()
+
+    @app.handler("Jobs", group="workers")
+    @app.handler("Orders", group="billing")
+    def handle(body: str) -> None: ...
+
+    @app.on_startup
+    def create(mq: sync.Client) -> None:
+        mq.create_topic("Jobs", queues=10, message_type="PRIORITY")
+
+    with rocketmq_worker(app) as worker:
+        assert [9, 3] == [worker.client.queues(topic)[-1].queue_id for topic in ("Jobs", "Orders")]

@@ -89,3 +89,13 @@ def test_the_manual_quotes_the_example_accurately():
     for quote in quotes:
         name, _, code = quote.partition("\n")
         assert code.strip() in (FOLDER / name.removeprefix("# ")).read_text()
+
+
+def test_the_manual_s_test_passes(example):
+    (recipe,) = (code for code in read("docs/django.md").blocks("python") if "def test_" in code)
+    example.append("test_recipe.py", recipe)
+    example.append("conftest.py", "import django; django.setup()")
+    command = [sys.executable, "-m", "pytest", "test_recipe.py"]
+    options = {"cwd": example.folder, "env": os.environ | example.variables}
+    result = subprocess.run(command, capture_output=True, text=True, **options)
+    assert "1 passed" in result.stdout, result.stdout

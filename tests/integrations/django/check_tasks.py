@@ -34,7 +34,7 @@ def jobs(project):
 
 @pytest.fixture
 def work(jobs, rocketmq_worker):
-    """Return a function that starts a worker. Enqueue first, so that the topic has its levels."""
+    """Return a function that starts a worker."""
 
     def start(*queues, loop="asyncio", **options):
         app = Worker()
