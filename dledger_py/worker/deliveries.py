@@ -21,10 +21,11 @@ import anyio
 
 from dledger_py.client import Message
 from dledger_py.client.logs import escaping_logger
+from dledger_py.client.postponing import postpone
 from dledger_py.client.worker_consumer import proven_deaths
 from dledger_py.worker.calls import Caller
 from dledger_py.worker.handlers import Handler
-from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, describe
+from dledger_py.worker.outcomes import Reject, Retry, TimeLimitExceeded, UnknownTask, describe
 from dledger_py.worker.statistics import Counters
 from dledger_py.worker.watchdog import Watchdog
 
@@ -197,6 +198,9 @@ class HandlerRunner:
     def _fail(self, message: Message, error: BaseException, reason: str) -> tuple[int, str]:
         """Retry or reject *message*, and return the level and the wording for the log."""
         handler, attempt = self.handler, message.delivery_attempt
+        if isinstance(error, UnknownTask) and postpone(message):
+            self.counters.retried += 1
+            return logging.INFO, "is left for another worker without counting the attempt"
         if isinstance(error, Reject) or (handler.attempts and attempt >= handler.attempts):
             message.reject(reason=reason)
             self.counters.dead_lettered += 1

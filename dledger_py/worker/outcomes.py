@@ -46,6 +46,10 @@ class TimeLimitExceeded(Retry):
     """The failure that the worker records for a handler that exceeds its time limit."""
 
 
+class UnknownTask(Retry):
+    """This worker lacks the code for a message. For a while, that does not count as an attempt."""
+
+
 def describe(error: BaseException) -> str:
     """Return the reason to store on a dead letter, such as `KeyError: 'price'`."""
     if isinstance(error, Reject | Retry):

@@ -19,6 +19,7 @@ import anyio
 import pytest
 import trustme
 from attrs import evolve
+from celery.exceptions import NotRegistered
 from kombu import Connection, Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
@@ -212,6 +213,26 @@ def test_rejected_tasks_and_foreign_messages_become_dead_letters(app, address):
             found = {letter.keys: letter for letter in (letters.receive(WAIT_S) for _ in "12")}
     assert "refuse" == found[task_id,].tag
     assert "the body is not a Kombu message" == found[()].dead_letter_reason
+
+
+@pytest.mark.slow
+def test_an_unknown_task_waits_for_a_worker_that_knows_it(url, address, tmp_path):
+    url, old_log = url.replace("?", "/deploy?"), tmp_path / "old.log"
+    words = "--pool solo --queues celery --without-mingle --without-gossip"
+    with create_app(url) as app, worker(url, old_log, words):
+        known = [app.send_task("added", (number,)) for number in range(20)]
+        unknown = app.send_task("misspelt")
+        block_until(lambda: "'misspelt'" in old_log.read_text())
+        with worker(url, tmp_path / "new.log", f"{words} --include celery_new_tasks"):
+            assert [*range(20)] == [result.get(WAIT_S) for result in known]
+            with pytest.raises(NotRegistered):
+                unknown.get(WAIT_S)
+            with connect(address) as mq:
+                topic = "%DLQ%deploy%celery-workers"
+                with mq.consumer("operator", topic, from_="first") as letters:
+                    letter = letters.receive(WAIT_S)
+    assert (unknown.id,) == letter.keys
+    assert "the Celery worker has not registered the task" == letter.dead_letter_reason
 
 
 @pytest.mark.slow

@@ -25,7 +25,8 @@ from dledger_py.integrations.django.tasks import (
     declare_topic,
     find_task,
 )
-from dledger_py.worker import Reject, Retry, Worker
+from dledger_py.worker import Reject, Worker
+from dledger_py.worker.outcomes import UnknownTask
 
 OPTIONS: Final = ("concurrency", "backoff", "timeout_s")
 """The other arguments of a handler would skip tasks or disable their priorities."""
@@ -81,8 +82,9 @@ def _add_handler(
 
 def _read_result(body: TaskMessage, backend: DledgerBackend, queue: str) -> TaskResult:
     if (task := find_task(body.task)) is None:
-        # During a deployment, a later attempt may reach a worker that has the task.
-        raise Retry(f"{body.task[:200]!r} is not a task in a module that the worker has imported")
+        raise UnknownTask(
+            f"{body.task[:200]!r} is not a task in a module that the worker has imported"
+        )
     try:
         task = task.using(
             priority=body.priority,

@@ -442,6 +442,13 @@ class Channel(virtual.Channel):
             pulled[0].put_back(pulled[1])
         self._end_delivery(delivery_tag)
 
+    def settle_unknown_task(self, delivery_tag: str) -> bool:
+        """Return a task for another worker, or return False if Celery should report its failure."""
+        if (popped := self._popped.pop(delivery_tag, None)) is None:
+            return False  # A broadcast is meant for this worker.
+        self._end_delivery(delivery_tag)
+        return popped[0].postpone(popped[1], "the Celery worker has not registered the task")
+
     def basic_recover(self, requeue: bool = False) -> None:
         """Deliver all unsettled messages again."""
         for tag in [*self._popped, *reversed(self._pulled)]:

@@ -28,6 +28,7 @@ from dledger_py.integrations.kombu.settings import (
     without_credentials,
 )
 from dledger_py.integrations.kombu.threads import sigterm_blocked
+from dledger_py.integrations.kombu.unknown_tasks import postpone_unknown_tasks
 
 T = TypeVar("T")
 
@@ -77,6 +78,7 @@ class Transport(virtual.Transport):
                 step_class.compatible_transports = {*step_class.compatible_transports, SCHEME}
         protect_replacement_processes()
         watch_pools()
+        postpone_unknown_tasks()
 
     def driver_version(self) -> str:
         """Return the version of this package."""

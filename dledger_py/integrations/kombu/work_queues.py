@@ -28,6 +28,7 @@ from dledger_py.client import (
     UnsupportedCompression,
 )
 from dledger_py.client.gaps import count_backlog
+from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Client, Message
 from dledger_py.client.worker_consumer import open_blocking_worker_consumer
 from dledger_py.integrations.kombu import formats
@@ -211,6 +212,13 @@ class WorkConsumer:
         """Return a message without counting an attempt."""
         if self._unsettled.pop(id(message), None):
             message.release()
+
+    def postpone(self, message: Message, reason: str) -> bool:
+        """Return a message with a delay, or reject it and return False if it has waited enough."""
+        self._unsettled.pop(id(message), None)
+        if not (is_postponed := postpone(message)):
+            message.reject(reason)
+        return is_postponed
 
     def stop(self) -> None:
         """Stop receiving. Messages that were taken can still be settled."""

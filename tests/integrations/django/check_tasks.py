@@ -12,6 +12,7 @@ from django.tasks import TaskResultStatus, signals
 from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
+from dledger_py.client import postponing
 from dledger_py.integrations.django import handle_tasks, prepare_worker
 from dledger_py.integrations.django.tasks import DledgerBackend
 from dledger_py.worker import Worker
@@ -149,7 +150,8 @@ def test_a_rejected_task_fails_immediately(jobs, work, events, rocketmq):
     assert ("finished", "FAILED", 1) == events[-1]
 
 
-def test_a_message_can_call_only_a_task_and_imports_nothing(jobs, work, rocketmq):
+def test_a_message_can_call_only_a_task_and_imports_nothing(jobs, work, rocketmq, monkeypatch):
+    monkeypatch.setattr(postponing, "WAIT_S_MAX", 1)
     jobs.record.enqueue("good")
     good = rocketmq.assert_delivered("tasks-default").json()
     names = ("not_a_task", "lazy", "computed", "record.func", "calls.append", "task")
@@ -159,11 +161,42 @@ def test_a_message_can_call_only_a_task_and_imports_nothing(jobs, work, rocketmq
         for change in bad:
             worker.client.send("tasks-default", json=good | change)
         worker.wait_idle()
+        rocketmq.clock.advance(minutes=5)
     reasons = [letter.dead_letter_reason for letter in rocketmq.dead_letters()]
     assert len(bad) == len(reasons)
     assert len(paths) == sum("is not a task" in reason for reason in reasons)
     assert ["good"] == jobs.calls
     assert "this" not in sys.modules
+
+
+def test_new_tasks_wait_for_a_worker_that_knows_them(jobs, work, rocketmq, monkeypatch):
+    due = rocketmq.clock.now() + timedelta(hours=3)
+    for number in range(20):
+        jobs.record.using(run_after=due if number % 2 else None).enqueue(number)
+    jobs.fail.enqueue(0)
+    rocketmq.clock.advance(hours=2, minutes=59, seconds=59)  # No worker has seen the backlog yet.
+    with monkeypatch.context() as old_release:
+        old_release.delattr(jobs, "record")
+        old_release.delattr(jobs, "fail")
+        with work() as worker:
+            rocketmq.clock.advance(seconds=2)
+            assert 21 <= worker.statistics().handlers["tasks-default"].retried
+    with work():
+        rocketmq.clock.advance(seconds=30)  # The old worker's last pop may delay some tasks.
+    assert [] == list(rocketmq.dead_letters())
+    assert sorted([*range(20), 1]) == sorted(jobs.calls)  # `fail` records its attempt.
+
+
+def test_a_task_that_no_worker_knows_becomes_a_dead_letter(jobs, work, rocketmq, monkeypatch):
+    jobs.record.enqueue(1)
+    monkeypatch.delattr(jobs, "record")
+    with work() as worker:
+        rocketmq.clock.advance(minutes=59)
+        assert [] == list(rocketmq.dead_letters())
+        rocketmq.clock.advance(minutes=3)
+        reason = rocketmq.assert_dead_letter("tasks-default").dead_letter_reason
+        assert worker.statistics().handlers["tasks-default"].retried < 150
+    assert f"'{JOBS}.record' is not a task in a module that the worker has imported" == reason
 
 
 def test_what_a_worker_could_not_run_is_refused_by_enqueue(jobs, rocketmq):
