@@ -45,7 +45,8 @@ def load(options: Options, *, has_address: bool) -> tuple[Worker, dict[str, Any]
     task_log = logging.getLogger("django.tasks")
     level = logging.getLevelNamesMapping()[options.log_level.upper()]
     task_log.setLevel(task_log.level or max(task_log.getEffectiveLevel(), level))
-    if options.backend == "trio" and any(is_async(handler.function) for handler in app.handlers):
+    functions = [handler.function for handler in app.handlers if handler.kind != "timer"]
+    if options.backend == "trio" and any(map(is_async, functions)):
         logger.warning(
             "async handlers cannot use Django's ORM under Trio; use plain handlers for the "
             "database, or --backend asyncio"

@@ -169,6 +169,14 @@ def proven_deaths(message: Message) -> int:
     return deaths if deaths > SUSPECT_DEATHS else 0
 
 
+def broker_time_s(message: Message) -> float:
+    """Return the current time of the broker that delivered *message*, which is being handled."""
+    consumer = message._source
+    assert isinstance(consumer, WorkerConsumer)
+    popped = consumer._in_progress[id(message)]
+    return popped.since_ms / 1000 + anyio.current_time() - popped.since
+
+
 def is_suspect(message: Message) -> bool:
     """Check whether the broker withholds other messages until *message* is finished."""
     return _deaths(message) >= SUSPECT_DEATHS

@@ -5,7 +5,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from contextvars import Context
-from datetime import timedelta
+from datetime import timedelta, tzinfo
 from functools import partial
 from typing import Any, Final, Literal, TypeVar
 
@@ -23,6 +23,8 @@ from dledger_py.worker.options import (
     parse_tags,
 )
 from dledger_py.worker.outcomes import RETRY_DELAY_S_MAX
+from dledger_py.worker.periodic import Scheduler, topic_of
+from dledger_py.worker.periodic_schedules import parse_schedule
 from dledger_py.worker.running import RunningWorker, open_worker
 from dledger_py.worker.signatures import Function, UnresolvedAnnotation, is_async, name_of
 from dledger_py.worker.watchdog import Watchdog
@@ -110,11 +112,6 @@ class Worker:
             )
         if from_ not in ("first", "last"):
             raise ValueError(f"from_ must be 'first' or 'last', not {from_!r}")
-        if timeout_s is not None:
-            timeout_s = checked_seconds("timeout_s", timeout_s, least=WAIT_S_MIN)
-        delays = (
-            (backoff,) if isinstance(backoff, str) or not isinstance(backoff, Sequence) else backoff
-        )
         create_handler = partial(
             Handler,
             topic=checked_name("topic", topic),
@@ -122,21 +119,57 @@ class Worker:
             tags=parse_tags(tags),
             sql=tags if isinstance(tags, Sql) else None,
             concurrency=checked_count("concurrency", concurrency),
-            attempts=None if attempts is None else checked_count("attempts", attempts),
-            backoff_s=tuple(
-                checked_seconds("backoff", delay, most=RETRY_DELAY_S_MAX) for delay in delays
-            ),
-            timeout_s=timeout_s,
             ordered=ordered,
             batch=None if batch is None else checked_count("batch", batch),
             batch_wait_s=checked_seconds("batch_wait_s", batch_wait_s, least=WAIT_S_MIN),
             from_=from_,
+            **_failure_options(attempts, backoff, timeout_s),
         )
 
         def register(function: F) -> F:
             _check_runs_when_called(function)
             name = self._unique_name(name_of(function))
             self._add(create_handler(function=function, name=name, local_names=_local_names(2)))
+            return function
+
+        return register
+
+    def periodic(
+        self,
+        name: str,
+        *,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+        every: float | str | timedelta | None = None,
+        attempts: int | None = 1,
+        backoff: float | str | timedelta | Sequence[float | str | timedelta] = (),
+        timeout_s: float | str | None = None,
+    ) -> Callable[[F], F]:
+        """Return a decorator that registers a periodic job, and returns it unchanged.
+
+        Each tick is enqueued once, however many workers run, and the runs of a job do not overlap.
+        The function may have the parameters of a handler. The body is the time of the tick, as a
+        `datetime`.
+
+        - *name*: identifies the job in the cluster. Its topic and its consumer group are named
+          `periodic-NAME`.
+        - *cron*, *timezone*: an expression with five fields, and its time zone, by default UTC.
+        - *every*: an interval of whole seconds, instead of *cron*. The ticks are its multiples
+          since the Unix epoch.
+        - *attempts*, *backoff*, *timeout_s*: as for an ordered `handler`.
+
+        **Raises** TypeError or ValueError if an argument or the function is unsuitable.
+        """
+        scheduler = Scheduler(topic_of(name), parse_schedule(cron, timezone, every))
+        options = _failure_options(attempts, backoff, timeout_s)
+
+        def register(function: F) -> F:
+            _check_runs_when_called(function)
+            if any(handler.group == scheduler.topic for handler in self._handlers):
+                raise ValueError(f"the worker already has a periodic job named {name!r}")
+            for handler in scheduler.handlers(function, _local_names(2), **options):
+                self._add(handler)
+            self.lifespan(scheduler.keep_timer)
             return function
 
         return register
@@ -244,6 +277,26 @@ class Worker:
         """Number the handlers that have the same name, as when decorators are stacked."""
         count = sum(handler.name.partition("#")[0] == name for handler in self._handlers)
         return f"{name}#{count + 1}" if count else name
+
+
+def _failure_options(
+    attempts: int | None,
+    backoff: float | str | timedelta | Sequence[float | str | timedelta],
+    timeout_s: float | str | None,
+) -> dict[str, Any]:
+    """Validate the arguments that say when a call has failed, and what happens then."""
+    if timeout_s is not None:
+        timeout_s = checked_seconds("timeout_s", timeout_s, least=WAIT_S_MIN)
+    delays = (
+        (backoff,) if isinstance(backoff, str) or not isinstance(backoff, Sequence) else backoff
+    )
+    return {
+        "attempts": None if attempts is None else checked_count("attempts", attempts),
+        "backoff_s": tuple(
+            checked_seconds("backoff", delay, most=RETRY_DELAY_S_MAX) for delay in delays
+        ),
+        "timeout_s": timeout_s,
+    }
 
 
 def _check_runs_when_called(function: object) -> None:

@@ -37,12 +37,15 @@ class Handler:
     batch: int | None
     batch_wait_s: float
     from_: Literal["first", "last"]
+    kind: Literal["message", "tick", "timer"] = "message"
+    """What the handler receives. Each periodic job has a handler for ticks and one for timers."""
 
     @cached_property
     def signature(self) -> Signature:
         """How to call the function. **Raises** TypeError if its parameters are unsuitable."""
         signature = read_signature(self.function, self.local_names, batch=self.batch is not None)
-        if not signature.takes(Argument.BODY) and not signature.takes(Argument.MESSAGE):
+        takes_message = signature.takes(Argument.BODY) or signature.takes(Argument.MESSAGE)
+        if not takes_message and self.kind == "message":
             raise TypeError(
                 f"handler {self.name}() needs an annotated parameter for the body or the Message"
             )

@@ -20,3 +20,10 @@ def test_the_example_in_the_manual_passes(name, request, monkeypatch):
     exec(TESTS, tests)
 
     tests[name](*map(request.getfixturevalue, inspect.signature(tests[name]).parameters))
+
+
+@pytest.mark.slow
+def test_the_periodic_jobs_in_the_manual_run(rocketmq, rocketmq_worker):
+    names = {}
+    exec("\n".join(read("docs/periodic.md").blocks("python")), names)
+    names["test_prices_are_refreshed_six_times_an_hour"](rocketmq, rocketmq_worker)

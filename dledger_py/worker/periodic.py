@@ -1,0 +1,173 @@
+"""Enqueues the ticks of a periodic job.
+
+A job's topic has two kinds of messages. A *tick* calls the job's function. A *timer* is a delayed
+message that is due at the next tick. The worker that receives it enqueues that tick, and sends the
+next timer. A timer without a tick only asks for the next timer, and so starts or repairs the chain.
+
+Invariants:
+
+* Only the brokers' clock decides which ticks are due.
+* A tick is sent only between its time and `CATCH_UP_S` later, with its time as the idempotency key.
+  Any number of timers may therefore exist for it.
+* A timer is acknowledged only after its ticks and the next timer have been stored.
+
+See also: docs/decisions/periodic-jobs.md.
+"""
+
+import logging
+import time
+from collections import deque
+from collections.abc import AsyncIterator, Mapping
+from datetime import datetime
+from typing import Any, Final
+
+import anyio
+from attrs import evolve, frozen
+
+from dledger_py.client import Client, ClientError, Message, open_tasks
+from dledger_py.client.worker_consumer import broker_time_s
+from dledger_py.worker.handlers import Handler
+from dledger_py.worker.options import checked_name
+from dledger_py.worker.periodic_schedules import Schedule
+from dledger_py.worker.signatures import Function
+
+logger = logging.getLogger(__name__)
+
+TOPIC_PREFIX: Final = "periodic-"
+NAME_CHARACTERS_MAX: Final = 120 - len(TOPIC_PREFIX)
+"""A job's consumer group has the name of its topic, and brokers limit that to 120 characters."""
+
+TICK: Final = "tick"
+TIMER: Final = "timer"
+"""The tags and message groups. Each kind is handled in order, and does not wait for the other."""
+
+CATCH_UP_S: Final = 50 * 60
+"""How late a tick may be enqueued. Brokers remember an idempotency key for an hour, and the
+difference allows for a slow send and for the clocks of different broker groups.
+"""
+
+CATCH_UP_TICKS_MAX: Final = 60
+"""Limits the burst after an outage, but covers a minute of the shortest interval."""
+
+REPAIR_INTERVAL_S: Final = 60.0
+"""How soon a timer is replaced if it was purged, or received by a worker with another schedule."""
+
+RETRY_PAUSE_S: Final = 2.0
+"""The pause after a failed send."""
+
+
+def topic_of(name: object) -> str:
+    """Return the topic of the job *name*. **Raises** TypeError or ValueError."""
+    if callable(name):
+        raise TypeError('a periodic job needs a name, as in @app.periodic("report", every="1h")')
+    if len(name := checked_name("job", name)) > NAME_CHARACTERS_MAX:
+        raise ValueError(f"the job name {name!r} has more than {NAME_CHARACTERS_MAX} characters")
+    return TOPIC_PREFIX + name
+
+
+@frozen
+class Scheduler:
+    """Sends the ticks and timers of one job."""
+
+    topic: str
+    schedule: Schedule
+
+    def handlers(
+        self, function: Function, local_names: Mapping[str, Any], **options: Any
+    ) -> tuple[Handler, Handler]:
+        """Return the handler that calls *function* for the ticks, and the one for the timers."""
+        ticks = Handler(
+            kind=TICK,
+            function=function,
+            local_names=local_names,
+            name=self.topic,
+            topic=self.topic,
+            group=self.topic,
+            tags=frozenset([TICK]),
+            sql=None,
+            concurrency=1,
+            ordered=True,
+            batch=None,
+            batch_wait_s=0,
+            from_="first",
+            **options,
+        )
+        return ticks, evolve(
+            ticks,
+            kind=TIMER,
+            function=self._handle_timer,
+            local_names={},
+            name=f"{self.topic}.{TIMER}",
+            tags=frozenset([TIMER]),
+            attempts=None,
+            backoff_s=(RETRY_PAUSE_S,),
+            timeout_s=None,
+        )
+
+    async def _handle_timer(self, due_s: int | None, message: Message, mq: Client) -> None:
+        """Enqueue the ticks since *due_s*, and send the timer for the next one."""
+        broker_s, started_at = broker_time_s(message), anyio.current_time()
+        now_s = max(broker_s, due_s or 0)  # An operator can deliver a timer early.
+        if due_s is not None and self.schedule.tick_after(due_s - 1) == due_s:
+            for tick_s in self._ticks_to_enqueue(due_s, now_s):
+                await mq.send(
+                    self.topic,
+                    json=self._as_datetime(tick_s),
+                    tag=TICK,
+                    group=TICK,
+                    idempotency_key=f"{TICK}-{tick_s}",
+                )
+        next_s = self.schedule.tick_after(now_s)
+        delay_s = max(0.0, next_s - broker_s - (anyio.current_time() - started_at))
+        await self._send_timer(mq, next_s, delay=delay_s, key=f"{TIMER}-{next_s}")
+
+    async def keep_timer(self, mq: Client) -> AsyncIterator[None]:
+        """Ask for a timer when the worker starts, and again for as long as it runs."""
+        has_started = await self._ask_for_timer(mq, key=None)
+        async with open_tasks() as tasks:
+            tasks.start_soon(self._repair_timer, mq, has_started)
+            yield
+
+    async def _repair_timer(self, mq: Client, has_started: bool) -> None:
+        while not has_started:
+            await anyio.sleep(RETRY_PAUSE_S)
+            has_started = await self._ask_for_timer(mq, key=None)
+        while True:
+            await anyio.sleep(REPAIR_INTERVAL_S)
+            now_s = time.time()
+            # The key of an earlier timer would expire, so a distant tick would collect many.
+            if self.schedule.tick_after(now_s) - now_s < CATCH_UP_S:
+                await self._ask_for_timer(mq, key=f"repair-{now_s // REPAIR_INTERVAL_S:.0f}")
+
+    async def _ask_for_timer(self, mq: Client, *, key: str | None) -> bool:
+        try:
+            await self._send_timer(mq, None, delay=None, key=key)
+        except ClientError as error:
+            logger.warning("cannot schedule %s, and will keep trying: %s", self.topic, error)
+            return False
+        return True
+
+    async def _send_timer(
+        self, mq: Client, due_s: int | None, *, delay: float | None, key: str | None
+    ) -> None:
+        await mq.send(
+            self.topic, json=due_s, tag=TIMER, group=TIMER, delay=delay, idempotency_key=key
+        )
+
+    def _ticks_to_enqueue(self, due_s: int, now_s: float) -> deque[int]:
+        ticks = deque[int](maxlen=CATCH_UP_TICKS_MAX)
+        tick_s = self.schedule.tick_after(max(due_s - 1, now_s - CATCH_UP_S))
+        while tick_s <= now_s:
+            ticks.append(tick_s)
+            tick_s = self.schedule.tick_after(tick_s)
+        if due_s not in ticks:
+            logger.warning(
+                "%s skips the ticks that were missed from %s until %s",
+                self.topic,
+                self._as_datetime(due_s),
+                self._as_datetime(ticks[0] if ticks else int(now_s)),
+            )
+        return ticks
+
+    def _as_datetime(self, tick_s: int) -> datetime:
+        return datetime.fromtimestamp(tick_s, self.schedule.zone)

@@ -1,0 +1,88 @@
+"""The schedules of periodic jobs. A tick is a whole number of seconds since the Unix epoch."""
+
+import time
+from datetime import UTC, datetime, timedelta, tzinfo
+from typing import Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from attrs import frozen
+
+from dledger_py.worker.options import checked_seconds
+
+INTERVAL_S_MAX: Final = 366 * 86400
+
+
+@frozen
+class Interval:
+    """Ticks at the multiples of an interval, so that all workers compute the same ones."""
+
+    every_s: int
+    zone: tzinfo = UTC
+
+    def tick_after(self, time_s: float) -> int:
+        """Return the first tick that is later than *time_s*."""
+        return (int(time_s) // self.every_s + 1) * self.every_s
+
+
+@frozen
+class Cron:
+    """Ticks when a cron expression matches the local time, with the rules of Debian's cron."""
+
+    expression: str
+    zone: tzinfo
+
+    def tick_after(self, time_s: float) -> int:
+        """Return the first tick that is later than *time_s*. **Raises** ValueError."""
+        from cronsim import CronSim, CronSimError
+
+        try:
+            for match in CronSim(self.expression, datetime.fromtimestamp(int(time_s), self.zone)):
+                if match.timestamp() > time_s:  # In a repeated hour, the match may have passed.
+                    return int(match.timestamp())
+        except CronSimError as error:
+            raise ValueError(f"invalid cron expression {self.expression!r}: {error}") from None
+        raise ValueError(f"the cron expression {self.expression!r} never matches")
+
+
+Schedule = Interval | Cron
+
+
+def parse_schedule(
+    cron: str | None, timezone: str | tzinfo | None, every: float | str | timedelta | None
+) -> Schedule:
+    """Validate the arguments of `Worker.periodic`. **Raises** TypeError or ValueError."""
+    if (cron is None) == (every is None):
+        raise TypeError('a periodic job needs either cron="0 3 * * *" or every="10m"')
+    if every is not None:
+        if timezone is not None:
+            raise TypeError("timezone= applies only to cron=, and not to every=")
+        every_s = checked_seconds("every", every, least=1, most=INTERVAL_S_MAX)
+        if every_s != int(every_s):
+            raise ValueError(f"every must be a whole number of seconds, got {every}")
+        return Interval(int(every_s))
+    if not isinstance(cron, str):
+        raise TypeError(f"cron must be a str, not {cron!r}")
+    if len(cron.split()) != 5:  # Other programs disagree about the meaning of a sixth field.
+        raise ValueError(
+            f"invalid cron expression {cron!r}: it needs five fields, which are the minute, the "
+            "hour, the day, the month and the day of the week"
+        )
+    schedule = Cron(cron, _parse_zone(timezone))
+    schedule.tick_after(time.time())
+    return schedule
+
+
+def _parse_zone(timezone: object) -> tzinfo:
+    if timezone is None or timezone == "UTC":
+        return UTC
+    if isinstance(timezone, tzinfo):
+        return timezone
+    if not isinstance(timezone, str):
+        raise TypeError(f"timezone must be a str or a ZoneInfo, not {timezone!r}")
+    try:
+        return ZoneInfo(timezone)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise ValueError(
+            f"unknown time zone {timezone!r}; use a name such as 'Europe/Berlin', and install the "
+            "package tzdata if the system has no time zone database"
+        ) from None

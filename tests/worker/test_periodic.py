@@ -1,0 +1,223 @@
+"""Tests of periodic jobs."""
+
+import threading
+from datetime import UTC, datetime, timedelta
+from itertools import pairwise
+
+import pytest
+
+from dledger_py.client.sync import Client
+from dledger_py.worker import Worker, periodic
+from dledger_py.worker.periodic_schedules import parse_schedule
+from tests.polling import block_until
+
+
+def job(ticks, **schedule):
+    app = Worker()
+
+    @app.periodic("report", **schedule)
+    def report(tick: datetime) -> None:
+        ticks.append(tick)
+
+    return app
+
+
+def minutes(ticks):
+    return [tick.minute for tick in ticks]
+
+
+def count_ticks(rocketmq, name):
+    return sum(message.tag == "tick" for message in rocketmq.messages(f"periodic-{name}"))
+
+
+def set_clock(rocketmq, minute):
+    """Advance the clock to 20 s after the given minute of an hour."""
+    now = rocketmq.clock.now()
+    rocketmq.clock.advance((now.replace(minute=minute, second=20) - now) % timedelta(hours=1))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("loop", ["asyncio", "trio"])
+def test_several_workers_run_each_tick_once_and_none_from_before_their_start(
+    rocketmq, rocketmq_worker, loop
+):
+    ticks = []
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, every="20m"), backend=loop):
+        with rocketmq_worker(job(ticks, every="20m"), backend=loop):
+            rocketmq.clock.advance(minutes=40)
+        rocketmq.clock.advance(minutes=20)
+    assert [20, 40, 0] == minutes(ticks)
+
+
+@pytest.mark.slow
+def test_a_daily_job_runs_once_although_workers_started_hours_apart(rocketmq, rocketmq_worker):
+    ticks, hour = [], (rocketmq.clock.now().hour + 12) % 24
+    app = job(ticks, cron=f"0 {hour} * * *", timezone="Asia/Kolkata")
+    for _ in range(2):
+        with rocketmq_worker(app):
+            rocketmq.clock.advance(hours=2)  # The key of the timer expires.
+    with rocketmq_worker(app):
+        rocketmq.clock.advance(hours=44)
+    assert [f"{hour:02}:00+0530"] * 2 == [f"{tick:%H:%M%z}" for tick in ticks]
+    assert timedelta(days=1) == ticks[1] - ticks[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("every", "outage", "count", "skips"),
+    [("10m", 25, 2, False), ("10m", 124, 5, True), ("2h", 60 * 48, None, True), (1, 5, 60, True)],
+)
+def test_recent_missed_ticks_are_run_and_older_ones_are_skipped(
+    rocketmq, rocketmq_worker, caplog, every, outage, count, skips
+):
+    ticks = []
+    set_clock(rocketmq, 55 if count is None else 1)
+    with rocketmq_worker(job([], every=every)) as worker:
+        worker.wait_idle()
+    rocketmq.clock.advance(minutes=outage)
+    restarted_at = rocketmq.clock.now()
+    with rocketmq_worker(job(ticks, every=every)) as worker:
+        if every == 1:  # This worker may never be idle.
+            block_until(lambda: ticks and ticks[-1] >= restarted_at)
+            assert restarted_at - ticks[0] <= timedelta(seconds=count)
+        else:
+            worker.wait_idle()
+            assert (count or 0) == len(ticks)
+    assert len({later - earlier for earlier, later in pairwise(ticks)}) <= 1
+    assert skips == ("skips the ticks that were missed" in caplog.text)
+
+
+@pytest.mark.slow
+def test_a_deployment_replaces_the_schedule(rocketmq, rocketmq_worker):
+    ticks = []
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, cron="10,20,40 * * * *")):
+        rocketmq.clock.advance(minutes=15)
+    with rocketmq_worker(job(ticks, cron="5,30,40 * * * *")):
+        rocketmq.clock.advance(hours=1)
+    assert [10, 30, 40, 5] == minutes(ticks)
+
+
+@pytest.mark.slow
+def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worker, monkeypatch):
+    ticks, send = [], periodic.Scheduler._send_timer
+
+    async def lose_the_first_request(self, mq, due_s, *, delay, key):
+        if key is not None:
+            await send(self, mq, due_s, delay=delay, key=key)
+
+    monkeypatch.setattr(periodic.Scheduler, "_send_timer", lose_the_first_request)
+    monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.05)
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, every="10m")) as worker:
+        block_until(lambda: worker.statistics().handlers["periodic-report.timer"].succeeded)
+        monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 60)
+        rocketmq.clock.advance(minutes=10)
+    assert [10] == minutes(ticks)
+
+
+@pytest.mark.slow
+def test_a_worker_whose_clock_is_two_days_behind_runs_a_tick_on_time(rocketmq, rocketmq_worker):
+    ticks = []
+    rocketmq.clock.advance(days=2)
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, every="1h")):
+        rocketmq.clock.advance(minutes=58)
+        assert [] == ticks
+        rocketmq.clock.advance(minutes=1)
+    assert [rocketmq.clock.now().replace(minute=0, second=0, microsecond=0)] == ticks
+
+
+@pytest.mark.slow
+def test_ticks_are_enqueued_during_a_long_run_and_wait_for_it(rocketmq, rocketmq_worker):
+    apps, calls, finish = (Worker(), Worker()), [], threading.Event()
+    for app in apps:
+
+        @app.periodic("slow", every=1)
+        def slow() -> None:
+            calls.append(finish.is_set())
+            finish.wait()
+
+    with rocketmq_worker(apps[0]):
+        try:
+            block_until(lambda: count_ticks(rocketmq, "slow") >= 3)
+            with rocketmq_worker(apps[1]):
+                block_until(lambda: count_ticks(rocketmq, "slow") >= 5)
+        finally:
+            finish.set()
+        block_until(lambda: len(calls) >= 5)
+    assert [False, True, True, True, True] == calls[:5]
+
+
+@pytest.mark.slow
+def test_a_failed_run_becomes_a_dead_letter_and_the_job_continues(rocketmq, rocketmq_worker):
+    app, calls = Worker(), []
+
+    @app.periodic("report", every="10m")
+    def report(mq: Client) -> None:
+        calls.append(mq)
+        assert len(calls) > 1
+
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(app):
+        rocketmq.clock.advance(minutes=20)
+    assert (2, 1) == (len(calls), len(rocketmq.dead_letters("periodic-report")))
+
+
+@pytest.mark.slow
+def test_each_tick_runs_once_through_a_failover(rocketmq_cluster, rocketmq_worker):
+    cluster, ticks = rocketmq_cluster, []
+    set_clock(cluster, 1)
+    with rocketmq_worker(job(ticks, every="10m")):
+        cluster.clock.advance(minutes=10)
+        cluster.kill_leader()
+        with rocketmq_worker(job(ticks, every="10m")):
+            cluster.clock.advance(minutes=20)
+    assert [10, 20, 30] == minutes(dict.fromkeys(ticks))  # A run itself may be repeated.
+    assert 3 == count_ticks(cluster, "report")
+
+
+@pytest.mark.parametrize(
+    ("cron", "start", "expected"),
+    [
+        ("30 2 * * *", "2027-03-27T12:00", ["28 03:00+0200", "29 02:30+0200"]),
+        ("30 2 * * *", "2027-10-30T12:00", ["31 02:30+0200", "01 02:30+0100"]),
+        ("30 2 * * *", "2027-10-31T01:10", ["01 02:30+0100"]),
+        ("30 * * * *", "2027-03-28T00:00", ["28 01:30+0100", "28 03:30+0200"]),
+        ("30 * * * *", "2027-10-31T00:00", ["31 02:30+0200", "31 02:30+0100", "31 03:30+0100"]),
+    ],
+)
+def test_a_fixed_time_occurs_once_when_daylight_saving_time_changes(cron, start, expected):
+    schedule = parse_schedule(cron, "Europe/Berlin", None)
+    tick_s = datetime.fromisoformat(start).replace(tzinfo=UTC).timestamp()
+    for text in expected:
+        tick_s = schedule.tick_after(tick_s)
+        assert text == f"{datetime.fromtimestamp(tick_s, schedule.zone):%d %H:%M%z}"
+        assert tick_s == schedule.tick_after(tick_s - 1)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "complaint"),
+    [
+        ({}, "needs either"),
+        ({"cron": "* * * * *", "every": 5}, "needs either"),
+        ({"cron": "* * * * * *"}, "five fields"),
+        ({"cron": "61 * * * *"}, "Bad minute"),
+        ({"cron": "0 0 30 2 *"}, "Bad day-of-month"),
+        ({"cron": "0 0 */31 * 1#2"}, "never matches"),
+        ({"cron": "* * * * *", "timezone": "Europe"}, "unknown time zone"),
+        ({"every": 5, "timezone": "UTC"}, "only to cron"),
+        ({"every": 0.5}, "between 1 and"),
+        ({"every": 1.5}, "whole number"),
+        ({"every": 5, "attempts": 0}, "attempts"),
+        ({"every": 5, "name": "a.b"}, "invalid job name"),
+        ({"every": 5, "name": "a" * 112}, "more than 111"),
+        ({"name": print}, "needs a name"),
+        ({"every": 5, "name": "report"}, "already has"),
+    ],
+)
+def test_a_mistake_in_a_declaration_raises_immediately(arguments, complaint):
+    app = job([], every=5)
+    with pytest.raises((TypeError, ValueError), match=complaint):
+        app.periodic(**{"name": "other", **arguments})(lambda: None)
