@@ -14,6 +14,7 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Final
 
@@ -26,11 +27,11 @@ from django.tasks.base import TASK_MAX_PRIORITY, TASK_MIN_PRIORITY
 from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued
 from django.utils import timezone
-from django.utils.crypto import get_random_string
 
 from dledger_py.client import NoRoute
 from dledger_py.client.sync import Client
 from dledger_py.integrations.django.sending import connect_arguments, get_client
+from dledger_py.integrations.django.task_types import DledgerTask, DledgerTaskResult, identify
 
 LEVELS: Final[int] = TASK_MAX_PRIORITY - TASK_MIN_PRIORITY + 1
 
@@ -54,9 +55,9 @@ class TaskMessage(msgspec.Struct, frozen=True, kw_only=True):
         fields = msgspec.structs.asdict(self)
         return json.dumps(fields, allow_nan=False, ensure_ascii=False, default=datetime.isoformat)
 
-    def as_result(self, task: Task) -> TaskResult:
+    def as_result(self, task: Task) -> DledgerTaskResult:
         """Return the result of a task that has been enqueued and has not started."""
-        return TaskResult(
+        return DledgerTaskResult(
             task=task,
             id=self.id,
             status=TaskResultStatus.READY,
@@ -75,6 +76,7 @@ class TaskMessage(msgspec.Struct, frozen=True, kw_only=True):
 class DledgerBackend(BaseTaskBackend):
     """The `BACKEND` for the `TASKS` setting. Its only option is `TOPIC_PREFIX`."""
 
+    task_class = DledgerTask
     supports_defer = True
     supports_async_task = True
     supports_priority = True
@@ -99,8 +101,9 @@ class DledgerBackend(BaseTaskBackend):
                 f"a worker could not find the task as {task.module_path}; apply @task as the "
                 "outermost decorator of a function at the top level of a module"
             )
+        task_id, key = identify(task)
         message = TaskMessage(
-            id=get_random_string(32),
+            id=task_id,
             task=task.module_path,
             args=list(args),
             kwargs=dict(kwargs),
@@ -112,7 +115,10 @@ class DledgerBackend(BaseTaskBackend):
         body = msgspec.structs.replace(message, args=result.args, kwargs=result.kwargs).encode()
         client = get_client()
         declare_topic(client, topic)
-        client.send(topic, body, tag=message.task, keys=[message.id], **_schedule(message))
+        receipt = client.send(
+            topic, body, tag=message.task, keys=[task_id], idempotency_key=key, **_schedule(message)
+        )
+        result = replace(result, recall_handle=receipt.recall_handle)
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 

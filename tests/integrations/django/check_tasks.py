@@ -1,7 +1,7 @@
 """`make test-django`: tests the backend for `django.tasks`, which needs Django 6."""
 
 import sys
-from datetime import UTC, timedelta
+from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from zoneinfo import ZoneInfo
 
@@ -13,7 +13,8 @@ from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
 from dledger_py.client import postponing
-from dledger_py.integrations.django import handle_tasks, prepare_worker
+from dledger_py.client.sync import connect
+from dledger_py.integrations.django import handle_tasks, prepare_worker, schedule_task
 from dledger_py.integrations.django.tasks import DledgerBackend
 from dledger_py.worker import Worker
 
@@ -108,6 +109,55 @@ def test_a_task_does_not_run_before_run_after(jobs, work, rocketmq, use_tz):
             assert [] == jobs.calls
             rocketmq.clock.advance(minutes=2)
     assert ["due"] == jobs.calls
+
+
+def test_a_waiting_task_is_cancelled_with_its_recall_handle(jobs, work, rocketmq):
+    rocketmq.clock.advance(days=1)
+    later = jobs.record.using(run_after=datetime.now(UTC) + timedelta(hours=1))
+    cancelled, _ = later.enqueue("cancelled"), later.enqueue("kept")
+    assert jobs.record.enqueue("now").recall_handle is None
+    with connect(rocketmq.address) as mq:
+        mq.recall(cancelled.recall_handle)
+    with work():
+        rocketmq.clock.advance(hours=2)
+    assert ["now", "kept"] == jobs.calls
+
+
+def test_a_task_with_an_idempotency_key_is_enqueued_once(jobs, work, rocketmq):
+    later = datetime.now(UTC) + timedelta(minutes=1)
+    for key in "abcdef":
+        task = jobs.record.using(idempotency_key=key).using(priority=1)
+        results = [task.enqueue(key), task.enqueue("again"), task.using(run_after=later).enqueue(0)]
+        assert 1 == len({result.id for result in results})
+    other = jobs.query.using(idempotency_key="a").enqueue()
+    with work():
+        rocketmq.clock.advance(minutes=2)
+    assert sorted([*"abcdef", other.id]) == sorted(jobs.calls)
+
+
+@pytest.mark.parametrize("loop", ["asyncio", "trio"])
+def test_a_scheduled_task_runs_once_per_tick(jobs, rocketmq, rocketmq_worker, loop):
+    app, hour = Worker(), (rocketmq.clock.now().hour + 12) % 24
+    handle_tasks(app, "default")
+    with override_settings(TIME_ZONE="Asia/Tokyo"):
+        schedule_task(app, jobs.record, cron=f"0 {hour} * * *", args=["x"], kwargs={"n": 1})
+    with rocketmq_worker(prepare_worker(app), backend=loop), rocketmq_worker(app):
+        rocketmq.clock.advance(hours=4)  # Tokyo is nine hours ahead.
+        assert [("x", {"n": 1})] == jobs.calls
+        rocketmq.clock.advance(days=1)
+    assert 2 == len(jobs.calls)
+
+
+def test_a_mistake_in_a_scheduled_task_raises_immediately(jobs):
+    schedule_task(Worker(), jobs.fail, every=5, args=[1])
+    for task, options, complaint in [
+        (jobs.not_a_task, {}, "with @task"),
+        (jobs.fail, {}, "missing a required argument"),
+        (jobs.record, {"args": "Ada"}, "list or a tuple"),
+        (jobs.record, {"args": [object()]}, "Unsupported type"),
+    ]:
+        with pytest.raises(TypeError, match=complaint):
+            schedule_task(Worker(), task, every=5, **options)
 
 
 def test_a_worker_runs_only_its_queues(jobs, work):
