@@ -48,6 +48,8 @@ _BOOKKEEPING_PROPERTIES: Final = (
     props.CONSUME_START_TIME,
     props.POP_CK,
     props.DEAD_LETTER_REASON,
+    props.LAST_ERROR,
+    props.DEAD_LETTER_TRACEBACK,
 )
 """The properties that brokers and client libraries add to a message, in order of importance.
 

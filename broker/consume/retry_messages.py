@@ -12,6 +12,18 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, tags_code
 
 
+def dead_letter_properties(reason: str = "", traceback: str = "") -> dict[str, str]:
+    """Return the properties that describe a dead letter's last failure.
+
+    An empty value is not encoded, so it removes the description of an earlier failure.
+    """
+    return {
+        props.DEAD_LETTER_REASON: props.clean_reason(reason),
+        props.DEAD_LETTER_TRACEBACK: props.clean_traceback(traceback),
+        props.LAST_ERROR: "",
+    }
+
+
 def retry_message(
     broker: BrokerContext,
     record: Record,

@@ -22,7 +22,7 @@ from attrs import define, evolve, frozen
 from msgspec.json import decode as json_decode
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
-from dledger_py.broker.consume.retry_messages import retry_message
+from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.delay.requested_delays import custom_level_delay_ms
@@ -128,12 +128,12 @@ class SendBackHandler:
         if record.reconsume_times >= retries_max or request.delay_level < 0:
             topic, queue_id = self._dead_letter_topic(group), 0
             marked_record = self._mark_if_popped(record, group)
-            message = self._copy(marked_record, topic, queue_id, NO_DELAY, request.reason)
+            message = self._copy(marked_record, topic, queue_id, NO_DELAY, request)
         else:
             topic = self._retry_topic(group)
             queue_id = random.randrange(min(group.retry_queues, topic.write_queues))
             delay = self._retry_delay(group, request.delay_level, record.reconsume_times)
-            message = self._copy(record, topic, queue_id, delay)
+            message = self._copy(record, topic, queue_id, delay, request)
         user = broker.quotas.user_of(context)
         if not broker.quotas.returns.exempt(user, group.name, [record.topic], len(encoded_record)):
             broker.quotas.charge_write(context, len(message[3]))
@@ -200,10 +200,10 @@ class SendBackHandler:
         topic: TopicConfig,
         queue_id: int,
         delay: _RetryDelay,
-        reason: str | None = None,
+        request: SendBack,
     ) -> Message:
         """Return the copy of the message to store in `topic`."""
-        now_ms = self.broker.now_ms()
+        now_ms, reason = self.broker.now_ms(), request.reason or ""
         property_map = props.decode(record.properties)
         for key in DELAY_PROPERTIES:
             property_map.pop(key, None)
@@ -211,8 +211,9 @@ class SendBackHandler:
             group = topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             property_map.setdefault(props.REAL_TOPIC, names.retry_topic_name(group))
             property_map.setdefault(props.REAL_QUEUE_ID, "0")
-            # An empty value is not encoded, so it removes the reason for an earlier failure.
-            property_map[props.DEAD_LETTER_REASON] = props.clean_reason(reason or "")
+            property_map |= dead_letter_properties(reason, request.traceback or "")
+        else:
+            property_map[props.LAST_ERROR] = props.clean_reason(reason, props.LAST_ERROR_BYTES_MAX)
         property_map[props.RETRY_TOPIC] = retried_topic(record)
         property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
         property_map[props.DELAY] = str(delay.level)

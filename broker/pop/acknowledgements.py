@@ -30,7 +30,7 @@ from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, WORK_QUEUES
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LAST_ERRORS, WORK_QUEUES
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -60,6 +60,7 @@ from dledger_py.remoting.router import (
     Response,
     handles,
 )
+from dledger_py.remoting.wire.properties import LAST_ERROR_BYTES_MAX, clean_reason
 from dledger_py.remoting.wire.schema import Malformed
 
 BATCH_MAX: Final = 16_384
@@ -232,7 +233,10 @@ class AckHandler:
         change = HandleChange(*_with_queue(request, handle), request.offset, request.invisible_time)
         # A failed message could move to the dead letters before its consumer has sent it back.
         outcome = Outcome.RENEW if is_exhausted else self._replicated_outcome(request, connection)
-        self.broker.pop_batch.change(outcome, change, on_changed, deferred.refuse)
+        reason = b""
+        if request.reason and self.broker.state.feature_level.has(LAST_ERRORS):
+            reason = clean_reason(request.reason, LAST_ERROR_BYTES_MAX).encode()
+        self.broker.pop_batch.change(outcome, change, on_changed, deferred.refuse, reason)
 
     def _replicated_outcome(self, request: ChangeInvisibleTime, connection: Connection) -> Outcome:
         """Return the outcome to propose.

@@ -16,6 +16,7 @@ from attrs import define, field
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
@@ -49,7 +50,8 @@ ChangeCallback = Callable[[Reason | int], None]
 AckCallback = Callable[[], None]
 ErrorCallback = Callable[[Exception], None]
 
-_BatchedChange = tuple[HandleChange, ChangeCallback, ErrorCallback]
+_BatchedChange = tuple[HandleChange, ChangeCallback, ErrorCallback, bytes]
+"""The last item is the reason that the consumer gave, if any."""
 
 _COMMANDS: Final[Mapping[Outcome, type[FailMessages | ReleaseMessages]]] = {
     Outcome.FAIL: FailMessages,
@@ -128,17 +130,18 @@ class PopBatch:
         change: HandleChange,
         on_changed: ChangeCallback,
         on_error: ErrorCallback,
+        reason: bytes = b"",
     ) -> None:
         """Add an invisible time change. Renewals share the command of the acknowledgements."""
         self.waiting += 1
         if outcome is Outcome.RENEW:
-            self._renewals.append((change, on_changed, on_error))
+            self._renewals.append((change, on_changed, on_error, b""))
             self._ack_room -= 1
             if self._ack_room <= 0:
                 self._propose_acks()
         else:
             changes = self._changes.setdefault(outcome, [])
-            changes.append((change, on_changed, on_error))
+            changes.append((change, on_changed, on_error, reason))
             if len(changes) >= ACKS_MAX:
                 self._propose_changes()
 
@@ -197,12 +200,22 @@ class PopBatch:
     def _propose_changes(self) -> None:
         by_outcome, self._changes = self._changes, {}
         for outcome, changes in by_outcome.items():
-            rows = tuple(map(_FIRST, changes))
-            self._submit(_COMMANDS[outcome](stamped_ms=self._now_ms(), changes=rows), [], changes)
+            rows, now_ms = tuple(map(_FIRST, changes)), self._now_ms()
+            if any(reasons := [reason for *_, reason in changes]):
+                command = ReturnWithErrors(
+                    stamped_ms=now_ms,
+                    errors=b"".join(reasons),
+                    sizes=tuple(map(len, reasons)),
+                    has_failed=outcome is Outcome.FAIL,
+                    changes=rows,
+                )
+                self._submit(command, [], changes)
+            else:
+                self._submit(_COMMANDS[outcome](stamped_ms=now_ms, changes=rows), [], changes)
 
     def _submit(
         self,
-        command: AcknowledgeMessages | ReleaseMessages | FailMessages,
+        command: AcknowledgeMessages | ReleaseMessages | FailMessages | ReturnWithErrors,
         ack_callbacks: list[tuple[AckCallback, ErrorCallback]],
         changes: list[_BatchedChange],
     ) -> None:
@@ -211,15 +224,13 @@ class PopBatch:
         def on_applied(reply: Completed) -> None:
             for on_done, _on_error in ack_callbacks:
                 on_done()
-            for (_change, on_changed, _on_error), result in zip(
-                changes, reply.changed, strict=True
-            ):
+            for (_change, on_changed, *_), result in zip(changes, reply.changed, strict=True):
                 on_changed(result)
 
         def on_error(error: Exception) -> None:
             for _on_done, on_ack_error in ack_callbacks:
                 on_ack_error(error)
-            for _change, _on_changed, on_change_error in changes:
+            for _change, _on_changed, on_change_error, _reason in changes:
                 on_change_error(error)
 
         self._proposer.submit(encode_command(command), on_applied, on_error)

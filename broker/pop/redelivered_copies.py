@@ -13,7 +13,7 @@ from typing import Final
 
 from attrs import define, evolve, field, frozen
 
-from dledger_py.broker.consume.retry_messages import retry_message
+from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.original_topics import retried_topic
@@ -46,6 +46,8 @@ class Delivery:
     """Whether the consumer reported a failure."""
     was_interrupted: bool
     """Whether the consumer's connection closed."""
+    error: str = ""
+    """The reason that the consumer gave."""
 
 
 @define(eq=False)
@@ -77,6 +79,8 @@ class RedeliveredCopies:
         property_map.setdefault(props.FIRST_POP_TIME, str(delivery.pop_ms))
         property_map[props.RETRY_TOPIC] = retried_topic(record)
         property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
+        if delivery.has_failed or delivery.error:
+            property_map[props.LAST_ERROR] = delivery.error
         deaths = _number(property_map.pop(props.CONSUMER_DEATHS, "")) or 0
         if delivery.has_failed or topic != self._retry_topic:
             deaths = 0
@@ -127,8 +131,8 @@ class RedeliveredCopies:
         self.queue_counts[topic] = 1
         self.dead_letters += 1
         _remove_delay(property_map)
-        # An empty value is not encoded, so it removes the reason for an earlier failure.
-        property_map[props.DEAD_LETTER_REASON] = DEATH_REASON if delivery.was_interrupted else ""
+        reason = DEATH_REASON if delivery.was_interrupted else delivery.error
+        property_map |= dead_letter_properties(reason)
         property_map.setdefault(props.REAL_TOPIC, record.topic)
         property_map.setdefault(props.REAL_QUEUE_ID, str(record.queue_id))
         return retry_message(self.broker, record, (topic, 0), property_map, None)

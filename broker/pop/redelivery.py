@@ -33,6 +33,7 @@ from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.leadership.scheduler import DueTurns, Scheduler
 from dledger_py.broker.original_topics import with_retried_topic
+from dledger_py.broker.pop.last_errors import read_error
 from dledger_py.broker.pop.redelivered_copies import Delivery, RedeliveredCopies
 from dledger_py.broker.pop.retry_queues import retry_queue_count
 from dledger_py.broker.pop.selected import Span, read_spans, spans_of
@@ -43,7 +44,7 @@ from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
-from dledger_py.broker.state.handles import PopId
+from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.pops import Checkpoint, GroupQueue, PopQueue
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (
@@ -101,6 +102,8 @@ class _DueBatch:
     spans: Sequence[Span]
     deliveries: Sequence[Delivery]
     """The last delivery of each message in `spans`."""
+    errors: Sequence[StoredError | None]
+    """Where the error of each of these deliveries is."""
 
 
 @define(eq=False)
@@ -178,6 +181,7 @@ class Redelivery(Scheduler[GroupQueue]):
         checkpoints: list[DueCheckpoint] = []
         spans: list[Span] = []
         deliveries: list[Delivery] = []
+        errors: list[StoredError | None] = []
         size = 0
         batch_chunk_ids = frozenset[ChunkId]()
         parts = (
@@ -212,6 +216,7 @@ class Redelivery(Scheduler[GroupQueue]):
             )
             later_delivery = evolve(delivery, was_attempted=False) if stops_at_failure else delivery
             deliveries += [delivery, *[later_delivery] * count][:count]
+            errors += [checkpoint.error] * count
         if not checkpoints:
             return None
         return _DueBatch(
@@ -220,6 +225,7 @@ class Redelivery(Scheduler[GroupQueue]):
             checkpoints=tuple(checkpoints),
             spans=spans,
             deliveries=deliveries,
+            errors=errors,
         )
 
     def _movable(self, queue: PopQueue, now_ms: int) -> Iterator[tuple[PopId, Checkpoint]]:
@@ -246,8 +252,8 @@ class Redelivery(Scheduler[GroupQueue]):
             return list(parts.items())
         return [(frozenset[ChunkId]().union(*parts), offsets)]
 
-    def _read(self, batch: _DueBatch, *, nowait: bool) -> list[Record]:
-        """Read the records of the due messages.
+    def _read(self, batch: _DueBatch, *, nowait: bool) -> list[tuple[Record, Delivery]]:
+        """Read the records and the errors of the due messages.
 
         This method blocks unless `nowait` is set, and it can run in any thread.
 
@@ -255,12 +261,17 @@ class Redelivery(Scheduler[GroupQueue]):
         messages have been trimmed, or `ArchiveUnavailable`.
         """
         try:
-            return decode_records(read_spans(self.broker.reader, batch.spans, nowait=nowait))
+            records = decode_records(read_spans(self.broker.reader, batch.spans, nowait=nowait))
         except BucketReadNeeded:
             self.free_slot(batch.group_queue)
             raise
+        read = partial(read_error, self.broker.log_reader, nowait=nowait)
+        return [
+            (record, evolve(delivery, error=read(error)) if error else delivery)
+            for record, delivery, error in zip(records, batch.deliveries, batch.errors, strict=True)
+        ]
 
-    def _propose(self, batch: _DueBatch, records: Sequence[Record]) -> None:
+    def _propose(self, batch: _DueBatch, due: Sequence[tuple[Record, Delivery]]) -> None:
         broker = self.broker
         if not broker.leadership.leads:
             self._finish(batch.group_queue)
@@ -269,10 +280,10 @@ class Redelivery(Scheduler[GroupQueue]):
         now_ms = broker.now_ms()
         copies = RedeliveredCopies(broker, batch.group_queue)
         retry_filter = own_retries_filter(broker.state, group, topic)
-        records = [with_retried_topic(record, copies.original_topic) for record in records]
+        due = [(with_retried_topic(record, copies.original_topic), last) for record, last in due]
         messages = [
             copies.copy(record, delivery)
-            for record, delivery in zip(records, batch.deliveries, strict=True)
+            for record, delivery in due
             # An older release may have popped another group's retry, which that group still gets.
             if retry_filter is None or retry_filter.matches(props.decode(record.properties))
         ]

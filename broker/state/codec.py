@@ -52,6 +52,7 @@ from dledger_py.broker.state.commands.peers import (
     RemovePeer,
     SetClosed,
 )
+from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     REDELIVER_TAG,
     AcknowledgeMessages,
@@ -158,6 +159,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     62: Unsubscribe,
     64: AdoptDefinitions,
     65: ReplaceUsers,
+    71: ReturnWithErrors,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

@@ -108,6 +108,9 @@ ADOPTION: Final = 8
 IDEMPOTENCY: Final = 8
 """A send can have an idempotency key (see `idempotency_keys`)."""
 
+LAST_ERRORS: Final = 8
+"""A popped message that waits for its retry refers to its error (`ReturnWithErrors`)."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -7,6 +7,13 @@ from one queue share two of its fields, which form their `PopId`. A `PopHandle` 
 from typing import NamedTuple
 
 
+class StoredError(NamedTuple):
+    """The place in the log of the text with which a consumer has returned a popped message."""
+
+    position: int
+    size_bytes: int
+
+
 class PopId(NamedTuple):
     """Identifies a pop within one queue and consumer group."""
 

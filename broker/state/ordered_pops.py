@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from attrs import define, field
 
-from dledger_py.broker.state.handles import PopId
+from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
 
 NEVER_POPPED: Final = -1
@@ -63,6 +63,7 @@ class OrderedMessage:
     """Whether the consumer has reported a failure, so that `until_ms` ends a retry delay."""
     deaths: int = field(default=0, kw_only=True)
     """How many consumers in a row have died while they held the message."""
+    error: StoredError | None = field(default=None, kw_only=True)
     key: int | None = field(default=None, kw_only=True)
     """The hash of the message group, if a keyed pop admitted the message."""
     first_offset: int | None = field(default=None, kw_only=True)

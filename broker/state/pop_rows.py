@@ -39,6 +39,19 @@ class Release(NamedTuple):
     """The timestamp of the handle."""
 
 
+class ErrorRow(NamedTuple):
+    """The place in the log of a popped message's error, as stored in a snapshot."""
+
+    group: str
+    topic: str
+    queue_id: int
+    offset: int
+    pop_ms: int
+    """The timestamp of the handle."""
+    position: int
+    size_bytes: int
+
+
 class KeyRow(NamedTuple):
     """The admitted messages of one key, as stored in a snapshot."""
 
@@ -120,6 +133,23 @@ def marks(pops: Pops) -> list[Mark]:
             Mark(*group_queue, offset, message.pop_ms, message.failed, message.deaths)
             for offset, message in queue.order.held.items()
             if message.deaths or message.failed
+        ]
+    return sorted(rows)
+
+
+def error_rows(pops: Pops) -> list[ErrorRow]:
+    """Return the deliveries that have an error, in sorted order."""
+    rows: list[ErrorRow] = []
+    for group_queue, queue in pops.queues():
+        rows += [
+            ErrorRow(*group_queue, *pop_id, *checkpoint.error)
+            for pop_id, checkpoint in queue.checkpoints.items()
+            if checkpoint.error
+        ]
+        rows += [
+            ErrorRow(*group_queue, offset, message.pop_ms, *message.error)
+            for offset, message in queue.order.held.items()
+            if message.error
         ]
     return sorted(rows)
 

@@ -54,7 +54,7 @@ from dledger_py.broker.state.claims import (
     runs_to_offsets,
 )
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
-from dledger_py.broker.state.handles import PopId
+from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.teams import Shares
@@ -111,6 +111,7 @@ class Checkpoint:
     """Whether the consumer returned the message without attempting to process it."""
     deaths: int = field(default=0, kw_only=True)
     """1 if the consumer's connection has closed. The records count the earlier deaths."""
+    error: StoredError | None = field(default=None, kw_only=True)
 
     @property
     def lowest(self) -> int:
@@ -237,6 +238,10 @@ class PopQueue:
             for message in self.order.popped()
             if message.is_from(pop_id) and not (message.released or message.failed)
         ]
+
+    def delivery(self, pop_id: PopId) -> Checkpoint | OrderedMessage | None:
+        """Return the delivery of a message whose invisible time has been changed."""
+        return self.checkpoints.get(pop_id) or self.order.held.get(pop_id.first_offset)
 
     def renew(self, pop_id: PopId, until_ms: int) -> None:
         """Keep the leased messages under this handle invisible until at least `until_ms`."""
@@ -498,7 +503,7 @@ class Pops:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
             message.released, message.failed = released, failed
             if failed:  # The consumer has survived the message.
-                message.deaths = 0
+                message.deaths, message.error = 0, None
             return message.pop_ms
         checkpoint = queue.checkpoints.get(pop_id) if queue is not None else None
         if queue is None or checkpoint is None or not checkpoint.bit(offset):

@@ -15,12 +15,12 @@ from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
-from dledger_py.broker.state.handles import PopId
+from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
-from dledger_py.broker.state.pop_rows import DeferredRow, KeyRow, Mark, Release
+from dledger_py.broker.state.pop_rows import DeferredRow, ErrorRow, KeyRow, Mark, Release
 from dledger_py.broker.state.pops import MESSAGES_MAX, Checkpoint, PopQueue
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.request_modes import RequestMode
@@ -257,6 +257,16 @@ def restore_release(tables: Tables, row: Release) -> None:
             f"released message is not in flight (topic {row.topic!r}, offset {row.offset})"
         )
     message.released = True
+
+
+def restore_error(tables: Tables, row: ErrorRow) -> None:
+    queue = tables.pops.get((row.group, row.topic, row.queue_id))
+    delivery = queue.delivery(PopId(row.offset, row.pop_ms)) if queue else None
+    if delivery is None:
+        raise MalformedCommand(
+            f"message with an error is not in flight (topic {row.topic!r}, offset {row.offset})"
+        )
+    delivery.error = StoredError(row.position, row.size_bytes)
 
 
 def restore_mark(tables: Tables, row: Mark) -> None:

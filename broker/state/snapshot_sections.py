@@ -99,6 +99,7 @@ class SectionKind(IntEnum):
     SETTINGS = 42
     ADOPTION = 44
     IDEMPOTENCY_KEYS = 45
+    POP_ERRORS = 47
 
 
 @frozen(kw_only=True)
@@ -444,6 +445,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables, row: tables.idempotency_keys.restore(*row),
         key=itemgetter(0, 1),
         bodies=lambda generations: _lazy_bodies(generation_rows(generations), LARGE_ROWS_MAX),
+    ),
+    SectionKind.POP_ERRORS: _table_section(
+        pop_rows.ErrorRow,
+        lambda tables: pop_rows.error_rows(tables.pops),
+        snapshot_rows.restore_error,
+        key=tuple,
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

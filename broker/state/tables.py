@@ -234,6 +234,7 @@ class Tables:
             *map(list, pop_rows.releases(self.pops)),
             *pop_rows.key_rows(self.pops),
             *map(list, pop_rows.marks(self.pops)),
+            *map(list, pop_rows.error_rows(self.pops)),
             *pop_rows.deferred_rows(self.pops),
             *self.lite_topics.state(),
             *self.lite_subscriptions.state(),

@@ -61,6 +61,8 @@ _EXCLUDED_PROPERTIES: Final = frozenset(
         props.CLUSTER,
         props.POP_CK,
         props.DEAD_LETTER_REASON,
+        props.DEAD_LETTER_TRACEBACK,
+        props.LAST_ERROR,
         props.PRIORITY,
         props.LITE_TOPIC,
         props.MULTI_DISPATCH,
@@ -122,7 +124,8 @@ async def resend_dead_letter(
     }
     if to is not None:  # The copy is a new message in the target topic, so drop its pop metadata.
         properties.pop(props.FIRST_POP_TIME, None)
-    size_bytes = len(props.encode(dead_letter.properties).encode())
+    without_traceback = {**dead_letter.properties, props.DEAD_LETTER_TRACEBACK: ""}
+    size_bytes = len(props.encode(without_traceback).encode())
     if size_bytes <= props.PROPERTIES_SIZE_MAX - _RESEND_KEYS_ROOM_BYTES:
         keys = _resend_keys(dead_letter.queue, dead_letter.queue_offset)
         properties[props.RESEND_KEYS] = props.KEY_SEPARATOR.join(keys)

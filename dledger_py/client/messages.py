@@ -18,6 +18,7 @@ from dledger_py.client.bodies import (
     decompress_body,
     encode_body,
 )
+from dledger_py.client.failures import Failure
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.queues import Queue
 from dledger_py.client.telemetry.trace_context import ProcessSpan
@@ -304,6 +305,11 @@ class Received:
         return self.properties.get(property_text.DEAD_LETTER_REASON)
 
     @property
+    def dead_letter_traceback(self) -> str | None:
+        """The traceback of this dead letter's last failure, or None."""
+        return self.properties.get(property_text.DEAD_LETTER_TRACEBACK)
+
+    @property
     def group(self) -> str | None:
         """The message group that the producer set, or None."""
         return self.properties.get(property_text.SHARDING_KEY)
@@ -339,7 +345,8 @@ class Received:
         to a delay level: 1 s, 5 s, 10 s, 30 s, 1 to 10 min, 20 min, 30 min, 1 h or 2 h.
 
         The broker counts the retries. Once the consumer's or the group's retry limit is exceeded,
-        the message becomes a dead letter. *reason* is then recorded as it is by `reject`.
+        the message becomes a dead letter. *reason* is then recorded as it is by `reject`. Until
+        then, its first 512 bytes are shown as the last error of the retry.
 
         **Raises** ValueError if *retry_after* is negative.
         """
@@ -349,7 +356,8 @@ class Received:
         """Send the message to the consumer group's dead-letter queue, without any retries.
 
         *reason* is a text or an exception. Its first 2 KiB become the `dead_letter_reason` of the
-        dead letter. Apache's brokers do not record it.
+        dead letter, and an exception's traceback becomes its `dead_letter_traceback`. Apache's
+        brokers record neither.
         """
         self._checked_source().reject(self, as_reason(reason))
 
@@ -516,13 +524,13 @@ def as_extension_s(duration: float | timedelta | None) -> float | None:
 
 def as_reason(reason: str | BaseException | None) -> str | None:
     """Return the reason for a failure in the form in which a dead letter stores it."""
-    if reason is None:
-        return None
+    if reason is None or isinstance(reason, Failure):
+        return reason or None
     if isinstance(reason, BaseException):
         while isinstance(reason, BaseExceptionGroup) and len(reason.exceptions) == 1:
             reason = reason.exceptions[0]  # The text of a group does not say what went wrong.
-        reason = "".join(format_exception_only(reason))
-    elif not isinstance(reason, str):
+        return Failure.of("".join(format_exception_only(reason)), reason)
+    if not isinstance(reason, str):
         raise TypeError(f"reason must be a str or an exception, not {reason!r:.80}")
     return property_text.clean_reason(reason) or None
 

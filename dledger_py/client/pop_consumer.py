@@ -328,11 +328,13 @@ class PopConsumer:
             self._release_successors(popped)
             self._outcomes.fail(popped, after_s, reason)
 
-    def release(self, message: Received, after_s: float = RELEASE_DELAY_S) -> None:
+    def release(
+        self, message: Received, after_s: float = RELEASE_DELAY_S, reason: str | None = None
+    ) -> None:
         """Redeliver an unhandled message after *after_s* seconds, without counting a failure."""
         if (popped := self._end_delivery(message)) is not None:
             self._release_successors(popped)
-            self._outcomes.release([popped], after_s)
+            self._outcomes.release([popped], after_s, reason)
 
     def reject(self, message: Received, reason: str | None = None) -> None:
         """Send *message* to the consumer group's dead-letter queue."""

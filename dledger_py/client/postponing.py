@@ -19,17 +19,17 @@ DELAY_S_MAX: Final = 60.0
 """The delay is a fraction of the time waited, up to this limit: about 100 deliveries in all."""
 
 
-def postpone(message: Received) -> bool:
+def postpone(message: Received, reason: str | None = None) -> bool:
     """Release a popped *message* with a delay, or return False if it has waited long enough."""
     consumer = message._checked_source()
     if isinstance(consumer, sync._ThreadedSource):
-        return bool(consumer.thread.call(postpone, consumer.message))
+        return bool(consumer.thread.call(postpone, consumer.message, reason))
     assert isinstance(consumer, PopConsumer)
     if (waited_s := _waited_s(message)) >= WAIT_S_MAX:
         return False
     delay_s = min(max(RELEASE_DELAY_S, waited_s * DELAY_FRACTION), DELAY_S_MAX)
     # If all tasks returned together, an idle old worker would receive most of them again.
-    consumer.release(message, delay_s * random.uniform(0.5, 1.5))
+    consumer.release(message, delay_s * random.uniform(0.5, 1.5), reason)
     return True
 
 

@@ -20,6 +20,7 @@ from typing import Any
 import anyio
 
 from dledger_py.client import Message
+from dledger_py.client.failures import Failure
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.postponing import postpone
 from dledger_py.client.worker_consumer import proven_deaths
@@ -179,8 +180,10 @@ class HandlerRunner:
             self.counters.succeeded += len(messages)
             return
         _record_in_span(error)
-        reason = describe(error)
+        text = reason = describe(error)
         traceback = None if isinstance(error, Reject | Retry) else error
+        if traceback is not None or error.__cause__ is not None:
+            reason = Failure.of(reason, error)
         for message in messages:
             level, outcome = self._fail(message, error, reason)
             logger.log(
@@ -190,7 +193,7 @@ class HandlerRunner:
                 message.delivery_attempt,
                 message.message_id,
                 outcome,
-                reason,
+                text,
                 exc_info=traceback,
             )
             traceback = None  # One traceback is enough for a batch.
@@ -198,7 +201,7 @@ class HandlerRunner:
     def _fail(self, message: Message, error: BaseException, reason: str) -> tuple[int, str]:
         """Retry or reject *message*, and return the level and the wording for the log."""
         handler, attempt = self.handler, message.delivery_attempt
-        if isinstance(error, UnknownTask) and postpone(message):
+        if isinstance(error, UnknownTask) and postpone(message, reason):
             self.counters.retried += 1
             return logging.INFO, "is left for another worker without counting the attempt"
         if isinstance(error, Reject) or (handler.attempts and attempt >= handler.attempts):

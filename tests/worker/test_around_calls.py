@@ -36,7 +36,9 @@ def test_a_plain_generator_surrounds_plain_calls_in_their_thread(rocketmq, rocke
 
     with rocketmq_worker(app) as worker:
         worker.client.send("Orders", "o-1", tag="paid")
-        assert "KeyError: 'paid'" == rocketmq.assert_dead_letter("billing").dead_letter_reason
+        letter = rocketmq.assert_dead_letter("billing")
+        assert "KeyError: 'paid'" == letter.dead_letter_reason
+        assert "test_around_calls.py" in letter.dead_letter_traceback
 
     names, threads = zip(*events, strict=True)
     assert ("before", "start", "before", "o-1", "KeyError('paid')") == names

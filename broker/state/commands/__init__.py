@@ -7,6 +7,7 @@
     transactions        resolve half messages, and count transaction checks
     transaction_batches resolve many half messages in one entry
     pops                pop, acknowledge and redeliver messages
+    pop_errors          return popped messages together with their errors
     lite                subscribe to lite topics, and delete expired ones
     users               create, update and delete users and their policies
     quotas              change the quotas of users

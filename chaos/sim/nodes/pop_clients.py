@@ -68,6 +68,7 @@ class Delivery:
             invisible_time=invisible_ms,
             suspend=suspend,
             retry=retry,
+            reason=f"offset {ack.offset} was returned" if ack.offset % 2 else None,
         )
 
 

@@ -28,6 +28,7 @@ from dledger_py.remoting.wire import properties as property_text
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.inner_batches import is_inner_batch
 from dledger_py.remoting.wire.message import Record
+from dledger_py.remoting.wire.properties import LAST_ERROR_BYTES_MAX, clean_reason
 from dledger_py.remoting.wire.schema import Malformed
 
 
@@ -79,6 +80,7 @@ class PoppedMessage:
         invisible_s: float,
         *,
         failed_attempt: int | None = None,
+        reason: str | None = None,
     ) -> bool:
         """Make the message invisible for another *invisible_s* seconds, and store its new handle.
 
@@ -96,6 +98,9 @@ class PoppedMessage:
             stored_topic=handle.real_topic(group, queue.topic),
             lite_topic=self.order_key.lite_topic,
             failed_attempt=failed_attempt,
+            reason=clean_reason(reason, LAST_ERROR_BYTES_MAX)
+            if reason and not requester.is_apache(queue)
+            else None,
             hold_ms=int(self.hold_s * 1000) if self.hold_s and outcome is Outcome.RENEW else None,
         )
         requested_at = anyio.current_time()

@@ -23,6 +23,7 @@ from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.consume.pop_settings import read_group
 from dledger_py.client.errors import ClientError
+from dledger_py.client.failures import traceback_of
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import EXTENSION_S_MAX, Message
 from dledger_py.client.transport import retry
@@ -75,8 +76,9 @@ class OutcomeReporter:
     def fail(self, popped: PoppedMessage, after_s: float | None, reason: str | None) -> None:
         """Report a failed attempt. The message returns after *after_s* or the group's retry delay.
 
-        A change of the invisible time cannot store a *reason*. If the broker responds that this was
-        the last attempt, a message with a reason is therefore sent back as a dead letter.
+        A change of the invisible time stores only the start of a *reason*. If the broker responds
+        that this was the last attempt, a message with a reason is therefore sent back as a dead
+        letter.
         """
         self._start(popped, self._fail, after_s, reason)
 
@@ -84,17 +86,19 @@ class OutcomeReporter:
         """Move a message to the consumer group's dead-letter queue."""
         self._start(popped, self._reject, reason)
 
-    def release(self, unhandled: Iterable[PoppedMessage], after_s: float = 0.0) -> None:
+    def release(
+        self, unhandled: Iterable[PoppedMessage], after_s: float = 0.0, reason: str | None = None
+    ) -> None:
         """Return messages to the broker without counting a delivery attempt."""
         for popped in unhandled:
-            self._start(popped, self._release, after_s)
+            self._start(popped, self._release, after_s, reason)
 
     async def release_now(self, unhandled: Sequence[PoppedMessage]) -> None:
         """Release messages in the calling task, which may outlive the consumer's tasks."""
         self.pending += len(unhandled)
         async with anyio.create_task_group() as calls:
             for popped in unhandled:
-                calls.start_soon(self._report, popped, self._release, (0.0,))
+                calls.start_soon(self._report, popped, self._release, (0.0, None))
 
     async def wait_reported(self) -> None:
         """Wait until no report is pending."""
@@ -178,7 +182,7 @@ class OutcomeReporter:
         if (reason or self.on_exhausted) and not self.requester.is_apache(message.queue):
             attempt = message.delivery_attempt
         report = partial(popped.report, self.requester, self.group, Outcome.FAIL, after_s)
-        if await self._repeat(popped, partial(report, failed_attempt=attempt)):
+        if await self._repeat(popped, partial(report, failed_attempt=attempt, reason=reason)):
             if self.on_exhausted is not None:
                 self.on_exhausted(message, reason)
             await self._reject(popped, reason)
@@ -193,13 +197,15 @@ class OutcomeReporter:
             return retry.REDELIVERY_BACK_OFF.pause_s(retries + 1, random.random())
         return min((policy or DEFAULT_POLICY).delay_ms(retries) / 1000, EXTENSION_S_MAX)
 
-    async def _release(self, popped: PoppedMessage, after_s: float) -> None:
+    async def _release(self, popped: PoppedMessage, after_s: float, reason: str | None) -> None:
         if popped.expires_at > anyio.current_time():
             report = partial(popped.report, self.requester, self.group, Outcome.RELEASE, after_s)
-            await self._repeat(popped, report)
+            await self._repeat(popped, partial(report, reason=reason))
 
     async def _reject(self, popped: PoppedMessage, reason: str | None) -> None:
         message = popped.message
+        if self.requester.is_apache(message.queue):
+            reason = None
         request = SendBack(
             offset=parse_offset_message_id(message.offset_message_id)[2],
             group=self.group,
@@ -208,7 +214,8 @@ class OutcomeReporter:
             origin_topic=message.topic,
             max_reconsume_times=0,  # Otherwise, a group without retry queues drops the message.
             broker_name=message.queue.broker,
-            reason=None if self.requester.is_apache(message.queue) else reason,
+            reason=reason and str(reason),
+            traceback=traceback_of(reason),
         )
         await self._repeat(
             popped, partial(self.requester.request, message.queue, request, REPORT_TIMEOUT_S)

@@ -12,6 +12,7 @@ from typing import Final
 
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
+from dledger_py.client.failures import traceback_of
 from dledger_py.client.messages import Message
 from dledger_py.client.subscriptions import RETRY_PREFIX
 from dledger_py.client.transport import retry
@@ -61,6 +62,8 @@ async def send_back(
     **Raises** ClientError if no broker accepted the message.
     """
     requester = services.requester
+    if requester.is_apache(message.queue):
+        reason = None
     request = SendBack(
         offset=parse_offset_message_id(message.offset_message_id)[2],
         group=group,
@@ -69,7 +72,8 @@ async def send_back(
         origin_topic=message.topic,
         max_reconsume_times=times_max,
         broker_name=message.queue.broker,
-        reason=None if requester.is_apache(message.queue) else reason,
+        reason=reason and str(reason),
+        traceback=traceback_of(reason),
     )
     if not message.sys_flag & INNER_BATCH:
         try:

@@ -452,6 +452,8 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
     for the consumer to send it back as a dead letter with a reason.
     """
     retry: bool | None = None  # extension
+    reason: str | None = None
+    """Why the message has failed or is released. This extension is stored as its last error."""
     hold_time: int | None = None  # as in `PopMessage`
 
     @classmethod
@@ -465,6 +467,7 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
         stored_topic: str,
         lite_topic: str | None = None,
         failed_attempt: int | None = None,
+        reason: str | None = None,
         hold_ms: int | None = None,
     ) -> Self:
         """Return the request that reports an outcome. Only a failure has a `failed_attempt`."""
@@ -479,6 +482,7 @@ class ChangeInvisibleTime(Request[InvisibleTimeReply]):
             suspend=outcome is Outcome.RELEASE,
             lite_topic=lite_topic,
             failed_attempt=failed_attempt,
+            reason=reason,
             retry={Outcome.FAIL: True, Outcome.RENEW: False}.get(outcome),
             hold_time=hold_ms,
         )

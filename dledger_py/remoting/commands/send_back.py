@@ -27,6 +27,8 @@ class SendBack(Request[None]):
     max_reconsume_times: Int32 | None = None
     broker_name: str | None = wire("bname", default=None)
     reason: str | None = None
-    """Why the attempt failed. If the message becomes a dead letter, this extension is stored in the
-    property `DEAD_LETTER_REASON`.
+    """Why the attempt failed. This extension is stored in the property `DEAD_LETTER_REASON` of a
+    dead letter, or in the property `__LAST_ERROR` of a retry.
     """
+    traceback: str | None = None
+    """This extension is stored in the property `DEAD_LETTER_TRACEBACK` of a dead letter."""

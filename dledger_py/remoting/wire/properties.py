@@ -62,6 +62,9 @@ LITE_TOPIC: Final = "__LITE_TOPIC"
 MULTI_DISPATCH: Final = "INNER_MULTI_DISPATCH"
 MULTI_QUEUE_OFFSET: Final = "INNER_MULTI_QUEUE_OFFSET"
 DEAD_LETTER_REASON: Final = "DEAD_LETTER_REASON"  # This property is an extension.
+DEAD_LETTER_TRACEBACK: Final = "DEAD_LETTER_TRACEBACK"  # This property is an extension.
+LAST_ERROR: Final = "__LAST_ERROR"
+"""The reason that a consumer gave for the failure that led to a retry. This is an extension."""
 CONSUMER_DEATHS: Final = "CONSUMER_DEATHS"
 """How many consumers in a row have died while they held the message. This is an extension."""
 
@@ -70,6 +73,12 @@ PROPERTIES_SIZE_MAX: Final = 32767
 
 REASON_BYTES_MAX: Final = 2048
 """The size limit of `DEAD_LETTER_REASON`, which is enough for an error and a short traceback."""
+
+LAST_ERROR_BYTES_MAX: Final = 512
+"""The size limit of `LAST_ERROR`. It is small, because every failed attempt writes one."""
+
+TRACEBACK_BYTES_MAX: Final = 8192
+"""The size limit of `DEAD_LETTER_TRACEBACK`, which is enough for about 50 frames."""
 
 KEY_SEPARATOR: Final = " "  # separates the keys in KEYS
 
@@ -113,17 +122,32 @@ def append(text: str, key: str, value: str) -> str:
     return f"{text}{key}{_KEY_END}{value}{_PAIR_END}"
 
 
-def clean_reason(text: str) -> str:
+def clean_reason(text: str, bytes_max: int = REASON_BYTES_MAX) -> str:
     """Return *text* as a valid value of `DEAD_LETTER_REASON`.
 
     Lone surrogates and control characters, which include the separators, become U+FFFD. Newlines
     and tabs are kept. A text that is too long is cut off with an ellipsis.
     """
-    start = text.strip().replace("\r\n", "\n")[: REASON_BYTES_MAX + 1]
+    start = text.strip().replace("\r\n", "\n")[: bytes_max + 1]
     encoded = _UNSAFE_IN_REASON.sub("\ufffd", start).encode()
-    if len(encoded) <= REASON_BYTES_MAX:
+    if len(encoded) <= bytes_max:
         return encoded.decode()
-    return encoded[: REASON_BYTES_MAX - len("…".encode())].decode(errors="ignore") + "…"
+    return encoded[: bytes_max - len("…".encode())].decode(errors="ignore") + "…"
+
+
+def clean_traceback(text: str) -> str:
+    """Like `clean_reason`, for `DEAD_LETTER_TRACEBACK`. A text that is too long loses its middle.
+
+    A traceback starts with the first cause, and ends with the error.
+    """
+    if len(text) > 2 * TRACEBACK_BYTES_MAX:
+        text = text[:TRACEBACK_BYTES_MAX] + text[-TRACEBACK_BYTES_MAX:]
+    encoded = _UNSAFE_IN_REASON.sub("\ufffd", text.strip().replace("\r\n", "\n")).encode()
+    if len(encoded) > TRACEBACK_BYTES_MAX:
+        omission = "\n…\n".encode()
+        half = (TRACEBACK_BYTES_MAX - len(omission)) // 2
+        encoded = encoded[:half] + omission + encoded[-half:]
+    return encoded.decode(errors="ignore")
 
 
 def find(text: str, key: str) -> str | None:

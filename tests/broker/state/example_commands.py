@@ -42,6 +42,7 @@ from dledger_py.broker.state.commands.peers import (
     RemovePeer,
     SetClosed,
 )
+from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     Ack,
     AcknowledgeMessages,
@@ -401,6 +402,13 @@ EXAMPLES: dict[str, Command] = {
     ),
     "50-fail-messages": FailMessages(
         stamped_ms=1_700_000_002_000,
+        changes=(HandleChange("shop", "orders", 1, 0, 1_700_000_003_000, 0, 5_000),),
+    ),
+    "71-return-with-errors": ReturnWithErrors(
+        stamped_ms=1_700_000_002_000,
+        errors=b"KeyError: 'city'",
+        sizes=(16,),
+        has_failed=True,
         changes=(HandleChange("shop", "orders", 1, 0, 1_700_000_003_000, 0, 5_000),),
     ),
     "51-renew-pops": RenewPops(

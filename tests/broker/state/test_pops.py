@@ -11,6 +11,7 @@ from dledger_py.broker.state import pops
 from dledger_py.broker.state.claims import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import ResetOffsets
+from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
     AcknowledgeMessages,
     DueMessages,
@@ -20,6 +21,7 @@ from dledger_py.broker.state.commands.pops import (
     next_pop_offset,
 )
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
+from dledger_py.broker.state.feature_level import LAST_ERRORS
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
@@ -70,6 +72,22 @@ def complete(
     return reply
 
 
+def release_with_error(machine: ReplicatedState, at_ms: int, change: tuple, error: bytes) -> int:
+    """Release a message after a change that fails, and check that its row refers to its error."""
+    command = ReturnWithErrors(
+        stamped_ms=at_ms,
+        errors=b"other" + error,
+        sizes=(5, len(error)),
+        has_failed=False,
+        changes=((*KEY, -1, -1, -1, 0), change),
+    )
+    payload = encode_command(command)
+    _refused, pop_ms = machine.apply(Entry(0, payload)).reply.changed
+    position, size = machine.pops.get(KEY).checkpoints[change[5], pop_ms].error
+    assert error == payload[position : position + size]
+    return pop_ms
+
+
 steps = st.lists(
     st.one_of(
         st.tuples(st.just("pop"), st.integers(1, 5), st.integers(0, 2)),
@@ -85,6 +103,7 @@ steps = st.lists(
 @given(steps)
 def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan: list) -> None:
     machine = machine_with()
+    machine.feature_level.number = LAST_ERRORS
     now = 10
     held_by: dict[int, tuple[int, int]] = {}
     outdated: list[tuple[int, tuple[int, int]]] = []
@@ -134,7 +153,10 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
                 del held_by[offset]
             else:
                 row = (*KEY, *handle, offset, more)
-                (stamp,) = complete(machine, at_ms=now, changes=(row,)).changed
+                if number % 2:
+                    stamp = release_with_error(machine, now, row, b"e" * 10 * number)
+                else:
+                    (stamp,) = complete(machine, at_ms=now, changes=(row,)).changed
                 assert isinstance(stamp, int)
                 outdated.append((offset, handle))
                 held_by[offset] = (offset, stamp)

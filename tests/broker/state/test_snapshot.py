@@ -179,6 +179,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(EXAMPLES["58-set-closed"]),
             encode_command(EXAMPLES["60-change-settings"]),
             encode_command(EXAMPLES["61-record-member-files"]),
+            encode_command(EXAMPLES["71-return-with-errors"]),
         ]
     return machine_of(log)
 
@@ -404,9 +405,9 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         },
         OrderedState: {"attempt_id", "held"},
         # `changed` is not in snapshots, because only an embedded cluster's clock reads it.
-        Checkpoint: {"offsets", "pending", "until_ms", "changed", "released", "deaths"},
+        Checkpoint: {"offsets", "pending", "until_ms", "changed", "released", "deaths", "error"},
         OrderedMessage: {
-            *("failed", "deaths"),
+            *("failed", "deaths", "error"),
             "pop_ms",
             "until_ms",
             "count",

@@ -29,6 +29,27 @@ def test_an_exception_is_described_by_its_type_and_text():
         as_reason(5)
 
 
+def test_a_long_traceback_keeps_its_causes_and_its_end():
+    def fail(depth):
+        return again(depth) if depth else {}["city"]
+
+    def again(depth):
+        return fail(depth - 1)
+
+    try:
+        try:
+            fail(200)
+        except KeyError as cause:
+            raise ValueError("no\x02address " + "订" * 50_000) from cause
+    except ValueError as error:
+        traceback = as_reason(error).traceback
+
+    assert len(traceback.encode()) <= props.TRACEBACK_BYTES_MAX
+    assert ("KeyError: 'city'" in traceback, "ValueError: no\ufffdaddress" in traceback) == (1, 1)
+    assert traceback == props.clean_traceback(traceback)
+    assert props.clean_traceback("x" * 50_000 + "end").endswith("xend")
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("kind", ["consumer", "pop_consumer"])
@@ -63,6 +84,7 @@ def test_the_dead_letter_has_the_error_of_the_last_attempt(rocketmq, kind, optio
     rocketmq.clock.advance(hours=3)
     (dead_letter,) = rocketmq.dead_letters("g")
     assert f"ValueError: attempt {attempts}" == dead_letter.dead_letter_reason
+    assert 'raise ValueError(f"attempt' in dead_letter.dead_letter_traceback
     assert "t" == dead_letter.topic
 
 

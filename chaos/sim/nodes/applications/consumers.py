@@ -114,7 +114,7 @@ class GroupConsumer:
                     ):
                         message.ack()
                     else:
-                        message.nack(self._retry_after_s())
+                        message.nack(self._retry_after_s(), reason="the handler has failed")
         except ClientError as error:
             self.context.event_log.add("app", f"{self.group.name} failed: {error}")
         await trio.sleep(RETRY_DELAY_S)
