@@ -35,6 +35,7 @@ from dledger_py.broker.consume.topic_queues import TopicQueues
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.recall import RecallHandler
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
+from dledger_py.broker.jobs.listing import JobListHandler
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.peers.adoption import Adopter
@@ -127,6 +128,7 @@ def request_handlers(
                 LiteAdminHandler(broker),
                 BlockedGroupHandler(broker),
                 MessageStateHandler(broker, counter),
+                JobListHandler(broker, counter),
                 ResetHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),

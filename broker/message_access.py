@@ -94,8 +94,10 @@ class MessageAccess:
     def may_show_from_any_topic(self, encoded_record: bytes) -> bool:
         """Like `may_show`, but also check the record's own topic, which the request omitted."""
         record = decode_record(encoded_record)
-        own_topic = on_topic(destination_of(record), self.actions)
-        return self._allows(own_topic) and self.missing(record) is None
+        return self.allows_topic(destination_of(record)) and self.missing(record) is None
+
+    def allows_topic(self, topic: str) -> bool:
+        return self._allows(on_topic(topic, self.actions))
 
     def visible_records(self, body: bytes) -> bytes:
         """Return the encoded records in `body` that the user may see."""

@@ -15,7 +15,7 @@ from dledger_py.broker.errors import (
 )
 from dledger_py.broker.message_access import require_original_topics
 from dledger_py.broker.message_states.counter import MessageCounter
-from dledger_py.broker.message_states.records import record_state
+from dledger_py.broker.message_states.records import last_error, record_state
 from dledger_py.broker.original_topics import is_retry_topic_of
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
@@ -89,4 +89,5 @@ class MessageStateHandler:
             return RecordState()
         record = decode_record(fetched.body)
         require_original_topics(broker, context, record, LOOK_UP)
-        return record_state(broker, group, record, unit)
+        state = record_state(broker, group, record, unit)
+        return evolve(state, last_error=await last_error(broker, group, record))

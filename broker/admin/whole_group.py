@@ -47,6 +47,8 @@ Admin tools wait five seconds, so there is still time to search locally afterwar
 SEARCH_CODES: Final = (
     RequestCode.QUERY_MESSAGE,
     RequestCode.GET_MESSAGE_COUNTS,
+    RequestCode.LIST_JOBS,
+    RequestCode.GET_JOB,
     RequestCode.GET_TOPIC_STORAGE,
     RequestCode.GET_LITE_GROUP_INFO,
 )

@@ -17,7 +17,7 @@ from dledger_py.broker.clients.current_readers import current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.message_states import leases, lite_progress
-from dledger_py.broker.message_states.delayed import DelayedCounts, DelayedMessages
+from dledger_py.broker.message_states.delayed import DelayedCounts, DelayedMessages, state_for_group
 from dledger_py.broker.message_states.origins import CopiedMessages
 from dledger_py.broker.message_states.positions import (
     is_unread,
@@ -146,13 +146,11 @@ class _GroupCount:
         return MessageCounts(topics=tuple(topics), is_complete=is_complete)
 
     def _add_delayed(self, topic: str) -> None:
-        delayed, original = self.count.delayed.of(topic), names.popped_topic(self.group, topic)
-        if topic == names.retry_topic_name(self.group):
-            for origin, count in delayed.items():
-                self._rows[origin or topic].counts[MessageState.RETRYING] += count
-        else:
-            state = MessageState.SCHEDULED if topic == original else MessageState.RETRYING
-            self._rows[original].counts[state] += delayed.total()
+        if topic != names.retry_topic_name(self.group):  # A topic has a row even if it is empty.
+            self._rows.setdefault(names.popped_topic(self.group, topic), _Row())
+        for origin, count in self.count.delayed.of(topic).items():
+            state, original = state_for_group(self.group, topic, origin)
+            self._rows[original].counts[state] += count
 
     async def _add_queue(self, group_queue: GroupQueue) -> None:
         state, (group, topic, queue_id) = self.broker.state, group_queue

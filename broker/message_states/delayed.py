@@ -1,22 +1,37 @@
-"""Counts the messages in the delay queues by their destination."""
+"""Counts the messages in the delay queues by their destination, and knows when each is due."""
 
-from collections import Counter
-from collections.abc import Sequence
+from array import array
+from collections import Counter, defaultdict
+from collections.abc import Collection, Container, Sequence
 from typing import Final, NamedTuple
 
 from attrs import define, field, frozen
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.message_states.summaries import Properties, Stretch, Summaries
+from dledger_py.broker.formats import UNIT
+from dledger_py.broker.message_states.summaries import (
+    BLOCK_MESSAGES_MAX,
+    Properties,
+    Stretch,
+    Summaries,
+)
 from dledger_py.broker.state import names
 from dledger_py.broker.state.machine import ReplicatedState
-from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
+from dledger_py.broker.state.timer_wheel import (
+    COMMON_LANE,
+    DELAY_TOPICS,
+    lane_of_queue,
+    lane_of_topic,
+)
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Pacer
+from dledger_py.remoting.commands.message_states import MessageState
 from dledger_py.remoting.wire import properties as props
 
 BLOCKS_PER_CACHE_MS: Final = 10
 """A count is reused for a millisecond per this many blocks, which is about ten times its cost."""
+
+TIME_MS_MAX: Final = (2**63 - 1) // BLOCK_MESSAGES_MAX  # An imported timer can have any time.
 
 
 class Destination(NamedTuple):
@@ -42,23 +57,73 @@ def destination(state: ReplicatedState, position: int, message: Properties) -> D
     return Destination(topic, origin, _deleted_at(state, topic, origin))
 
 
+def _is_still_valid(state: ReplicatedState, target: Destination) -> bool:
+    return target.deleted_at == _deleted_at(state, target.topic, target.origin)
+
+
 def _deleted_at(state: ReplicatedState, topic: str, origin: str) -> int:
     return max(state.deletions.position(topic), state.deletions.position(origin))
 
 
+def state_for_group(group: str, topic: str, origin: str) -> tuple[MessageState, str]:
+    """Return the state and original topic of a delayed message for one of a group's topics."""
+    if topic == names.retry_topic_name(group):
+        return MessageState.RETRYING, origin or topic
+    original = names.popped_topic(group, topic)
+    return MessageState.SCHEDULED if topic == original else MessageState.RETRYING, original
+
+
+def delivery_ms(message: Properties, units: Units, number: int = 0) -> int:
+    """Return when the delayed message of a unit reaches its destination."""
+    timer_ms = message.get(props.TIMER_OUT_MS)
+    return int(timer_ms or UNIT.unpack_from(units.data, number * UNIT.size)[2])
+
+
+@frozen
+class Timetable:
+    """The delivery times of the messages for one destination, in one block of a delay queue."""
+
+    topic: str
+    queue_id: int
+    offsets: Sequence[int]
+    """The offsets of all messages in the block."""
+    entries: Sequence[int]
+    """For each message, `delivery time * BLOCK_MESSAGES_MAX + index in offsets`, sorted."""
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def __getitem__(self, number: int) -> tuple[int, str, int, int]:
+        """Return the (delivery time, topic, queue id, offset) of a message. These are sorted."""
+        time_ms, index = divmod(self.entries[number], BLOCK_MESSAGES_MAX)
+        return time_ms, self.topic, self.queue_id, self.offsets[index]
+
+
 @frozen
 class _DelayedBlock:
-    counts: Counter[Destination]
+    entries: dict[Destination, "array[int]"]
+    """The `Timetable.entries` of each destination, which take 8 bytes per message."""
+    offsets: Sequence[int]
     times_ms: tuple[int, ...]
     """The earliest and the latest delivery time that a recall can name, if there is any."""
     recalls_seen: int
 
     def __add__(self, other: "_DelayedBlock") -> "_DelayedBlock":
+        entries = dict(self.entries)
+        for target, later in other.entries.items():
+            shifted = (entry + len(self.offsets) for entry in later)
+            entries[target] = array("q", sorted([*entries.get(target, ()), *shifted]))
         return _DelayedBlock(
-            self.counts + other.counts,
+            entries,
+            _compact([*self.offsets, *other.offsets]),
             _extremes(self.times_ms + other.times_ms),
             max(self.recalls_seen, other.recalls_seen),  # Only current blocks are merged.
         )
+
+
+def _compact(offsets: Sequence[int]) -> Sequence[int]:
+    is_consecutive = offsets and offsets[-1] - offsets[0] == len(offsets) - 1
+    return range(offsets[0], offsets[-1] + 1) if is_consecutive else array("q", offsets)
 
 
 def _extremes(times_ms: Sequence[int]) -> tuple[int, ...]:
@@ -100,21 +165,43 @@ class DelayedMessages:
             is_complete &= end == stretch.end
             blocks += len(summaries)
             for summary in summaries:
-                totals.update(summary.counts)
-                await pacer.step(len(summary.counts))
+                for target, entries in summary.entries.items():
+                    totals[target] += len(entries)
+                await pacer.step(len(summary.entries))
         self._counts = counts = DelayedCounts({}, is_complete)
-        for (topic, origin, deleted_at), count in totals.items():
-            if deleted_at == _deleted_at(state, topic, origin):
-                counts.by_topic.setdefault(topic, Counter())[origin] += count
+        for target, count in totals.items():
+            if _is_still_valid(state, target):
+                counts.by_topic.setdefault(target.topic, Counter())[target.origin] += count
         self._cached_until_ms = broker.monotonic_ms() + blocks // BLOCKS_PER_CACHE_MS
         return counts
 
-    async def _waiting(self, pacer: Pacer) -> list[tuple[tuple[str, int, int], Stretch]]:
+    async def timetables(
+        self, topics: Collection[str], deadline: float
+    ) -> tuple[list[tuple[Destination, Timetable]], bool]:
+        """Return the messages that `count` counts for these topics, and whether all were read."""
+        lanes = {None, COMMON_LANE, *map(lane_of_topic, topics)}
+        timetables, is_complete, pacer = [], True, Pacer()
+        for name, stretch in await self._waiting(pacer, lanes):
+            summaries, end = await self.summaries.of(name, stretch, deadline)
+            is_complete &= end == stretch.end
+            for summary in summaries:
+                timetables += [
+                    (target, Timetable(stretch.topic, stretch.queue_id, summary.offsets, entries))
+                    for target, entries in summary.entries.items()
+                    if target.topic in topics and _is_still_valid(self.broker.state, target)
+                ]
+                await pacer.step(len(summary.entries))
+        return timetables, is_complete
+
+    async def _waiting(
+        self, pacer: Pacer, lanes: Container[int | None] | None = None
+    ) -> list[tuple[tuple[str, int, int], Stretch]]:
         """Return the named stretches, shortest first, so that a flood does not hide the others."""
         state, stretches = self.broker.state, []
         for topic in sorted(DELAY_TOPICS):
             for queue_id, end in state.queues.ends(topic).items():
-                if state.moves.cursor(topic, queue_id) < end:
+                is_wanted = lanes is None or lane_of_queue(topic, queue_id) in lanes
+                if is_wanted and state.moves.cursor(topic, queue_id) < end:
                     ranges = enumerate(state.moves.waiting(topic, queue_id, (0, end)))
                     stretches += [
                         ((topic, queue_id, number), Stretch(topic, queue_id, *offsets))
@@ -125,12 +212,20 @@ class DelayedMessages:
 
     def _summarise(self, units: Units, messages: Sequence[Properties]) -> _DelayedBlock:
         state = self.broker.state
-        times_ms = [int(message.get(props.TIMER_OUT_MS, 0)) for message in messages]
-        # Recalls are looked up fastest in time order.
-        numbers = sorted(range(len(messages)), key=times_ms.__getitem__)
-        found = (destination(state, units.location(n)[0], messages[n]) for n in numbers)
-        extremes = _extremes([time_ms for time_ms in times_ms if time_ms])
-        return _DelayedBlock(Counter(filter(None, found)), extremes, state.moves.recalls_count)
+        times_ms = [delivery_ms(message, units, number) for number, message in enumerate(messages)]
+        entries = defaultdict[Destination, "array[int]"](lambda: array("q"))
+        # Recalls are also looked up fastest in time order.
+        for number in sorted(range(len(messages)), key=times_ms.__getitem__):
+            if target := destination(state, units.location(number)[0], messages[number]):
+                time_ms = max(0, min(times_ms[number], TIME_MS_MAX))
+                entries[target].append(time_ms * BLOCK_MESSAGES_MAX + number)
+        timers = zip(times_ms, messages, strict=True)
+        return _DelayedBlock(
+            dict(entries),
+            _compact(units.offsets[: len(messages)]),
+            _extremes([time_ms for time_ms, message in timers if props.TIMER_OUT_MS in message]),
+            state.moves.recalls_count,
+        )
 
     def _is_current(self, block: _DelayedBlock) -> bool:
         moves = self.broker.state.moves

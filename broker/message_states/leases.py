@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from itertools import pairwise
 
-from dledger_py.broker.state.handles import PopId
+from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState
 from dledger_py.broker.state.pops import PopQueue
 from dledger_py.remoting.commands.gaps import Range
@@ -77,6 +77,27 @@ def held_state(queue: PopQueue, offset: int, retries: int, now_ms: int) -> Recor
                 next_delivery_ms=None if state is MessageState.READY else checkpoint.until_ms,
             )
     return None
+
+
+def retries(queue: PopQueue, now_ms: int) -> Iterator[tuple[int, int]]:
+    """Yield the due time and the offset of each message in the table that is retrying."""
+    for pop_id, checkpoint in queue.checkpoints.items():
+        if checkpoint_state(queue, pop_id, now_ms) is MessageState.RETRYING:
+            yield from ((checkpoint.until_ms, offset) for offset in checkpoint.in_flight())
+    for sequence in sequences(queue.order):
+        offset, state = next(sequence_states(sequence, now_ms))  # Only the first can be retrying.
+        if state is MessageState.RETRYING:
+            yield sequence.blocked_until_ms(), offset
+
+
+def last_outcome(queue: PopQueue, offset: int) -> tuple[bool, StoredError | None]:
+    """Return whether a message in the table has failed, and where its error is."""
+    if (message := queue.order.held.get(offset)) is not None:
+        return message.failed, message.error
+    for pop_id, checkpoint in queue.checkpoints.items():
+        if pop_id.first_offset == offset and checkpoint.bit(offset):  # It has been returned alone.
+            return pop_id in queue.failed, checkpoint.error
+    return False, None
 
 
 def finished_ranges(queue: PopQueue) -> tuple[Range, ...]:

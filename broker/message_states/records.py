@@ -1,11 +1,12 @@
 """Finds the state of one stored record for a consumer group."""
 
+from functools import partial
+
 from attrs import evolve
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_states import leases
-from dledger_py.broker.message_states.delayed import destination
+from dledger_py.broker.message_states.delayed import delivery_ms, destination
 from dledger_py.broker.message_states.positions import (
     is_broadcasting,
     is_unread,
@@ -14,9 +15,12 @@ from dledger_py.broker.message_states.positions import (
 )
 from dledger_py.broker.message_states.unadmitted import is_unreachable
 from dledger_py.broker.pop.key_scan import key_of
+from dledger_py.broker.pop.last_errors import read_error
+from dledger_py.broker.request_checks import destination_of
 from dledger_py.broker.state import names
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
+from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.lite import lite_queue_name
 from dledger_py.remoting.commands.message_states import MessageState, RecordState
@@ -35,6 +39,19 @@ def record_state(broker: BrokerContext, group: str, record: Record, unit: Units)
     return result
 
 
+async def last_error(broker: BrokerContext, group: str, record: Record) -> str:
+    """Return the reason that a consumer gave when it last returned a message that is not dead."""
+    place = _table_place(broker, group, record)
+    if place is not None and (queue := broker.state.pops.get(place[0])) is not None:
+        has_failed, error = leases.last_outcome(queue, place[1])
+        if has_failed or error:
+            read = partial(read_error, broker.log_reader, error)
+            text: str = await wait_for_read(read, broker.cold_reads)
+            return text
+    is_retry = names.is_retry_topic(destination_of(record))
+    return (is_retry and record.property(props.LAST_ERROR)) or ""
+
+
 def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units) -> RecordState:
     state, position = broker.state, record.physical_offset
     result = RecordState(failed_attempts=max(0, record.reconsume_times))
@@ -49,11 +66,10 @@ def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units
         return evolve(result, state=MessageState.DEAD)
     if is_broadcasting(broker, group):
         return result
-    group_queue, offset = (group, record.topic, record.queue_id), record.queue_offset
+    if (place := _table_place(broker, group, record)) is None:
+        return evolve(result, state=MessageState.FINISHED)
+    group_queue, offset = place
     if record.topic == state.groups.options(group).lite_parent:
-        if (place := _lite_place(broker, group, record)) is None:
-            return evolve(result, state=MessageState.FINISHED)
-        group_queue, offset = place
         first = undelivered = state.progress(group_queue) or 0
     else:
         first, undelivered = pull_offsets(broker, group_queue)
@@ -83,12 +99,19 @@ def _delayed_state(
     return evolve(
         result,
         state=MessageState.RETRYING if is_retry else MessageState.SCHEDULED,
-        next_delivery_ms=int(properties.get(props.TIMER_OUT_MS) or UNIT.unpack(unit.data)[2]),
+        next_delivery_ms=delivery_ms(properties, unit),
     )
 
 
-def _lite_place(broker: BrokerContext, group: str, record: Record) -> tuple[GroupQueue, int] | None:
-    """Return a message's lite topic and its offset there, or None if it belongs to none."""
+def _table_place(
+    broker: BrokerContext, group: str, record: Record
+) -> tuple[GroupQueue, int] | None:
+    """Return the queue and offset under which a group consumes a record.
+
+    For a lite group, these refer to the lite topic, and the result is None if it has been deleted.
+    """
+    if record.topic != broker.state.groups.options(group).lite_parent:
+        return (group, record.topic, record.queue_id), record.queue_offset
     name = record.property(props.LITE_TOPIC) or ""
     row = broker.state.lite_topics.get(record.topic, name)
     index_offset = broker.queues.offset_of(names.LITE_INDEX, 0, record.physical_offset)

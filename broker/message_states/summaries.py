@@ -123,6 +123,11 @@ class Summaries(Generic[SummaryT]):
         self._messages += new.messages
         return summaries, offset
 
+    def blocks(self, name: Hashable, end: int) -> list[tuple[int, int, SummaryT]]:
+        """Return the (first offset, next offset, summary) of the blocks that `of` just returned."""
+        blocks = self._blocks[name].by_offset.items()
+        return [(first, block.next_offset, block.summary) for first, block in blocks if first < end]
+
     def forget(self, name: Hashable) -> None:
         """Forget the summaries of a stretch."""
         if (blocks := self._blocks.pop(name, None)) is not None:

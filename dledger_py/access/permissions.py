@@ -414,6 +414,8 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     Code.GET_TOPIC_STORAGE: (_topic(GET),),
     Code.GET_MESSAGE_COUNTS: (_counted,),
     Code.GET_RECORD_STATES: (_topic(LOOK_UP), _group(GET)),
+    Code.LIST_JOBS: (_group(GET),),
+    Code.GET_JOB: (_group(GET),),
     # Lite topics
     Code.GET_BROKER_LITE_INFO: _READS_CLUSTER,
     Code.GET_PARENT_TOPIC_INFO: (_topic(GET),),
@@ -516,6 +518,7 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
 }
 
 _LOOKS_UP: Final = "Sub or Get. An explicit denial of Sub overrides Get."
+_LOOKS_UP_JOB: Final = f"{_LOOKS_UP} A dead letter also needs this on the dead-letter topic."
 _PULLS: Final = (
     f"Sub. With `withoutGroup`: {_LOOKS_UP}",
     "The message is skipped. A pull from the group's own retry topic stops at the message instead.",
@@ -534,6 +537,8 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     Code.QUERY_CONSUME_QUEUE: ("Get", "The message's tag hash is reported as 0."),
     Code.GET_BLOCKED_MESSAGE_GROUPS: (_LOOKS_UP, "The names of the message groups are omitted."),
     Code.GET_RECORD_STATES: (_LOOKS_UP, "The request is rejected."),
+    Code.LIST_JOBS: (_LOOKS_UP_JOB, "The message is omitted."),
+    Code.GET_JOB: (_LOOKS_UP_JOB, "The request is rejected."),
     Code.CONSUME_MESSAGE_DIRECTLY: (
         "The caller needs Sub or Get, and must not be denied Sub. The consumer needs Sub.",
         "The request is rejected.",

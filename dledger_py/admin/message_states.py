@@ -83,7 +83,7 @@ class GroupState:
     state: MessageState
     failed_attempts: int = 0
     last_error: str = ""
-    """The reason for the last failure. The broker stores it only with a dead letter."""
+    """The reason that a consumer gave for the last failure."""
     next_delivery_ms: int | None = None
     """When the delay ends. For a message in flight, this is when its lease expires."""
     note: str = ""
@@ -269,7 +269,7 @@ async def _group_state(
         group=group,
         state=current.state,
         failed_attempts=current.failed_attempts,
-        last_error=next(filter(None, reasons), ""),
+        last_error=current.last_error or next(filter(None, reasons), ""),
         next_delivery_ms=None if current.is_exhausted else current.next_delivery_ms,
         note=_note(current, records[-1]),
     )

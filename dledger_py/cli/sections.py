@@ -18,6 +18,7 @@ GROUPS: Final = (
     *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),
     *("updateSubGroup", "deleteSubGroup", "unsubscribeGroup"),
     *("resetOffsetByTime", "skipAccumulatedMessage", "cloneGroupOffset"),
+    *("jobs", "showJob"),
     *("deadLetters", "resendDeadLetters"),
 )
 WORK_QUEUES: Final = (

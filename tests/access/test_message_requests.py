@@ -20,6 +20,7 @@ from tests.access import payroll
 from tests.access.payroll import DEAD, HALF, RETRY, SECRET, TIMER, TRACE, bodies, eve, send
 from tests.access.users import user
 from tests.broker.harness import CLUSTER, STORE_HOST
+from tests.broker.message_states.consumers import get_job, job_page
 from tests.broker.pop.pop_harness import INVISIBLE_MS, pop
 from tests.proxy.harness import message, open_site
 
@@ -28,6 +29,8 @@ from tests.proxy.harness import message, open_site
 WITHOUT_MESSAGES_IN_THE_RESPONSE = {
     Code.GET_BLOCKED_MESSAGE_GROUPS,  # See test_work_queue_requests.
     Code.GET_RECORD_STATES,
+    Code.LIST_JOBS,  # These two need arguments, so they have their own test.
+    Code.GET_JOB,
     Code.QUERY_CONSUME_QUEUE,
     Code.CONSUME_MESSAGE_DIRECTLY,
     Code.CONSUMER_SEND_MSG_BACK,
@@ -209,6 +212,33 @@ def test_a_pull_skips_the_denied_retries_of_another_group_in_a_shared_retry_topi
     send(broker, shared, b"order", RETRY_TOPIC="orders")
 
     assert ["order"] == bodies(payroll.pull(broker, eve(broker), shared, group="hr_Payroll"))
+
+
+@pytest.mark.parametrize("state", ["retrying", "scheduled", "dead"])
+async def test_the_jobs_of_a_denied_topic_are_not_shown(broker, state):
+    for topic in ("Payroll", "orders"):
+        send(broker, topic, TIMER_DELAY_SEC="3600", UNIQ_KEY="same")
+        for level in (-1, 18):
+            payroll.send_back(broker, send(broker, topic, UNIQ_KEY="same"), level)
+        broker.ask(pop(consumer_group="hr", topic=topic, init_mode=0))
+    ids = {row.topic: row.id for row in (await job_page(broker, state, "hr")).rows}
+    by = eve(broker, "Sub")
+
+    page = await job_page(broker, state, "hr", by=by)
+
+    assert (["order"], True) == ([row.preview for row in page.rows], page.is_restricted)
+    assert "order" == (await get_job(broker, ids["orders"], "hr", by=by)).preview
+    for job_id in (ids["Payroll"], ids["Payroll"].replace("Payroll", "orders")):
+        with suppress(Refused):
+            assert SECRET not in str(await get_job(broker, job_id, "hr", by=by))
+    if state == "dead":
+        by = user(broker, "Allow All *", f"Deny All Topic:{DEAD}", name="bob")
+        for call in (
+            job_page(broker, state, "hr", by=by),
+            get_job(broker, ids["orders"], "hr", by),
+        ):
+            with pytest.raises(Refused, match="permission"):
+                await call
 
 
 async def test_the_state_of_a_denied_topics_message_is_not_reported(broker):

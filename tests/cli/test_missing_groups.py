@@ -33,6 +33,8 @@ SPANNING = {
     "admin getConsumerConfig -g hidden": "",
     "admin producerConnection -g shop -t Both": "",
     "admin deadLetters -g billing": "broker-a",
+    "admin jobs -g billing dead": "broker-a",
+    "admin showJob -g billing broker-b:d0.0": "",
     "admin printMsg -t Both": "broker-a",
     "admin printMsg -t OnlyB": "",
     "admin queryMsgByKey -t Both -k key": "broker-a",

@@ -86,6 +86,8 @@ CODES_WITHOUT_RULE = {
     Code.PREPARE_TO_LEAD: UPDATES,
     Code.GET_BLOCKED_MESSAGE_GROUPS: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Get")},
     Code.GET_MESSAGE_COUNTS: {("Group:{group}", "Get")},
+    Code.LIST_JOBS: {("Group:{group}", "Get")},
+    Code.GET_JOB: {("Group:{group}", "Get")},
     Code.GET_RECORD_STATES: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Get")},
     Code.GET_TOPIC_STORAGE: {("Topic:{topic}", "Get")},
     Code.POP_LITE_MESSAGE: CONSUMES,

@@ -27,6 +27,7 @@ from dledger_py.remoting.wire.schema import request_variants
 MODULES = (
     "dledger_py.admin",
     "dledger_py.admin.retention",
+    "dledger_py.admin.jobs",
     "dledger_py.admin.message_states",
     "dledger_py.client",
     "dledger_py.client.bridge",

@@ -141,6 +141,8 @@ class RecordState:
     """When the delay ends. For a popped message in flight, this is when its lease expires."""
     is_exhausted: bool = False
     """Whether the message becomes a dead letter at that time, instead of being delivered."""
+    last_error: str = ""
+    """The reason that a consumer last gave. That of a dead letter is in the record instead."""
 
 
 @frozen(kw_only=True)

@@ -159,6 +159,8 @@ class RequestCode(IntEnum):
     SEND_IF_UNCHANGED = 59162  # extension: from admin tools to brokers
     DESCRIBE_FORK = 59163  # extension: from admin tools to brokers
     EXPORT_ARCHIVE = 59164  # extension: from admin tools to brokers
+    LIST_JOBS = 59170  # extension: from admin tools to brokers
+    GET_JOB = 59171  # extension: from admin tools to brokers
     SEND_ONCE = 59190  # extension: from producers to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051

@@ -7,6 +7,7 @@ from attrs import define, field
 
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
+from dledger_py.remoting.commands.job_lists import GetJob, JobRow, JobRows, ListJobs
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.message_states import (
     GetMessageCounts,
@@ -34,6 +35,10 @@ class Delivery(NamedTuple):
     body: bytes
     handle: Any
     position: int | None
+
+    @property
+    def error(self) -> str | None:
+        return f"{self.body.decode()} has failed" if self.body else None
 
 
 @define
@@ -63,7 +68,8 @@ class PopConsumer:
         assert 0 == self.harness.ack(delivery.handle)
 
     def fail(self, delivery: Delivery) -> None:
-        assert 0 == self.harness.change(delivery.handle, RETRY_MS, retry=True).code
+        how = {"retry": True, "reason": delivery.error}
+        assert 0 == self.harness.change(delivery.handle, RETRY_MS, **how).code
 
     def reject(self, delivery: Delivery) -> None:
         self._send_back(delivery, level=-1)
@@ -75,7 +81,9 @@ class PopConsumer:
             advance_clock(self.harness)
 
     def _send_back(self, delivery: Delivery, level: int) -> None:
-        request = SendBack(offset=delivery.position, group=self.group, delay_level=level)
+        request = SendBack(
+            offset=delivery.position, group=self.group, delay_level=level, reason=delivery.error
+        )
         assert 0 == self.harness.answer(request).code
         self.ack(delivery)
 
@@ -101,7 +109,8 @@ class LiteConsumer(PopConsumer):
         self.harness.ack_lite(delivery.handle)
 
     def fail(self, delivery: Delivery) -> None:
-        assert 0 == self.harness.change_lite(delivery.handle, RETRY_MS, retry=True).code
+        how = {"retry": True, "reason": delivery.error}
+        assert 0 == self.harness.change_lite(delivery.handle, RETRY_MS, **how).code
 
 
 @define
@@ -153,6 +162,26 @@ KINDS = {
 async def counts_of(harness: WorkQueueHarness, group: str | None = GROUP, **how) -> MessageCounts:
     response = await harness.ask_async(GetMessageCounts(consumer_group=group, **how))
     return decode_body(MessageCounts, response.body)
+
+
+async def job_page(harness, state: str, group: str = GROUP, by=None, **how) -> JobRows:
+    request = ListJobs(consumer_group=group, state=state, **({"limit": 100} | how))
+    return decode_body(JobRows, (await harness.ask_async(request, by=by)).body)
+
+
+async def all_jobs(harness, state: str, group: str = GROUP, **how) -> list[JobRow]:
+    """Return the rows of all pages."""
+    page = await job_page(harness, state, group, **how)
+    rows = list(page.rows)
+    while page.cursor is not None:
+        page = await job_page(harness, state, group, **(how | {"cursor": page.cursor}))
+        rows += page.rows
+    return rows
+
+
+async def get_job(harness, job_id: str, group: str = GROUP, by=None) -> JobRow | None:
+    response = await harness.ask_async(GetJob(consumer_group=group, job_id=job_id), by=by)
+    return response.header.row and decode_body(JobRow, response.header.row.encode())
 
 
 async def record_state(

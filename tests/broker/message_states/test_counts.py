@@ -77,7 +77,10 @@ async def test_a_popped_message_has_attempts_and_a_next_delivery(harness, kind):
         RecordState(state=MessageState.IN_FLIGHT, next_delivery_ms=now_ms + LEASE_MS) == in_flight
     )
     assert RecordState(
-        state=MessageState.RETRYING, failed_attempts=1, next_delivery_ms=now_ms + RETRY_MS
+        state=MessageState.RETRYING,
+        failed_attempts=1,
+        next_delivery_ms=now_ms + RETRY_MS,
+        last_error="a1 has failed",
     ) == await record_state(consumer, consumer.topic, 0, 0)
 
 

@@ -14,7 +14,9 @@ from tests.broker.message_states.consumers import (
     RETRY_MS,
     Delivery,
     PopConsumer,
+    all_jobs,
     counts_of,
+    get_job,
     record_states,
 )
 from tests.broker.pop.work_queue_harness import WorkQueueHarness
@@ -91,6 +93,21 @@ def consume_all(consumer: PopConsumer) -> list[bytes]:
     return bodies
 
 
+async def check_lists(history: History, total) -> None:
+    """Check that the lists of jobs are sorted, agree with the counts, and have the errors."""
+    harness, group = history.consumer.harness, history.consumer.group
+    for state in ("retrying", "scheduled", "dead"):
+        rows = await all_jobs(harness, state, group, limit=2)
+        times_ms = [row.time_ms for row in rows]
+        assert getattr(total, state) == len(rows) == len({row.id for row in rows})
+        assert sorted(times_ms, reverse=state == "dead") == times_ms
+        assert rows == [await get_job(harness, row.id, group) for row in rows]
+        if state != "scheduled":
+            assert [f"{row.preview} has failed" for row in rows] == [r.last_error for r in rows]
+        if state == "retrying":
+            assert history.failed == {row.preview.encode(): row.time_ms for row in rows}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 @pytest.mark.parametrize("kind", KINDS)
@@ -110,6 +127,7 @@ async def test_consumers_receive_what_the_counts_promise(tmp_path, monkeypatch, 
 
     counts = await counts_of(harness, consumer.group)
     by_record = await record_states(consumer)
+    await check_lists(history, counts.total)
 
     seen = {"in_flight": len(history.held), "retrying": len(history.failed)}
     if consumer.has_leases:

@@ -1,0 +1,1 @@
+"""Lists and changes single jobs: waiting retries, scheduled messages and dead letters."""

@@ -1,0 +1,297 @@
+"""Handles the requests that list a consumer group's jobs, and that return one of them.
+
+Invariants: `message_states` decides the state of each record, so a list agrees with the counts. The
+work for one request is bounded, and every page advances the cursor.
+
+See also: `listing_order` finds the records.
+"""
+
+from contextlib import suppress
+from functools import partial
+from itertools import islice, takewhile
+from typing import Final, NamedTuple
+
+import msgspec
+import trio
+from attrs import define, field
+
+from dledger_py.access.permissions import LOOK_UP, on_topic
+from dledger_py.broker.clients.current_readers import current_topics
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.delay.delayed_records import unpack_record
+from dledger_py.broker.errors import ArchiveUnavailable, InvalidParameter, MessagesTrimmed
+from dledger_py.broker.jobs.listing_order import START, JobFinder, Place
+from dledger_py.broker.message_access import MessageAccess, require_original_topics
+from dledger_py.broker.message_states.counter import MessageCounter
+from dledger_py.broker.message_states.delayed import destination, state_for_group
+from dledger_py.broker.message_states.records import last_error, record_state
+from dledger_py.broker.record_copies import encode_for_client
+from dledger_py.broker.request_checks import destination_of
+from dledger_py.broker.state import names
+from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
+from dledger_py.broker.store.cold_reads import wait_for_read
+from dledger_py.broker.store.units import Units
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
+from dledger_py.remoting.commands.job_lists import (
+    LISTED_STATES,
+    PAGE_JOBS_MAX,
+    PREVIEW_BYTES_MAX,
+    GetJob,
+    JobReply,
+    JobRow,
+    JobRows,
+    ListJobs,
+)
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
+from dledger_py.remoting.commands.message_states import MessageState
+from dledger_py.remoting.router import RequestContext, Response, handles
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.compression import CompressionError, decompress_start
+from dledger_py.remoting.wire.message import COMPRESSED, Record, decode_record
+
+SUMMARISING_S: Final = 0.5
+"""How long a request may read the messages that no count has summarised yet."""
+
+READING_S: Final = 1.0
+"""How long a page may read records. With `SUMMARISING_S`, this is below a follower's timeout."""
+
+RECORDS_MAX: Final = 5_000
+"""The maximum number of records that one request examines."""
+
+TEXT_CHARACTERS_MAX: Final = 2 << 20
+"""The limit on the text in a page's rows. Even if all of it needs escaping, it fits in a frame."""
+
+_PLACES: Final = {names.TIMER_TOPIC: JobPlace.TIMER, names.SCHEDULE_TOPIC: JobPlace.LEVEL}
+
+
+class _Job(NamedTuple):
+    id: JobId
+    row: JobRow
+    record: Record
+
+
+@define(eq=False)
+class JobListHandler:
+    """Lists jobs from this member's state (codes 59170 and 59171)."""
+
+    broker: BrokerContext
+    counter: MessageCounter
+
+    @handles(ListJobs)
+    async def list_jobs(self, request: ListJobs, context: RequestContext) -> Response[None]:
+        """Return a page of the jobs that the user may read."""
+        broker, group = self.broker, request.consumer_group
+        state, start = _listed_state(request.state), _parse_cursor(request.cursor)
+        if not 1 <= request.limit <= PAGE_JOBS_MAX:
+            raise InvalidParameter(f"limit must be from 1 to {PAGE_JOBS_MAX}, not {request.limit}")
+        if state is MessageState.DEAD:
+            broker.guard.require(context, on_topic(names.dead_letter_topic_name(group), LOOK_UP))
+        selection = _Selection(request.topic)
+        if (requester := broker.guard.restricted_requester(context)) is not None:
+            selection.access = MessageAccess(broker, context, requester, LOOK_UP)
+        deadline = trio.current_time() + SUMMARISING_S
+        finder = JobFinder(self.counter, group, selection.has_topic, deadline)
+        places, reader = await finder.places(state, start), _JobReader(broker, group, context)
+        rows: list[JobRow] = []
+        deadline, characters, cursor = trio.current_time() + READING_S, 0, None
+        for number, place in enumerate(places):
+            is_full = len(rows) == request.limit or characters >= TEXT_CHARACTERS_MAX
+            if is_full or number == RECORDS_MAX or (number and trio.current_time() > deadline):
+                cursor = _format_cursor(place)
+                break
+            job = await reader.read(place)
+            if job is not None and job.row.state is state and selection.has(job):
+                rows.append(row := job.row)
+                characters += len(job.record.properties) + len(row.last_error) + len(row.preview)
+        page = JobRows(
+            rows=tuple(rows),
+            cursor=cursor,
+            is_complete=finder.is_complete and reader.error is None,
+            is_restricted=selection.is_restricted,
+        )
+        return Response(body=encode_body(page))
+
+    @handles(GetJob)
+    async def get_job(self, request: GetJob, context: RequestContext) -> Response[JobReply]:
+        """Return a job and its record, even if it has moved since it was listed."""
+        broker, group = self.broker, request.consumer_group
+        try:
+            job_id = JobId.parse(request.job_id)
+        except ValueError as error:
+            raise InvalidParameter(str(error)) from None
+        reader = _JobReader(broker, group, context)
+        if job_id.place is JobPlace.DEAD:
+            topic = names.dead_letter_topic_name(group)
+            broker.guard.require(context, on_topic(topic, LOOK_UP))
+            job = await reader.read(Place(0, topic, job_id.queue_id, -job_id.offset))
+        else:
+            broker.guard.require(context, on_topic(job_id.topic, LOOK_UP))
+            job = await self._find_waiting(job_id, reader)
+        if job is None:
+            if reader.error is not None:
+                raise reader.error
+            return Response(JobReply())
+        broker.guard.require(context, on_topic(destination_of(job.record), LOOK_UP))
+        require_original_topics(broker, context, job.record, LOOK_UP)
+        return Response(JobReply(row=encode_body(job.row).decode()), encode_for_client(job.record))
+
+    async def _find_waiting(self, job_id: JobId, reader: "_JobReader") -> _Job | None:
+        """Look at the place in the id, and then among the jobs that are due at the same time."""
+        due_ms, queue_id, offset = job_id.due_ms, job_id.queue_id, job_id.offset
+        wanted = job_id.topic, due_ms, job_id.digest
+        stated = [
+            Place(due_ms, topic, queue_id, offset)
+            for topic, kind in _PLACES.items()
+            if kind is job_id.place
+        ]
+        deadline = trio.current_time() + SUMMARISING_S
+        finder = JobFinder(self.counter, reader.group, job_id.topic.__eq__, deadline)
+        for state in (None, MessageState.RETRYING, MessageState.SCHEDULED):
+            places = await finder.places(state, START._replace(due_ms=due_ms)) if state else stated
+            due = islice(takewhile(lambda place: place.due_ms == due_ms, places), RECORDS_MAX)
+            # Several messages can have the same unique id, so one that has not moved comes first.
+            for place in sorted(due, key=lambda place: place[2:] != (queue_id, offset)):
+                job = await reader.read(place)
+                if job and (job.id.topic, job.id.due_ms, job.id.digest) == wanted:
+                    return job
+        return None
+
+
+@define(eq=False)
+class _Selection:
+    """Selects the jobs of the requested topic that the user may read."""
+
+    topic: str | None
+    access: MessageAccess | None = None
+    is_restricted: bool = field(default=False, init=False)
+
+    def has_topic(self, topic: str) -> bool:
+        if self.topic and topic != self.topic:
+            return False
+        return self._record(self.access is None or self.access.allows_topic(topic))
+
+    def has(self, job: _Job) -> bool:
+        access, record = self.access, job.record
+        return self.has_topic(job.row.topic) and self._record(
+            access is None
+            or (access.allows_topic(destination_of(record)) and access.missing(record) is None)
+        )
+
+    def _record(self, is_allowed: bool) -> bool:
+        self.is_restricted |= not is_allowed
+        return is_allowed
+
+
+@define(eq=False)
+class _JobReader:
+    """Reads and describes a consumer group's jobs."""
+
+    broker: BrokerContext
+    group: str
+    context: RequestContext
+    error: ArchiveUnavailable | None = field(default=None, init=False)
+    """Why a record could not be read."""
+    _topics: set[str] = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self._topics = set(current_topics(self.broker, self.group))
+
+    async def read(self, place: Place) -> _Job | None:
+        """Return the job at a place, or None if there is none."""
+        broker = self.broker
+        await trio.lowlevel.checkpoint()
+        index = broker.lite_index if place.topic.startswith(QUEUE_NAME_PREFIX) else broker.queues
+        try:
+            unit = index.range(place.topic, place.queue_id, place.offset, 1)
+            if place.offset not in unit.offsets:
+                return None
+            read = partial(broker.reader.read, unit, (0,))
+            fetched = await wait_for_read(read, broker.cold_reads, broker.owner_of(self.context))
+        except MessagesTrimmed:
+            return None
+        except ArchiveUnavailable as error:
+            self.error = error
+            return None
+        return await self._describe(place, decode_record(fetched.body), unit)
+
+    async def _describe(self, place: Place, record: Record, unit: Units) -> _Job | None:
+        broker, group = self.broker, self.group
+        found = record_state(broker, group, record, unit)
+        properties = props.decode(record.properties)
+        if found.state not in LISTED_STATES or not (topic := self._topic(record, properties)):
+            return None
+        if record.topic in DELAY_TOPICS:
+            record = unpack_record(record, properties)
+        name, queue_id, offset = broker.config.broker_name, place.queue_id, place.offset
+        if found.state is MessageState.DEAD:
+            job_id = JobId(broker=name, place=JobPlace.DEAD, queue_id=queue_id, offset=offset)
+            time_ms, error = record.store_timestamp_ms, record.property(props.DEAD_LETTER_REASON)
+        else:
+            time_ms, error = found.next_delivery_ms or 0, await last_error(broker, group, record)
+            job_id = JobId(
+                broker=name,
+                place=_PLACES.get(record.topic, JobPlace.POPPED),
+                queue_id=queue_id,
+                offset=offset,
+                topic=topic,
+                due_ms=time_ms,
+                digest=unique_id_digest(properties.get(props.UNIQ_KEY)),
+            )
+        row = JobRow(
+            id=str(job_id),
+            cursor=_format_cursor(place),
+            state=found.state,
+            topic=topic,
+            message_id=record.property(props.UNIQ_KEY) or record.offset_message_id,
+            keys=tuple((record.property(props.KEYS) or "").split()),
+            tag=record.property(props.TAGS),
+            failed_attempts=found.failed_attempts,
+            time_ms=time_ms,
+            last_error=error or "",
+            preview=_preview(record),
+            is_exhausted=found.is_exhausted,
+        )
+        return _Job(job_id, row, record)
+
+    def _topic(self, record: Record, properties: dict[str, str]) -> str | None:
+        """Return the topic for which a record counts, or None if it is not for this group."""
+        state = self.broker.state
+        if record.topic in DELAY_TOPICS:
+            target = destination(state, record.physical_offset, properties)
+            if target is None or target.topic not in self._topics:
+                return None
+            return state_for_group(self.group, target.topic, target.origin)[1]
+        if record.topic == names.dead_letter_topic_name(self.group):
+            origin = properties.get(props.RETRY_TOPIC, "")
+            return origin if origin in state.topics else record.topic
+        return names.popped_topic(self.group, record.topic)
+
+
+def _preview(record: Record) -> str:
+    """Return the start of a body as text, which is empty if it cannot be decompressed."""
+    start = record.body[: PREVIEW_BYTES_MAX + 1]
+    if record.sys_flag & COMPRESSED:
+        start = b""
+        with suppress(CompressionError):
+            start = decompress_start(record.body, record.sys_flag, PREVIEW_BYTES_MAX + 1)
+    text = start[:PREVIEW_BYTES_MAX].decode(errors="replace")
+    return text.removesuffix("\ufffd") + "…" if len(start) > PREVIEW_BYTES_MAX else text
+
+
+def _listed_state(key: str) -> MessageState:
+    for state in LISTED_STATES:
+        if state.key == key:
+            return state
+    raise InvalidParameter(f"the state must be retrying, scheduled or dead, not {key!r:.40}")
+
+
+def _format_cursor(place: Place) -> str:
+    return msgspec.json.encode(place).decode()
+
+
+def _parse_cursor(cursor: str | None) -> Place:
+    try:
+        return msgspec.json.decode(cursor, type=Place) if cursor else START
+    except (msgspec.DecodeError, UnicodeError):
+        raise InvalidParameter(f"invalid cursor {cursor!r:.80}; start at the first page") from None
