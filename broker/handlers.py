@@ -8,6 +8,7 @@ from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.definitions import DefinitionHandler
 from dledger_py.broker.admin.groups import GroupHandler
+from dledger_py.broker.admin.job_actions import JobActionHandler
 from dledger_py.broker.admin.lite_topics import LiteAdminHandler
 from dledger_py.broker.admin.lookups import LookupHandler
 from dledger_py.broker.admin.lost_chunks import LostChunkHandler
@@ -130,6 +131,7 @@ def request_handlers(
                 MessageStateHandler(broker, counter),
                 JobListHandler(broker, counter),
                 ResetHandler(broker),
+                JobActionHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),
                 SiteHandler(broker, lag_meter),

@@ -1,10 +1,14 @@
-"""Resets a consumer group's offsets, or copies them from another group.
+"""Resets a consumer group's offsets, purges its queue, or copies another group's offsets.
 
 A reset is replicated together with its target offset. The next pull response reports the new offset
 to the consumer (`consume.pull_handler`), and offset commits are ignored until a consumer has moved
 to that offset (`state.resets`). If `server_side_reset` is off, the broker behaves like RocketMQ
 before 5.0 and stores nothing. Instead, it sends the new offsets to the connected consumers, which
 pause, seek and commit.
+
+A purge is a reset to the end of a topic that also drops the group's retries. From feature level 8,
+a request to reset all queues to their end is a purge too, except that it keeps the retries of pull
+consumers, as in RocketMQ.
 
 Only the leader handles these requests, using its own consume queues. It searches a few queues at a
 time, so that a topic with thousands of queues does not delay other requests.
@@ -19,7 +23,7 @@ from typing import Any, Final
 
 from attrs import define, field
 
-from dledger_py.access.permissions import UPDATE, on_topic
+from dledger_py.access.permissions import PUB, UPDATE, on_topic
 from dledger_py.broker.admin.lite_resets import LiteReset, check_lite_reset
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -36,12 +40,15 @@ from dledger_py.broker.request_checks import (
     known_queue,
     known_topic,
 )
+from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import offsets as commands
-from dledger_py.broker.state.feature_level import LITE_TOPICS
+from dledger_py.broker.state.commands.jobs import PurgeMessages
+from dledger_py.broker.state.feature_level import JOB_ACTIONS, LITE_TOPICS
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.broker.store.message_reader import RecordNotCached
+from dledger_py.remoting.commands.job_actions import PurgeQueue
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.resets import (
     CloneOffsets,
@@ -85,7 +92,7 @@ class _Search:
 
 @define(eq=False)
 class ResetHandler:
-    """Handles requests to reset or copy offsets (codes 222 and 314).
+    """Handles requests to reset or copy offsets, and to purge (codes 222, 314 and 59181).
 
     For a client-side reset, it sends code 220 to the consumers.
     """
@@ -124,6 +131,42 @@ class ResetHandler:
             search.remaining.clear()
         self._continue_search(search)
         return search.deferred
+
+    @handles(PurgeQueue)
+    def purge(
+        self, request: PurgeQueue, context: RequestContext
+    ) -> Response[None] | DeferredResponse[Any]:
+        """Drop a consumer group's unfinished messages in a topic, and on request scheduled ones."""
+        broker, group, topic = self.broker, request.consumer_group, request.topic
+        if request.scheduled:  # This is the permission for recalling them.
+            broker.guard.require(context, on_topic(topic, PUB))
+        if not broker.leadership.leads:
+            return broker.leadership.relay(context)
+        if not broker.state.feature_level.has(JOB_ACTIONS):
+            raise UpgradeIncomplete("purging a queue", JOB_ACTIONS)
+        known_topic(broker.state, topic)
+        check_not_unsubscribed(broker.state, group, topic)
+        if group not in broker.state.groups:
+            raise GroupNotFound(group)
+        reset = ResetOffsets(group=group, topic=topic, timestamp=-1)
+        if is_lite_group := broker.state.groups.options(group).lite_parent == topic:
+            check_lite_reset(broker, reset)
+        if request.check_only:
+            return Response()
+        command = PurgeMessages(
+            stamped_ms=broker.now_ms(),
+            group=group,
+            topic=topic,
+            pull_retries=True,
+            scheduled=request.scheduled,
+        )
+        if not is_lite_group:
+            return broker.proposer.propose_and_respond([command], context)
+        lite = LiteReset(
+            broker, reset, context.deferred(), broker.queues.next_offset(LITE_INDEX, 0)
+        )
+        broker.proposer.propose(command, lambda _reply: lite.start(), lite.deferred.refuse)
+        return lite.deferred
 
     @handles(CloneOffsets)
     def clone(
@@ -257,12 +300,18 @@ class ResetHandler:
 
     def _propose_reset(self, search: _Search) -> None:
         request, deferred = search.request, search.deferred
-        command = commands.ResetOffsets(
-            stamped_ms=self.broker.now_ms(),
-            group=request.group,
-            topic=request.topic,
+        now_ms, group, topic = self.broker.now_ms(), request.group, request.topic
+        command: Command = commands.ResetOffsets(
+            stamped_ms=now_ms,
+            group=group,
+            topic=topic,
             queues=tuple(sorted(search.offsets.items())),
         )
+        is_skip = request.timestamp < 0 and request.queue_id < 0
+        if is_skip and self.broker.state.feature_level.has(JOB_ACTIONS):
+            command = PurgeMessages(
+                stamped_ms=now_ms, group=group, topic=topic, pull_retries=False, scheduled=False
+            )
 
         def on_done(refusal: Exception | None) -> None:
             if refusal is None:

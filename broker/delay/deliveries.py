@@ -8,8 +8,8 @@ uses a few hundred bytes of memory, even if millions of messages are waiting in 
 the task rests for `REST_MS`, so that a stream of due messages is moved in batches.
 
 If a message becomes due in its queue before its delivery time, it moves to another delay queue (see
-`state.timer_wheel`). A message is dropped if it was recalled or has no destination topic. It is
-also dropped if the topic was deleted after the send, even if the topic has since been re-created.
+`state.timer_wheel`). A message is dropped if it was recalled or purged, or has no destination
+topic. It is also dropped if the topic was deleted after the send, even if it has been re-created.
 
 Messages in a chunk that cannot be read stay in their queue, and are tried again regularly. The
 later messages of the queue overtake them.
@@ -364,7 +364,7 @@ class Deliveries(Scheduler[Queue]):
             self._finish(due_range.queue)
             return
         now_ms = broker.now_ms()
-        copies = _MoveBuilder(machine=broker.state, now_ms=now_ms)
+        copies = MoveBuilder(machine=broker.state, now_ms=now_ms)
         copies.add_all(records)
         topic, queue_id = due_range.queue
         move = Move(
@@ -411,7 +411,7 @@ class Deliveries(Scheduler[Queue]):
 
 
 @define(eq=False, kw_only=True)
-class _MoveBuilder:
+class MoveBuilder:
     """Builds the message copies that one move will store."""
 
     machine: ReplicatedState
@@ -439,25 +439,32 @@ class _MoveBuilder:
                 rest = rest[record.size :]
 
     def _destination(self, name: str) -> tuple[str, int, int, int] | None:
-        """Return a topic's name, queue count, log position of its last deletion, and lane."""
-        topic = self.machine.topics.get(name)
-        if topic is None:
-            return None
-        lane = timer_lane(self.machine, name)
-        return topic.name, topic.queues, self.machine.deletions.position(name), lane
+        """Return a topic's name, queue count, position of its last deletion or purge, and lane.
 
-    def add(self, record: Record) -> None:
-        """Add a copy of the message, unless the message has to be dropped."""
+        The compiled code leaves the records before that position to `add`.
+        """
+        machine = self.machine
+        if (topic := machine.topics.get(name)) is None:
+            return None
+        position = max(machine.deletions.position(name), machine.purges.latest_position(name))
+        return topic.name, topic.queues, position, timer_lane(machine, name)
+
+    def add(self, record: Record, *, early: bool = False) -> None:
+        """Add a copy of the message, unless the message has to be dropped.
+
+        With `early`, the copy goes to the destination topic even if its time has not come.
+        """
         property_map = props.decode(record.properties)
         topic = self.machine.topics.get(property_map.get(props.REAL_TOPIC, ""))
         queue_id = property_map.get(props.REAL_QUEUE_ID, "")
-        deletions, position = self.machine.deletions, record.physical_offset
+        origin, position = property_map.get(props.RETRY_TOPIC, ""), record.physical_offset
+        if topic is not None and position < self.machine.purges.position(topic.name, origin):
+            return
         if (
             topic is None
             or not topic.queues
             or not queue_id.isdecimal()
-            or deletions.deleted_after(topic.name, position)
-            or deletions.deleted_after(property_map.get(props.RETRY_TOPIC, ""), position)
+            or position < self.machine.dropped_before(topic.name, origin)
         ):
             log.warning(
                 "deliveries.dropped",
@@ -470,7 +477,7 @@ class _MoveBuilder:
             topic.name, property_map.get(props.UNIQ_KEY, ""), int(deliver_ms)
         ):
             return
-        if deliver_ms is not None and int(deliver_ms) > self.now_ms:
+        if deliver_ms is not None and int(deliver_ms) > self.now_ms and not early:
             lane = timer_lane(self.machine, topic.name)
             delay_queue = queue_for_time(int(deliver_ms), self.now_ms, lane)
             self.rescheduled += 1

@@ -108,7 +108,7 @@ class JobFinder:
                 stretches += reversed(await self._dead_stretches(topic, queue_id))
 
         def backwards() -> Iterator[Place]:
-            for _topic, queue_id, first, end in stretches:
+            for _topic, queue_id, first, end, _holes in stretches:
                 gaps = broker.state.queues.gaps(topic, queue_id)
                 if (topic, queue_id) == (start.topic, start.queue_id):
                     end = min(end, start.offset + 1)
@@ -119,7 +119,9 @@ class JobFinder:
 
     async def _dead_stretches(self, topic: str, queue_id: int) -> list[Stretch]:
         """Divide a dead-letter queue, and omit the blocks that are known to have no wanted job."""
-        whole = Stretch(topic, queue_id, *self.counter.broker.queues.bounds(topic, queue_id))
+        broker = self.counter.broker
+        handled = broker.state.dead_letter_marks.get(topic, queue_id).handled
+        whole = Stretch(topic, queue_id, *broker.queues.bounds(topic, queue_id), handled)
         summaries, name = self.counter.copied.summaries, (topic, queue_id, MessageState.DEAD)
         _summaries, read_end = await summaries.of(name, whole, self.deadline)
         stretches = []
@@ -127,7 +129,8 @@ class JobFinder:
             if any(self.is_wanted(origin or topic) for origin in origins.counts):
                 stretches.append(Stretch(topic, queue_id, first, end))
             await self._pacer.step()
-        return [*stretches, whole._replace(first=read_end)]
+        unread = whole._replace(first=read_end).parts()
+        return [*stretches, *(Stretch(topic, queue_id, *offsets) for offsets in unread)]
 
 
 def _merged(

@@ -133,7 +133,9 @@ class _GroupCount:
         dead_letters = names.dead_letter_topic_name(group)
         for queue_id in state.queues.queue_ids(dead_letters):
             offsets = self.broker.queues.bounds(dead_letters, queue_id)
-            await self._add_copies(MessageState.DEAD, Stretch(dead_letters, queue_id, *offsets))
+            handled = state.dead_letter_marks.get(dead_letters, queue_id).handled
+            stretch = Stretch(dead_letters, queue_id, *offsets, handled)
+            await self._add_copies(MessageState.DEAD, stretch)
         topics = [
             StateCounts(
                 topic=topic,

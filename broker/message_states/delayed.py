@@ -41,28 +41,24 @@ class Destination(NamedTuple):
     origin: str
     """The original topic of a retry, or empty."""
     deleted_at: int
-    """The log position of the latest deletion of either topic, as of reading the message."""
+    """The log position of the latest deletion or purge, as of reading the message."""
 
 
 def destination(state: ReplicatedState, position: int, message: Properties) -> Destination | None:
     """Return the destination of a delayed message, or None if it will be dropped."""
     topic, origin = message.get(props.REAL_TOPIC, ""), message.get(props.RETRY_TOPIC, "")
-    if topic not in state.topics or position < _deleted_at(state, topic, origin):
+    if topic not in state.topics or position < state.dropped_before(topic, origin):
         return None
     deliver_ms = message.get(props.TIMER_OUT_MS)
     if deliver_ms and state.moves.recalled(topic, message.get(props.UNIQ_KEY, ""), int(deliver_ms)):
         return None
     if not (names.is_retry_topic(topic) and origin in state.topics):
         origin = ""
-    return Destination(topic, origin, _deleted_at(state, topic, origin))
+    return Destination(topic, origin, state.dropped_before(topic, origin))
 
 
 def _is_still_valid(state: ReplicatedState, target: Destination) -> bool:
-    return target.deleted_at == _deleted_at(state, target.topic, target.origin)
-
-
-def _deleted_at(state: ReplicatedState, topic: str, origin: str) -> int:
-    return max(state.deletions.position(topic), state.deletions.position(origin))
+    return target.deleted_at == state.dropped_before(target.topic, target.origin)
 
 
 def state_for_group(group: str, topic: str, origin: str) -> tuple[MessageState, str]:
@@ -160,8 +156,8 @@ class DelayedMessages:
         if broker.monotonic_ms() < self._cached_until_ms:
             return self._counts
         totals, is_complete, blocks = Counter[Destination](), True, 0
-        for name, stretch in await self._waiting(pacer):
-            summaries, end = await self.summaries.of(name, stretch, deadline)
+        for stretch in await self._waiting(pacer):
+            summaries, end = await self.summaries.of(stretch[:2], stretch, deadline)
             is_complete &= end == stretch.end
             blocks += len(summaries)
             for summary in summaries:
@@ -181,8 +177,8 @@ class DelayedMessages:
         """Return the messages that `count` counts for these topics, and whether all were read."""
         lanes = {None, COMMON_LANE, *map(lane_of_topic, topics)}
         timetables, is_complete, pacer = [], True, Pacer()
-        for name, stretch in await self._waiting(pacer, lanes):
-            summaries, end = await self.summaries.of(name, stretch, deadline)
+        for stretch in await self._waiting(pacer, lanes):
+            summaries, end = await self.summaries.of(stretch[:2], stretch, deadline)
             is_complete &= end == stretch.end
             for summary in summaries:
                 timetables += [
@@ -195,20 +191,17 @@ class DelayedMessages:
 
     async def _waiting(
         self, pacer: Pacer, lanes: Container[int | None] | None = None
-    ) -> list[tuple[tuple[str, int, int], Stretch]]:
-        """Return the named stretches, shortest first, so that a flood does not hide the others."""
+    ) -> list[Stretch]:
+        """Return the stretches, shortest first, so that a flood does not hide the others."""
         state, stretches = self.broker.state, []
         for topic in sorted(DELAY_TOPICS):
             for queue_id, end in state.queues.ends(topic).items():
                 is_wanted = lanes is None or lane_of_queue(topic, queue_id) in lanes
-                if is_wanted and state.moves.cursor(topic, queue_id) < end:
-                    ranges = enumerate(state.moves.waiting(topic, queue_id, (0, end)))
-                    stretches += [
-                        ((topic, queue_id, number), Stretch(topic, queue_id, *offsets))
-                        for number, offsets in ranges
-                    ]
+                if is_wanted and (cursor := state.moves.cursor(topic, queue_id)) < end:
+                    moved = state.moves.ranges_ahead(topic, queue_id)
+                    stretches.append(Stretch(topic, queue_id, cursor, end, moved))
                 await pacer.step()
-        return sorted(stretches, key=lambda item: item[1].end - item[1].first)
+        return sorted(stretches, key=lambda stretch: stretch.end - stretch.first)
 
     def _summarise(self, units: Units, messages: Sequence[Properties]) -> _DelayedBlock:
         state = self.broker.state

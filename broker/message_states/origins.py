@@ -40,7 +40,8 @@ class CopiedMessages:
         The origin is empty for a message that has not been read, or whose topic does not exist.
         """
         summaries, end = await self.summaries.of(name, stretch, deadline)
-        unread = self.broker.state.queues.gaps(*stretch[:2]).count(end, stretch.end)
+        gaps = self.broker.state.queues.gaps(*stretch[:2])
+        unread = sum(gaps.count(*part) for part in stretch._replace(first=end).parts())
         total = Origins(Counter({"": unread}), {"": end}) if unread else Origins()
         for summary in reversed(summaries):
             total.counts.update(summary.counts)

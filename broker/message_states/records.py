@@ -24,6 +24,7 @@ from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.units import Units
 from dledger_py.remoting.commands.lite import lite_queue_name
 from dledger_py.remoting.commands.message_states import MessageState, RecordState
+from dledger_py.remoting.commands.offset_ranges import contains
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 
@@ -63,7 +64,9 @@ def _record_state(broker: BrokerContext, group: str, record: Record, unit: Units
             result, state=MessageState.UNCOMMITTED if is_pending else MessageState.FINISHED
         )
     if record.topic == names.dead_letter_topic_name(group):
-        return evolve(result, state=MessageState.DEAD)
+        marks = state.dead_letter_marks.get(record.topic, record.queue_id)
+        is_handled = contains(marks.handled, record.queue_offset)
+        return evolve(result, state=MessageState.FINISHED if is_handled else MessageState.DEAD)
     if is_broadcasting(broker, group):
         return result
     if (place := _table_place(broker, group, record)) is None:

@@ -18,6 +18,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Pacer
+from dledger_py.remoting.commands.offset_ranges import Ranges, outside
 from dledger_py.remoting.router import Refused
 
 BLOCK_MESSAGES_MAX: Final = 256
@@ -54,6 +55,12 @@ class Stretch(NamedTuple):
     queue_id: int
     first: int
     end: int
+    holes: Ranges = ()
+    """The offsets to leave out. A new hole invalidates only the block that contains it."""
+
+    def parts(self) -> Ranges:
+        """Return the ranges between the holes."""
+        return outside(self.holes, (self.first, self.end))
 
 
 @define(eq=False)
@@ -99,12 +106,16 @@ class Summaries(Generic[SummaryT]):
         old = self._blocks[name].by_offset if name in self._blocks else {}
         new = _Blocks[SummaryT](self.broker.monotonic_ms())
         starts, offset, previous = sorted(old), stretch.first, None
+        parts, end = iter(stretch.parts()), stretch.first
         while offset < stretch.end:
+            if offset >= end:
+                (offset, end), previous = next(parts, (stretch.end, stretch.end)), None
+                continue
             await self._pacer.step()
             block = old.get(offset)
-            if not block or block.next_offset > stretch.end or not self.is_current(block.summary):
+            if not block or block.next_offset > end or not self.is_current(block.summary):
                 later = starts[bisect_right(starts, offset) :][:1]
-                unread = stretch._replace(first=offset, end=min([stretch.end, *later]))
+                unread = stretch._replace(first=offset, end=min([end, *later]))
                 if not self._has_room(name, new):
                     break
                 block = await self._read(unread, deadline) if self._may_read(deadline) else None
@@ -159,7 +170,7 @@ class Summaries(Generic[SummaryT]):
 
     async def _read(self, stretch: Stretch, deadline: float) -> _Block[SummaryT] | None:
         """Read the first block of a stretch, or return None if that is impossible for now."""
-        broker, (topic, queue_id, first, end) = self.broker, stretch
+        broker, (topic, queue_id, first, end, _holes) = self.broker, stretch
         with trio.move_on_at(deadline), suppress(Refused):
             start = min(max(first, broker.queues.min_offset(topic, queue_id)), end)
             units = broker.queues.range(topic, queue_id, start, BLOCK_MESSAGES_MAX).before(end)

@@ -15,6 +15,7 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import IllegalMessage, TooManyIdempotencyKeys, UpgradeIncomplete
 from dledger_py.broker.produce.duplicate_lookup import Original
+from dledger_py.broker.produce.resent_dead_letters import is_resent
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import IDEMPOTENCY
 from dledger_py.broker.state.idempotency_keys import GENERATION_MS, hash_key
@@ -70,7 +71,8 @@ class IdempotentSends:
         properties = props.decode(request.properties)
         if request.batch or props.TRANSACTION_PREPARED in properties:
             raise IllegalMessage("a batch or a transaction cannot have an idempotency key")
-        if request.topic.startswith((names.RETRY_PREFIX, names.DEAD_LETTER_PREFIX)):
+        is_retry = names.is_retry_topic(request.topic) and not is_resent(request)
+        if is_retry or names.is_dead_letter_topic(request.topic):
             raise IllegalMessage("a retry or a dead letter cannot have an idempotency key")
         if len(properties.get(props.UNIQ_KEY, "")) > UNIQUE_ID_CHARS_MAX:
             raise IllegalMessage(f"the unique id is longer than {UNIQUE_ID_CHARS_MAX} characters")

@@ -187,6 +187,24 @@ class Proposer:
         reply: Reply = await self._ledger.commit(encode_command(command))
         return reply
 
+    async def apply(self, payload: bytes) -> Reply:
+        """Propose an encoded command for a handler's task, and return the reply, even if declined.
+
+        **Raises** the error to send to the client.
+        """
+        outcomes: list[Reply | Exception] = []
+        finished = trio.Event()
+
+        def finish(outcome: Reply | Exception) -> None:
+            outcomes.append(outcome)
+            finished.set()
+
+        self.submit(payload, finish, finish)
+        await finished.wait()
+        if isinstance(outcomes[0], Exception):
+            raise outcomes[0]
+        return outcomes[0]
+
     def propose(
         self,
         command: Command,

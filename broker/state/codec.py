@@ -29,6 +29,7 @@ from dledger_py.broker.state.commands.delays import (
     RecallMessage,
     decode_move,
 )
+from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
     CleanUpLiteTopics,
@@ -160,6 +161,8 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     64: AdoptDefinitions,
     65: ReplaceUsers,
     71: ReturnWithErrors,
+    73: PurgeMessages,
+    74: MarkDeadLetters,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

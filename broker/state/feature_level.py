@@ -111,6 +111,9 @@ IDEMPOTENCY: Final = 8
 LAST_ERRORS: Final = 8
 """A popped message that waits for its retry refers to its error (`ReturnWithErrors`)."""
 
+JOB_ACTIONS: Final = 8
+"""An operator can run, cancel and purge jobs, and resent and discarded dead letters are marked."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

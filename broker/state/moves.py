@@ -4,8 +4,9 @@ A delayed message is stored in a delay topic. Its due time is kept in the consum
 the tag code. When messages are due, one `MoveMessages` command stores them in their target topics
 and advances the cursor of the delay queue.
 
-From feature level 7, a move may start after the cursor, to overtake messages that cannot be read.
-The cursor stays at those messages, and the table remembers what was moved ahead of it.
+From feature level 7, a move may start after the cursor, to overtake messages that cannot be read,
+or to run or cancel one job. The cursor stays at the earlier messages, and the table remembers what
+was moved ahead of it.
 
 Invariants: A move is declined unless all its messages are still waiting, so every message is moved
 once, even if the move is proposed repeatedly. A recalled message is never delivered. A pending move
@@ -24,6 +25,7 @@ from dledger_py.broker.state.cbor import Primitives
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.recalls import MINUTE_MS, Recalls
+from dledger_py.remoting.commands.offset_ranges import Ranges, joined, outside
 
 RECALLS_MAX: Final = 100_000
 """The maximum number of recalls that a broker group stores at feature level 1."""
@@ -53,7 +55,7 @@ class Move:
     latest_ms: int
     """The latest delivery time of the messages, or 0 if they move to another delay queue."""
     recalls_seen: int
-    """The number of recalls and topic deletions that preceded the proposal."""
+    """The number of recalls, purges and topic deletions that preceded the proposal."""
 
 
 @define
@@ -73,17 +75,17 @@ class Moves:
     delivered_up_to_ms: int = 0
     """The latest delivery time among the messages that have reached their target topics."""
     recalls_count: int = 0
-    """The total number of recalls and topic deletions that have been applied."""
+    """The total number of recalls, purges and topic deletions that have been applied."""
     recall_count_at_last_deletion: int = 0
-    """The value of `recalls_count` at the last topic deletion. Moves proposed before that deletion
-    are declined, because they could deliver the deleted topic's messages to a new topic with the
-    same name.
+    """The value of `recalls_count` at the last topic deletion or purge. Moves proposed before that
+    are declined, because they could deliver purged messages, or deliver the deleted topic's
+    messages to a new topic with the same name.
     """
     recall_hashes_by_minute: Recalls = field(factory=Recalls)
     _cursors: dict[tuple[str, int], int] = field(factory=dict)
-    _moved_ahead: dict[tuple[str, int], list[tuple[int, int]]] = field(factory=dict)
+    _moved_ahead: dict[tuple[str, int], Ranges] = field(factory=dict)
     """The sorted ranges of offsets after each cursor that have been moved. They do not touch, so
-    there is at most one for each unreadable chunk.
+    there is at most one for each unreadable chunk, and a limited number for single jobs.
     """
     _recalls: dict[tuple[str, str, int], Recall] = field(factory=dict)
     """The recalls in sequence order, keyed by (topic, unique id, delivery time in ms). The time is
@@ -97,13 +99,12 @@ class Moves:
 
     def waiting(self, topic: str, queue_id: int, within: tuple[int, int]) -> list[tuple[int, int]]:
         """Return the sorted ranges of offsets within this range that have not been moved yet."""
-        start, end = max(within[0], self.cursor(topic, queue_id)), within[1]
-        ranges = []
-        for moved_start, moved_end in (*self._moved_ahead.get((topic, queue_id), ()), (end, end)):
-            if start < min(moved_start, end):
-                ranges.append((start, min(moved_start, end)))
-            start = max(start, moved_end)
-        return ranges
+        unmoved = max(within[0], self.cursor(topic, queue_id)), within[1]
+        return list(outside(self.ranges_ahead(topic, queue_id), unmoved))
+
+    def ranges_ahead(self, topic: str, queue_id: int) -> Ranges:
+        """Return the offsets after a queue's cursor that have been moved."""
+        return self._moved_ahead.get((topic, queue_id), ())
 
     def count_waiting(self, topic: str, queue_id: int, next_offset: int) -> int:
         """Return the number of offsets before the end of a queue that have not been moved yet."""
@@ -142,14 +143,11 @@ class Moves:
     def mark_moved(self, topic: str, queue_id: int, first_offset: int, next_offset: int) -> None:
         """Record that a range of waiting offsets has been moved."""
         queue = topic, queue_id
-        joined = [(0, self.cursor(*queue))]
-        for start, end in sorted([*self._moved_ahead.pop(queue, ()), (first_offset, next_offset)]):
-            if start == joined[-1][1]:
-                start = joined.pop()[0]
-            joined.append((start, end))
-        self._cursors[queue] = joined[0][1]
-        if len(joined) > 1:
-            self._moved_ahead[queue] = joined[1:]
+        passed = -1, self.cursor(*queue)
+        moved = joined([passed, *self._moved_ahead.pop(queue, ()), (first_offset, next_offset)])
+        self._cursors[queue] = moved[0][1]
+        if len(moved) > 1:
+            self._moved_ahead[queue] = moved[1:]
 
     def recall(
         self, topic: str, unique_id: str, deliver_ms: int, level: FeatureLevel
@@ -175,8 +173,8 @@ class Moves:
             )
         self._recalls.clear()
 
-    def topic_deleted(self) -> None:
-        """Invalidate earlier moves, which may contain messages for the deleted topic."""
+    def invalidate_moves(self) -> None:
+        """Decline earlier moves, whose messages may be purged or belong to a deleted topic."""
         self.recalls_count += 1
         self.recall_count_at_last_deletion = self.recalls_count
 

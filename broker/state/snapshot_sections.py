@@ -100,6 +100,8 @@ class SectionKind(IntEnum):
     ADOPTION = 44
     IDEMPOTENCY_KEYS = 45
     POP_ERRORS = 47
+    PURGES = 48
+    DEAD_LETTER_MARKS = 49
 
 
 @frozen(kw_only=True)
@@ -451,6 +453,18 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: pop_rows.error_rows(tables.pops),
         snapshot_rows.restore_error,
         key=tuple,
+    ),
+    SectionKind.PURGES: _table_section(
+        tuple[str, str, int],  # destination topic, original topic, log position
+        lambda tables: tables.purges.rows(),
+        lambda tables, row: tables.purges.put(*row),
+        key=itemgetter(0, 1),
+    ),
+    SectionKind.DEAD_LETTER_MARKS: _table_section(
+        tuple[str, int, tuple[Range, ...], tuple[Range, ...]],  # topic, queue, handled, discarded
+        lambda tables: tables.dead_letter_marks.rows(),
+        lambda tables, row: tables.dead_letter_marks.restore(*row),
+        key=itemgetter(0, 1),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

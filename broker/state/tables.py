@@ -21,6 +21,7 @@ from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.change_times import NAME_LENGTH_MAX, ChangeTimes
 from dledger_py.broker.state.closure import Closure
 from dledger_py.broker.state.config_tables import DataVersion
+from dledger_py.broker.state.dead_letter_marks import DeadLetterMarks
 from dledger_py.broker.state.declined_puts import DeclinedPuts
 from dledger_py.broker.state.deletions import Deletions
 from dledger_py.broker.state.effects import IndexMessages, LimitReached
@@ -41,6 +42,7 @@ from dledger_py.broker.state.moves import Moves
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.peers import Peers
 from dledger_py.broker.state.pops import GroupQueue, Pops
+from dledger_py.broker.state.purges import Purges
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.quotas import UserQuotas
@@ -93,6 +95,8 @@ class Tables:
     settings: RecordedSettings = field(factory=RecordedSettings)
     adoption: Adoption = field(factory=Adoption)
     idempotency_keys: IdempotencyKeys = field(factory=IdempotencyKeys)
+    purges: Purges = field(factory=Purges)
+    dead_letter_marks: DeadLetterMarks = field(factory=DeadLetterMarks)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -159,6 +163,14 @@ class Tables:
         in_log = self.queues.min_offset(topic, queue_id)
         archived = self.archive.first_offset(topic, queue_id)
         return in_log if archived is None else min(archived, in_log)
+
+    def dropped_before(self, topic: str, origin: str) -> int:
+        """Return the position before which the delayed messages for a topic were deleted or purged.
+
+        `origin` is the original topic of a retry.
+        """
+        deleted = self.deletions.position
+        return max(deleted(topic), deleted(origin), self.purges.position(topic, origin))
 
     def retention_rule(self, topic: str) -> RetentionRule | None:
         """Return a topic's rule, or None if the broker's retention settings apply to the topic."""
@@ -246,6 +258,8 @@ class Tables:
             *map(list, self.change_times.rows()),
             *self.peers.state(),
             *self.idempotency_keys.state(),
+            *self.purges.rows(),
+            *self.dead_letter_marks.rows(),
             *filter(None, self.settings.rows()),
             *(["closed"] if self.closure.is_closed else []),
             *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),

@@ -114,6 +114,18 @@ def earliest_delivery_ms(queue_id: int, stored_ms: int) -> int:
     return (slot + (queue_id % WHEEL_QUEUES - ring.first_queue - slot) % ring.slots) * ring.slot_ms
 
 
+def slots_after(queue_id: int | None, deliver_ms: int, lane: int) -> list[int]:
+    """Return the slots of a lane to which a timer can move from this slot, or from none.
+
+    The slots for its delivery time come first, from the outermost ring inwards.
+    """
+    rings = _RINGS if queue_id is None else _RINGS[: _RINGS.index(_ring_of(queue_id)) + 1]
+    slots = [ring.first_queue + deliver_ms // ring.slot_ms % ring.slots for ring in reversed(rings)]
+    if queue_id is not None and rings == _RINGS:  # A distant timer can wait in any outer slot.
+        slots += range(_RINGS[-1].first_queue, WHEEL_QUEUES)
+    return [lane * WHEEL_QUEUES + slot for slot in dict.fromkeys(slots)]
+
+
 def _ring_of(queue_id: int) -> _Ring:
     return next(ring for ring in reversed(_RINGS) if queue_id % WHEEL_QUEUES >= ring.first_queue)
 

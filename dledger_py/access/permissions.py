@@ -409,6 +409,11 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     ),
     Code.INVOKE_BROKER_TO_RESET_OFFSET: (_topic(UPDATE), _group(UPDATE, "group")),
     Code.CLONE_GROUP_OFFSET: (_clone,),
+    Code.END_WAIT: (_topic(UPDATE), _group(UPDATE, optional=True)),
+    Code.PURGE_QUEUE: (_topic(UPDATE), _group(UPDATE)),
+    Code.DISCARD_DEAD_LETTERS: (_topic(DELETE),),
+    Code.MARK_RESENT: (_topic(LOOK_UP), _group(SUB + UPDATE)),
+    Code.GET_DEAD_LETTER_MARKS: (_topic(LOOK_UP),),
     Code.CONSUME_MESSAGE_DIRECTLY: (_topic(SUB, optional=True), _group(SUB)),
     Code.GET_BLOCKED_MESSAGE_GROUPS: (_topic(LOOK_UP), _group(GET)),
     Code.GET_TOPIC_STORAGE: (_topic(GET),),
@@ -551,6 +556,9 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
     ),
     Code.RESUME_CHECK_HALF_MESSAGE: ("Update", "The request is rejected."),
     Code.RECALL_MESSAGE: ("Pub", "The request is rejected."),
+    Code.END_WAIT: ("Update. A scheduled message also needs Pub.", "The request is rejected."),
+    Code.PURGE_QUEUE: ("Pub, if the purge includes scheduled messages", "The request is rejected."),
+    Code.MARK_RESENT: (_LOOKS_UP, "The request is rejected."),
 }
 """The requests that return, copy or move stored messages.
 

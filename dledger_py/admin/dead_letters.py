@@ -7,28 +7,41 @@ immediately, and its retry count starts at zero. If the group uses pop consumpti
 redirects a copy from the retry topic to the group's pop retry topic (see
 `broker/produce/resent_dead_letters.py`).
 
-A copy names its dead letter in the property `RESEND_KEYS`, which brokers index like message keys.
-The copies are therefore the only record of a resend, and no tool keeps any state of its own. Any
-producer can set that property, so a copy counts only if its sender had access to the group or to
-the dead letter. It must have been sent to the group's retry topic, or have a valid `RESEND_PROOF`.
+A dead letter is resent once. From feature level 8, the copy is sent with an idempotency key, and
+then the broker marks the dead letter. The key covers a crash between the two steps, and a second
+operator who has not seen the mark yet.
+
+A copy also names its dead letter in the property `RESEND_KEYS`, which brokers index like message
+keys. A search finds the copies for which there is no mark and no key, such as those of older tools.
+Any producer can set that property, so a copy counts only if its sender had access to the group or
+to the dead letter. It must have been sent to the group's retry topic, or have a valid
+`RESEND_PROOF`.
 """
 
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Sequence
+import logging
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
+from itertools import groupby
 from typing import Final
 
+import anyio
 from attrs import frozen
 
 from dledger_py.admin import messages as lookups
 from dledger_py.admin import queue_browser
 from dledger_py.admin.admin import Admin
+from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.records import UnknownName
 from dledger_py.admin.topic_reader import available_queues, read_range
-from dledger_py.client import Client, Message, Queue, Receipt
-from dledger_py.client.errors import AccessDenied, NoRoute
+from dledger_py.client import Client, Message, Queue, Receipt, job_requests
+from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
+from dledger_py.remoting.commands.job_actions import QueueMarks
+from dledger_py.remoting.commands.offset_ranges import contains, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.wire import properties as props
+
+logger = logging.getLogger(__name__)
 
 DEAD_LETTER_PREFIX: Final = "%DLQ%"
 RETRY_PREFIX: Final = "%RETRY%"
@@ -40,6 +53,9 @@ The keys are stored in messages, so this number must not change.
 """
 
 BLOCK_COPIES_MAX: Final = 8 * BLOCK_OFFSETS  # This limits the cost of searching for one block.
+
+SEARCH_TIMEOUT_S: Final = 4.0
+"""The limit on a search for copies. A read timeout would mark the broker as unresponsive."""
 
 _RESEND_KEYS_ROOM_BYTES: Final = 512
 """A copy gets `RESEND_KEYS` only if its properties are at least this far below the size limit."""
@@ -89,10 +105,21 @@ class ResentCopies:
     is_incomplete: bool = False
 
 
+@frozen(kw_only=True)
+class Resend:
+    """What `resend_dead_letters` did with one dead letter."""
+
+    dead_letter: Message
+    skipped: str = ""
+    """`"resent"` or `"discarded"` if no copy was sent for that reason."""
+    receipt: Receipt | None = None
+    """The copy's receipt, or None if the dead letter was skipped or this was a dry run."""
+
+
 async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
     """Yield the group's dead letters, queue by queue and oldest first.
 
-    Dead letters that arrive during the iteration are not included.
+    Discarded dead letters, and those that arrive during the iteration, are not included.
     """
     topic = DEAD_LETTER_PREFIX + group
     try:
@@ -102,15 +129,68 @@ async def dead_letters(client: Client, group: str) -> AsyncIterator[Message]:
     for queue in queues:
         begin = await client.min_offset(topic, queue.queue_id, broker=queue.broker)
         end = await client.max_offset(topic, queue.queue_id, broker=queue.broker)
-        async with aclosing(read_range(client, queue, begin, end)) as messages:
-            async for message in messages:
-                yield message
+        marks = await job_requests.dead_letter_marks(client, queue) or QueueMarks()
+        for offsets in outside(marks.discarded, (begin, end)):
+            async with aclosing(read_range(client, queue, *offsets)) as messages:
+                async for message in messages:
+                    yield message
+
+
+async def resend_dead_letters(
+    admin: Admin,
+    client: Client,
+    group: str,
+    letters: Iterable[Message],
+    *,
+    to: str | None = None,
+    again: bool = False,
+    dry_run: bool = False,
+    on_result: Callable[[Resend], object] = lambda _result: None,
+) -> list[Resend]:
+    """Resend those of *letters* that have not been resent or discarded, and mark them as resent.
+
+    With *again*, those that have been resent are sent once more. *on_result* receives each result
+    as soon as it is known. After an error, repeating the call sends only the remaining ones. See
+    `resend_dead_letter` for *to* and the errors.
+    """
+    results: list[Resend] = []
+    blocks = groupby(letters, lambda letter: (letter.queue, letter.queue_offset // BLOCK_OFFSETS))
+    for (queue, _number), members in blocks:
+        block = {letter.queue_offset: letter for letter in members}
+        marks = await job_requests.dead_letter_marks(client, queue)
+        known = marks or QueueMarks()
+        unmarked = [offset for offset in block if not contains(known.handled, offset)]
+        with partial_results():  # A missing broker group matters only if the copy goes there.
+            copies = (await find_copies(admin, queue, () if again else unmarked)).by_offset
+        resent = list(copies)
+        try:
+            for offset, letter in block.items():
+                result = Resend(dead_letter=letter)
+                if contains(known.discarded, offset):
+                    result = Resend(dead_letter=letter, skipped="discarded")
+                elif not again and (offset in copies or offset not in unmarked):
+                    result = Resend(dead_letter=letter, skipped="resent")
+                elif not dry_run:
+                    once = marks is not None and not again
+                    receipt = await resend_dead_letter(client, letter, group, to, once=once)
+                    result = Resend(dead_letter=letter, receipt=receipt)
+                    resent.append(offset)
+                results.append(result)
+                on_result(result)
+        finally:
+            must_mark = marks is not None and resent and not dry_run
+            if must_mark and not await job_requests.mark_resent(client, group, queue, resent):
+                logger.warning("resent dead letters still count as dead without Sub on %r", group)
+    return results
 
 
 async def resend_dead_letter(
-    client: Client, dead_letter: Message, group: str, to: str | None
+    client: Client, dead_letter: Message, group: str, to: str | None, *, once: bool = False
 ) -> Receipt:
     """Send a copy of a dead letter to the topic `to`, or to the group's retry topic.
+
+    With *once*, the copy has an idempotency key. This function neither checks nor sets the dead
+    letter's mark, as `resend_dead_letters` does.
 
     A copy in the original topic keeps its priority or lite topic. A lite group has no retry topic,
     so for its dead letters, `to` must name a topic.
@@ -137,17 +217,35 @@ async def resend_dead_letter(
         # from the dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     is_original_topic = to == dead_letter.properties.get(props.RETRY_TOPIC, dead_letter.topic)
+    # The dead letter's own broker group is certain to have had its original topic.
+    own_queue = Queue(RETRY_PREFIX + group, dead_letter.queue.broker, 0)
+    queue: Queue | int | None = None
+    if to is None:
+        queue = own_queue if await job_requests.is_writable(client, own_queue) else 0
     return await client.send(
-        to or RETRY_PREFIX + group,
+        to or own_queue.topic,
         dead_letter.body,
         tag=dead_letter.tag,
         keys=dead_letter.keys,
         properties=properties,
         compression=dead_letter.compression,
-        queue=0 if to is None else None,
+        queue=queue,
+        idempotency_key=f"resend-{_resend_proof(dead_letter)}" if once else None,
         priority=dead_letter.priority if is_original_topic else None,
         lite_topic=dead_letter.lite_topic if is_original_topic else None,
     )
+
+
+async def find_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> ResentCopies:
+    """Like `resent_copies`, but a search that fails or takes too long is only incomplete.
+
+    The result is empty for a queue that does not hold dead letters.
+    """
+    if not queue.topic.startswith(DEAD_LETTER_PREFIX):
+        return ResentCopies(by_offset={})
+    with anyio.move_on_after(SEARCH_TIMEOUT_S), suppress(ClientError):
+        return await resent_copies(admin, queue, offsets)
+    return ResentCopies(by_offset={}, is_incomplete=True)
 
 
 async def resent_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> ResentCopies:

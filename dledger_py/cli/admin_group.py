@@ -45,21 +45,25 @@ def run_admin(name_servers: str, request: "Callable[[Admin], Awaitable[T]]") -> 
     """Make a request through `Admin`, and return the result."""
     import trio
 
-    from dledger_py.admin import Admin
-
-    security, key_file = security_options(), given_key_file()
-    try:
-        if key_file is None:
-            client = Admin(name_servers, **security)
-        else:
-            client = Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
-    except ValueError as error:
-        raise click.UsageError(str(error)) from error
+    client = new_admin(name_servers)
 
     async def send_request() -> T:
         return await request(client)
 
     return trio.run(send_request)
+
+
+def new_admin(name_servers: str) -> "Admin":
+    """Create an `Admin` with the command line's credentials."""
+    from dledger_py.admin import Admin
+
+    security, key_file = security_options(), given_key_file()
+    try:
+        if key_file is None:
+            return Admin(name_servers, **security)
+        return Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
 
 
 def report_missing_hosts(name_servers: str, topic: str, broker_name: str | None = None) -> None:

@@ -6,6 +6,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     client_commands,
     dead_letter_commands,
     group_commands,
+    job_action_commands,
     job_commands,
     member_commands,
     message_commands,

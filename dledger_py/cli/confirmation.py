@@ -1,4 +1,4 @@
-"""Warns about topic changes that delete messages or move keys, and asks for confirmation."""
+"""Warns about changes that delete messages or move keys, and asks for confirmation."""
 
 import sys
 from collections.abc import Sequence
@@ -45,4 +45,13 @@ def confirm_changes(
     if any(move.needs_consent for move in moves) and sys.stdin.isatty() and sys.stderr.isatty():
         questions.append("Move these keys?")
     if not all(click.confirm(question, err=True) for question in questions):
+        fail("nothing was changed")
+
+
+def confirm_deletion(consequence: str) -> None:
+    """Show which messages a command drops, and exit unless the operator accepts that."""
+    hint(consequence)
+    if not sys.stdin.isatty():
+        fail("nothing was changed; to drop these messages, run the command again with --force")
+    if not click.confirm("Drop these messages?", err=True):
         fail("nothing was changed")

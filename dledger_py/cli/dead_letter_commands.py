@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from dledger_py.cli.admin_group import GROUP, admin, common_options, report_missing_hosts, run_admin
+from dledger_py.cli.admin_group import (
+    GROUP,
+    admin,
+    common_options,
+    new_admin,
+    report_missing_hosts,
+    run_admin,
+)
+from dledger_py.cli.confirmation import DRY_RUN
 from dledger_py.cli.connection import run_client
 from dledger_py.cli.message_commands import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
@@ -16,6 +24,7 @@ from dledger_py.cli.quantities import Integer
 from dledger_py.cli.timestamps import format_timestamp
 
 if TYPE_CHECKING:
+    from dledger_py.admin.dead_letters import Resend
     from dledger_py.client import Client, Message
 
 REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start of an error.
@@ -29,16 +38,27 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     """List a group's dead letters, oldest first."""
     from dledger_py.admin import dead_letters as letters
     from dledger_py.admin.missing_groups import qualified
+    from dledger_py.client.job_requests import dead_letter_marks
+    from dledger_py.remoting.commands.offset_ranges import contains
+
+    marks = {}
 
     async def read(client: "Client") -> "list[Message]":
-        return [message async for message in letters.dead_letters(client, group)]
+        messages = [message async for message in letters.dead_letters(client, group)]
+        for queue in {message.queue for message in messages}:
+            marks[queue] = await dead_letter_marks(client, queue)
+        return messages
+
+    def is_resent(message: "Message") -> bool:
+        found = marks[message.queue]
+        return found is not None and contains(found.handled, message.queue_offset)
 
     report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
     messages = run_client(name_servers, read)
     if as_json:
-        print_json([_as_json(dead_letter) for dead_letter in messages])
+        print_json([_as_json(letter) | {"resent": is_resent(letter)} for letter in messages])
     if not messages:
-        _warn_if_unknown(name_servers, group)
+        warn_if_unknown(name_servers, group)
     if as_json:
         return
     if not messages:
@@ -47,7 +67,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     print_table(
         columns(
             *("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id"),
-            *("Reason", "Body"),
+            *("Resent", "Reason", "Body"),
         ),
         [
             (
@@ -59,6 +79,7 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
                 " ".join(dead_letter.keys),
                 dead_letter.reconsume_times,
                 dead_letter.message_id,
+                "yes" if is_resent(dead_letter) else "",
                 _reason_text(dead_letter, None if body else REASON_SHOWN_CHARACTERS),
                 body_text(dead_letter, None if body else BODY_SHOWN_CHARACTERS),
             )
@@ -84,6 +105,8 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     help="Topic to send to. By default, the messages are redelivered only to this consumer group. "
     "For a lite group, specify its parent topic.",
 )
+@click.option("--again", is_flag=True, help="Also resend those that have been resent before.")
+@DRY_RUN
 def resend_dead_letters(
     name_servers: str,
     as_json: bool,
@@ -91,19 +114,27 @@ def resend_dead_letters(
     offsets: tuple[int, ...],
     resend_all: bool,
     to: str | None,
+    again: bool,
+    dry_run: bool,
 ) -> None:
     """Resend a consumer group's dead letters.
 
-    The originals remain in the dead-letter topic.
+    The originals remain in the dead-letter topic, and are not resent again without --again.
     """
     from dledger_py.admin import dead_letters as letters
     from dledger_py.admin.missing_groups import qualified
 
     if resend_all == bool(offsets):
         raise click.UsageError("specify either --offset or --all")
-    results: list[dict[str, object]] = []
+    requester = new_admin(name_servers)
 
-    async def send(client: "Client") -> None:
+    def report(result: "Resend") -> None:
+        progress.advance(1)
+        offset, receipt = result.dead_letter.queue_offset, result.receipt
+        if receipt is not None and not as_json:
+            say(f"offset {offset} sent to {receipt.topic} as {receipt.message_id}")
+
+    async def send(client: "Client") -> "list[Resend]":
         messages = [
             message
             async for message in letters.dead_letters(client, group)
@@ -114,34 +145,41 @@ def resend_dead_letters(
             denial = f"consumer group {group} has no dead letter at offset {min(unknown_offsets)}"
             raise click.UsageError(f"{qualified(denial)}; nothing was sent")
         progress.begin("sending", len(messages), "messages")
-        for dead_letter in messages:
-            receipt = await letters.resend_dead_letter(client, dead_letter, group, to)
-            progress.advance(1)
-            results.append(
-                {
-                    "offset": dead_letter.queue_offset,
-                    "topic": receipt.topic,
-                    "messageId": receipt.message_id,
-                }
-            )
-            if not as_json:
-                say(
-                    f"offset {dead_letter.queue_offset} sent to {receipt.topic} as "
-                    f"{receipt.message_id}"
-                )
+        return await letters.resend_dead_letters(
+            requester,
+            client,
+            group,
+            messages,
+            to=to,
+            again=again,
+            dry_run=dry_run,
+            on_result=report,
+        )
 
     report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
     with progress_reporter(as_json=as_json) as progress:
-        run_client(name_servers, send)
+        results = run_client(name_servers, send)
+    sent = [result for result in results if not result.skipped]
     if as_json:
-        print_json(results)
+        print_json([_resend_as_json(result) for result in sent])
     if not results:
-        _warn_if_unknown(name_servers, group)
+        warn_if_unknown(name_servers, group)
+    if count := sum(result.skipped == "resent" for result in results):
+        hint(f"{count:,} skipped because they were resent before; --again sends them once more")
     if not as_json:
-        say(f"{len(results)} sent")
+        say(f"{len(sent)} {'would be sent' if dry_run else 'sent'}")
 
 
-def _warn_if_unknown(name_servers: str, group: str) -> None:
+def _resend_as_json(result: "Resend") -> dict[str, object]:
+    receipt = result.receipt
+    return {
+        "offset": result.dead_letter.queue_offset,
+        "topic": receipt and receipt.topic,
+        "messageId": receipt and receipt.message_id,
+    }
+
+
+def warn_if_unknown(name_servers: str, group: str) -> None:
     """Warn if the consumer group does not exist, in case its name is misspelt.
 
     This is only a warning, because the group may simply not have had any consumers yet.

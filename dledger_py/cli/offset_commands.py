@@ -89,7 +89,10 @@ def reset_offset(
 @TOPIC
 @DRY_RUN
 def skip(name_servers: str, as_json: bool, group: str, topic: str, dry_run: bool) -> None:
-    """Skip a consumer group's backlog in a topic."""
+    """Skip a consumer group's backlog in a topic.
+
+    The retries of pop consumers are dropped too. To drop all retries, use purgeQueue.
+    """
     _reset(name_servers, group, topic, {}, as_json=as_json, dry_run=dry_run)
 
 
@@ -118,27 +121,43 @@ def _reset(
         offsets = run_admin(name_servers, lambda admin: groups.reset(admin, group, topic, **target))
         print_records(offsets, NEW_OFFSET_FIELDS, as_json=as_json)
         hint(f"reset {change}")
-    for name, count in run_admin(name_servers, lambda admin: _due_retries(admin, group, topic)):
+    is_skip = target["at_ms"] < 0 and not target.keys() & {"queue_id", "offset"}
+    if is_skip and dry_run:
+        hint("from feature level 8, the retries of pop consumers would be dropped too")
+    warn_about_retries(name_servers, group, topic, "a reset")
+
+
+def warn_about_retries(name_servers: str, group: str, topic: str, change: str) -> None:
+    """Name the retries that a consumer group still has after *change*, and how to drop them."""
+    due, waiting = run_admin(name_servers, lambda admin: _retries(admin, group, topic))
+    for name, count in due:
         is_shared = name == f"%RETRY%{group}"
         advice = " in all topics of the group; to skip all of" if is_shared else "; to skip"
         hint(
-            f"a reset does not affect retries, of which {count:,} are due{advice} them, run "
+            f"{change} does not affect some retries, of which {count:,} are due{advice} them, run "
             f"skipAccumulatedMessage -g {group} -t '{name}'"
+        )
+    if waiting:
+        hint(
+            f"{waiting:,} failed messages wait for their retry; to drop them with the backlog, run "
+            f"purgeQueue -g {group} -t '{topic}'"
         )
 
 
-async def _due_retries(admin: "Admin", group: str, topic: str) -> list[tuple[str, int]]:
-    """Return the retry topics that may have a topic's messages for a group, with their lag."""
-    from dledger_py.admin import UnknownName, partial_results
+async def _retries(admin: "Admin", group: str, topic: str) -> tuple[list[tuple[str, int]], int]:
+    """Return the lag in each retry topic that serves a topic, and the number of waiting retries."""
+    from dledger_py.admin import UnknownName, message_states, partial_results
     from dledger_py.client.errors import ClientError
 
-    names, lags = {f"%RETRY%{group}", f"%RETRY%{group}+{topic}"}, Counter[str]()
+    names, lags, waiting = {f"%RETRY%{group}", f"%RETRY%{group}+{topic}"}, Counter[str](), 0
     # This is only advice, and the user may not have permission to see the lag.
     with suppress(ClientError, UnknownName), partial_results():
         for queue in (await admin.consumer_progress(group)).queues:
             if queue.topic in names and queue.topic != topic and queue.lag > 0:
                 lags[queue.topic] += queue.lag
-    return sorted(lags.items())
+        if counts := await message_states.counts(admin, group, topic=topic):
+            waiting = counts.total.retrying
+    return sorted(lags.items()), waiting
 
 
 def _describe(target: dict[str, Any]) -> str:

@@ -18,8 +18,10 @@ GROUPS: Final = (
     *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),
     *("updateSubGroup", "deleteSubGroup", "unsubscribeGroup"),
     *("resetOffsetByTime", "skipAccumulatedMessage", "cloneGroupOffset"),
-    *("jobs", "showJob"),
-    *("deadLetters", "resendDeadLetters"),
+)
+JOBS: Final = (
+    *("jobs", "showJob", "runJob", "cancelJob", "purgeQueue"),
+    *("deadLetters", "resendDeadLetters", "discardDeadLetters"),
 )
 WORK_QUEUES: Final = (
     *("blockedMessageGroups", "getBrokerLiteInfo", "getParentTopicInfo"),
@@ -36,6 +38,7 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Broker group members": MEMBERS,
     "Topics": TOPICS,
     "Consumer groups": GROUPS,
+    "Jobs": JOBS,
     "Message groups and lite topics": WORK_QUEUES,
     "Producers": PRODUCERS,
     "Quotas": ("quota",),

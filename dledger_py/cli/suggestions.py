@@ -22,6 +22,7 @@ DESTRUCTIVE: Final = frozenset(
         *("admin wipeWritePerm", "admin giveUpChunk", "admin skipAccumulatedMessage"),
         *("admin resetOffsetByTime", "admin cloneGroupOffset", "admin quota clear"),
         *("admin unsubscribeGroup", "admin removeBrokerGroup"),
+        *("admin cancelJob", "admin purgeQueue", "admin discardDeadLetters"),
         *("access delete-user", "access revoke", "access deny", "dev reset", "log rescue"),
         *("cluster kill-leader", "cluster down", "migrate live switch", "migrate live undo"),
         *("cluster kill", "site switch", "site promote", "site rejoin"),
@@ -67,7 +68,7 @@ MEANINGS: Final[Mapping[str, Mapping[str, Sequence[str]]]] = {
         "send": ("send",),
         "read": ("consume",),
         "delete": ("admin deleteTopic",),
-        "purge": ("admin skipAccumulatedMessage", "admin deleteTopic"),
+        "purge": ("admin purgeQueue", "admin deleteTopic"),
     },
     "group": {
         "create update": ("admin updateSubGroup",),
@@ -76,18 +77,19 @@ MEANINGS: Final[Mapping[str, Mapping[str, Sequence[str]]]] = {
             *("admin consumerProgress", "admin getConsumerConfig", "admin consumerConnection"),
         ),
         "delete": ("admin deleteSubGroup",),
-        "purge": ("admin skipAccumulatedMessage",),
+        "purge": ("admin purgeQueue",),
         "reset": ("admin resetOffsetByTime",),
     },
     "message": {
         "create send": ("send", "admin sendMessage"),
         "list read": ("consume", "admin printMsg"),
         "describe": ("admin locateMessage", "admin queryMsgById", "admin queryMsgByKey"),
-        "delete purge": ("admin skipAccumulatedMessage",),
+        "delete purge": ("admin cancelJob", "admin purgeQueue"),
     },
     "deadletter": {
         "list describe read": ("admin deadLetters",),
         "send": ("admin resendDeadLetters",),
+        "delete purge": ("admin discardDeadLetters",),
     },
     "user": {
         "create": ("access add-user",),

@@ -183,7 +183,7 @@ class Client:
         keys: Iterable[str] = (),
         group: str | None = None,
         properties: Mapping[str, str] | None = None,
-        queue: int | None = None,
+        queue: int | Queue | None = None,
         delay: float | timedelta | datetime | None = None,
         priority: int | None = None,
         lite_topic: str | None = None,
@@ -203,7 +203,8 @@ class Client:
           Their order is preserved as long as each send completes before the next one starts.
         - *properties*: string names and values that consumers can read and filter by.
         - *queue*: the id of the queue to send to. By default the client chooses one. If several
-          broker groups have that id, the client uses the first one that is available.
+          broker groups have that id, the client uses the first one that is available. A `Queue`
+          names the broker group too.
         - *delay*: a number of seconds, a `timedelta` or a timezone-aware `datetime`. Consumers see
           the message only after that delay or at that time. Until then, you can cancel the message
           with `recall`.
@@ -228,6 +229,9 @@ class Client:
         is invalid. NoQueue, ValueError and TypeError are raised before anything is sent.
         """
         unique_id = self._ids.make()
+        broker = None
+        if isinstance(queue, Queue):
+            broker, queue = queue.broker, queue.queue_id
         if priority is not None or lite_topic is not None:
             properties = with_message_type(
                 properties, priority, lite_topic, group=group, queue=queue, delay=delay
@@ -244,6 +248,7 @@ class Client:
             encode_body(body, json),
             lite_topic or group,
             queue,
+            broker=broker,
         )
         if idempotency_key is not None:
             encoded.send_once(idempotency_key)

@@ -1,4 +1,4 @@
-/* Copies the records of delayed messages that are due, like `deliveries._MoveBuilder.add`. It
+/* Copies the records of delayed messages that are due, like `deliveries.MoveBuilder.add`. It
  * declines every record that has to be dropped or unpacked, or that has an unusual layout. */
 
 #include "native.h"

@@ -110,7 +110,7 @@ class HotPath(Protocol):
         times_ms: list[int],
         /,
     ) -> tuple[int, int]:
-        """Copy delayed messages like `_MoveBuilder.add`, stopping at the first declined record.
+        """Copy delayed messages like `MoveBuilder.add`, stopping at the first declined record.
 
         The bodies must already have been verified. Return the total size of the records that were
         handled, and how many of them move to another delay queue. (deliveries.c)

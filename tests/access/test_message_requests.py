@@ -38,9 +38,10 @@ WITHOUT_MESSAGES_IN_THE_RESPONSE = {
     Code.CHECK_TRANSACTION_STATE,
     Code.RESUME_CHECK_HALF_MESSAGE,
     Code.RECALL_MESSAGE,
+    *(Code.END_WAIT, Code.PURGE_QUEUE, Code.MARK_RESENT),  # See test_job_actions.
 }
 # These requests would delete the messages that the test searches for.
-DESTRUCTIVE = {Code.DELETE_TOPIC_IN_BROKER, Code.UPDATE_AND_CREATE_TOPIC}
+DESTRUCTIVE = {Code.PURGE_QUEUE, Code.DELETE_TOPIC_IN_BROKER, Code.UPDATE_AND_CREATE_TOPIC}
 NAMING_A_PLACE = {"topic", "offset", "msgId"}
 
 

@@ -3,15 +3,17 @@
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
 from dledger_py.admin.dead_letters import resend_dead_letter
-from dledger_py.client import Queue
+from dledger_py.client import Queue, job_requests
 
 
 @pytest.mark.parametrize("to", [None, "elsewhere"])
-async def test_a_committed_message_is_not_resent_as_a_half_message(to) -> None:
+async def test_a_committed_message_is_not_resent_as_a_half_message(to, monkeypatch) -> None:
+    monkeypatch.setattr(job_requests, "is_writable", AsyncMock(return_value=False))
     sent: list[dict[str, str]] = []
 
     async def send(*_args: Any, properties: dict[str, str], **_how: Any) -> None:

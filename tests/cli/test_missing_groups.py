@@ -75,6 +75,8 @@ SPANNING = {
     "admin resetOffsetByTime -g audit -t Both -s 0": "broker-a",
     "admin skipAccumulatedMessage -g audit -t Both": "broker-a",
     "admin resendDeadLetters -g billing --all --to OnlyA": "sent to OnlyA",
+    "admin purgeQueue -g audit -t Both --force": "dropped",
+    "admin discardDeadLetters -g billing --all --dry-run": "would discard",
     "admin updateBrokerConfig -k maxMessageSize -v 1MiB": "{address_a}",
     "import {file}": "Imported",
 }
@@ -127,7 +129,7 @@ UNCONCERNED = (
 NOT_SPANNING = {
     # These name their broker groups, or run a server.
     *("admin wipeWritePerm", "admin addWritePerm", "admin giveUpChunk", "site resend"),
-    "admin removeBrokerGroup",
+    *("admin removeBrokerGroup", "admin runJob", "admin cancelJob"),
     *("use", "console", "worker"),
 }
 

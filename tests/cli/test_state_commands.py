@@ -64,7 +64,7 @@ def test_a_dead_letter_has_its_error_and_is_ready_again_when_it_is_resent(run, c
 
     run("admin resendDeadLetters -g shipping --all")
 
-    assert {"ready": 1, "dead": 1} == counts(run, "shipping")
+    assert {"ready": 1} == counts(run, "shipping")
     assert {"shipping": ("ready", 0)} == located(run, receipt.message_id)
 
 
@@ -95,7 +95,9 @@ def test_a_dry_run_counts_what_a_pop_group_has_finished_and_mentions_retries(run
     assert "repeated: 0, skipped: 1" in run(f"{reset} -s -1").err
 
     cluster.clock.advance(HOUR)
-    advice = run("admin skipAccumulatedMessage -g jobs -t Jobs").err.partition("them, run ")[2]
+    advice = run("admin resetOffsetByTime -g jobs -t Jobs -q 0 -s -1").err.partition("them, run ")[
+        2
+    ]
     assert {"ready": 1} == counts(run, "jobs")
     run(f"admin {advice}")
     assert {} == counts(run, "jobs")

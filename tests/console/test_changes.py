@@ -139,8 +139,8 @@ async def test_dead_letters_show_their_reasons_and_resends_from_any_tool():
         hint = await visitor.get(f"/group/resend?{LETTERS}&shown={first}")
         assert "Select the dead letters" in (await visitor.get(hint.headers["Location"])).text
         await visitor.submit(f"/group/resend?{LETTERS}&offset={first}")
-        for _ in range(2):
-            await run(admin, f"resendDeadLetters -g billing --offset {first + 2} --to Orders")
+        await visitor.submit(f"/group/resend?{LETTERS}&offset={first}&offset={first + 2}")
+        await run(admin, f"resendDeadLetters -g billing --offset {first + 2} --to Orders --again")
 
         async with open_console(admin.name_servers[0]) as port:
             text = (await Visitor(port).get(f"/topic/queue?{LETTERS}")).text
@@ -152,6 +152,7 @@ async def test_dead_letters_show_their_reasons_and_resends_from_any_tool():
         assert b"<i>" not in page.body
         page = await visitor.get(f"/group/resend?{LETTERS}&first={first}&count=3")
         assert "2 dead letters have been resent before" in page.text
+        assert "Resend again" in (await visitor.get(f"/group/resend?{LETTERS}&offset={first}")).text
         resent = await client.pull("Orders", 0, receipts[-1].queue_offset + 1)
         assert ("k",) == resent.messages[0].keys
 

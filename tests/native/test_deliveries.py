@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from dledger_py.broker.delay.deliveries import _MoveBuilder
+from dledger_py.broker.delay.deliveries import MoveBuilder
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.feature_level import TIMER_LANES
 from dledger_py.broker.state.machine import ReplicatedState
@@ -85,7 +85,7 @@ def record(changed: dict[str, str], **fields) -> bytes:
 
 
 def copies(machine: ReplicatedState, records: bytes):
-    builder = _MoveBuilder(machine=machine, now_ms=NOW_MS)
+    builder = MoveBuilder(machine=machine, now_ms=NOW_MS)
     builder.add_all(records)
     return builder.messages, builder.rescheduled, builder.times_ms
 
@@ -93,8 +93,8 @@ def copies(machine: ReplicatedState, records: bytes):
 @pytest.fixture
 def left_to_python(both, monkeypatch):
     """Return a function that compares both paths, and counts the records that C declines."""
-    add, calls = _MoveBuilder.add, []
-    monkeypatch.setattr(_MoveBuilder, "add", lambda *arguments: calls.append(add(*arguments)))
+    add, calls = MoveBuilder.add, []
+    monkeypatch.setattr(MoveBuilder, "add", lambda *arguments: calls.append(add(*arguments)))
 
     def count(records: list[bytes]) -> int:
         calls.clear()

@@ -150,6 +150,10 @@ class ResetOffsets:
     queues: tuple[QueuePosition, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
+        return self.check(tables) or Applied(Done(changed=True), self.move_offsets(tables))
+
+    def check(self, tables: Tables) -> Applied | None:
+        """Return the declined result if the reset is impossible."""
         group, topic = self.group, self.topic
         config = tables.topics.get(topic)
         if config is None:
@@ -174,6 +178,11 @@ class ResetOffsets:
             detail = f"too many resets: at most {RESETS_MAX} queues can have a pending offset reset"
             reached = LimitReached("offset_resets", f"group {group}")
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
+        return None
+
+    def move_offsets(self, tables: Tables) -> list[Effect]:
+        """Carry out a reset that has passed `check`."""
+        group, topic = self.group, self.topic
         for queue_id, offset in self.queues:
             tables.offsets.put(group, topic, queue_id, offset)
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))
@@ -182,7 +191,7 @@ class ResetOffsets:
         rule = tables.retention_rule(topic)
         if rule is not None and rule.until_consumed:
             record_rule_change(tables, topic)  # The group may need consumed messages again.
-        return Applied(Done(changed=True), [OffsetsReset(group, topic)])
+        return [OffsetsReset(group, topic)]
 
     def _record_skip(self, tables: Tables) -> None:
         """Record whether the group still wants messages that were lost before they reached it."""

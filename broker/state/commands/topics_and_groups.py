@@ -144,12 +144,14 @@ class DeleteTopic:
         # Delay topics are excluded, because the broker always starts reading them at offset 0.
         if tables.feature_level.has(LIFECYCLES) and name not in DELAY_TOPICS:
             tables.deletions.put(name, Deletion(position, tables.queues.ends(name)))
-            tables.moves.topic_deleted()
+            tables.moves.invalidate_moves()
         tables.queues.drop(name)
         _keep_subscribers(tables, name)
         tables.offsets.drop_topic(name)
         tables.locks.drop_topic(name)
         tables.moves.drop_topic(name)
+        tables.purges.drop_topic(name)
+        tables.dead_letter_marks.drop_topic(name)
         tables.resets.drop_topic(name)
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)

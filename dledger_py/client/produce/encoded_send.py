@@ -27,6 +27,8 @@ class EncodedSend:
     """The text that determines the queue, if every attempt must go to the same one."""
     queue_id: int | None
     sys_flag: int = 0
+    broker: str | None = None
+    """The broker group that must have `queue_id`, or None for any."""
     is_ordered: bool = True
     """Whether `key` is a message group or a lite topic, rather than an idempotency key."""
 

@@ -432,6 +432,7 @@ class Producer:
         queues = route.write_queues if encoded.key is None else route.key_queues
         if encoded.queue_id is not None:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
+            queues = tuple(queue for queue in queues if encoded.broker in (None, queue.broker))
         if not queues:
             queue_id = encoded.queue_id
             if queue_id is None or not route.write_queues:

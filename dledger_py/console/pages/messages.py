@@ -7,10 +7,11 @@ from attrs import evolve
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, messages, queue_browser
+from dledger_py.admin.dead_letters import find_copies
 from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.client import Message
 from dledger_py.client.errors import NoRoute, UnsupportedCompression
-from dledger_py.console import bodies, lifecycle, resends, states
+from dledger_py.console import bodies, lifecycle, states
 from dledger_py.console.formats import queue_link, reason
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.summaries import is_system_topic
@@ -54,7 +55,7 @@ async def message(ctx: PageRequest) -> Response:
         "message",
         groups=groups if any(row.state is not MessageState.UNKNOWN for row in groups) else (),
         message=stored_message,
-        resent=await resends.find(
+        resent=await find_copies(
             ctx.viewer.reader, stored_message.queue, [stored_message.queue_offset]
         ),
         body=bodies.format_body(stored_message, view),

@@ -6,8 +6,9 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, QueueState, UnknownName, queue_browser, stored_settings
+from dledger_py.admin.dead_letters import find_copies
 from dledger_py.admin.queue_browser import ListedMessage
-from dledger_py.console import resends, states, storage, summaries
+from dledger_py.console import states, storage, summaries
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.pages.send import RESEND_BATCH_MAX
@@ -83,7 +84,7 @@ async def queue(ctx: PageRequest) -> Response:
         is_count_too_high=is_count_too_high,
         last_offset=gaps.previous(state.max_offset),
         scheduled=None if rows else await states.scheduled(reader, requested_queue.topic),
-        resent=await resends.find(reader, requested_queue, [row.offset for row in rows]),
+        resent=await find_copies(reader, requested_queue, [row.offset for row in rows]),
         older=older if has_older else None,
         newer=newer if state.count_from(end) else None,
         resend_max=RESEND_BATCH_MAX,

@@ -161,6 +161,11 @@ class RequestCode(IntEnum):
     EXPORT_ARCHIVE = 59164  # extension: from admin tools to brokers
     LIST_JOBS = 59170  # extension: from admin tools to brokers
     GET_JOB = 59171  # extension: from admin tools to brokers
+    END_WAIT = 59180  # extension: from admin tools to brokers
+    PURGE_QUEUE = 59181  # extension: from admin tools to brokers
+    DISCARD_DEAD_LETTERS = 59182  # extension: from admin tools to brokers
+    MARK_RESENT = 59183  # extension: from admin tools to brokers
+    GET_DEAD_LETTER_MARKS = 59184  # extension: from admin tools to brokers
     SEND_ONCE = 59190  # extension: from producers to brokers
     POP_MESSAGE = 200050
     ACK_MESSAGE = 200051

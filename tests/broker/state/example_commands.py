@@ -18,6 +18,7 @@ from dledger_py.broker.state.commands.archive import (
 )
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers, UserCopy
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
+from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.lite import (
     ChangeLiteSubscription,
     CleanUpLiteTopics,
@@ -457,6 +458,20 @@ EXAMPLES: dict[str, Command] = {
         rows=(SubscriberRow("shop", "refunds", 1_699_999_999_000, ((0, 5), (2, 9))),),
     ),
     "62-unsubscribe": Unsubscribe(stamped_ms=1_700_000_000_000, group="shop", topic="bills"),
+    "73-purge-messages": PurgeMessages(
+        stamped_ms=1_700_000_009_700,
+        group="shop",
+        topic="orders",
+        pull_retries=True,
+        scheduled=True,
+    ),
+    "74-mark-dead-letters": MarkDeadLetters(
+        stamped_ms=1_700_000_009_700,
+        topic="%DLQ%shop",
+        queue_id=0,
+        ranges=((1, 2**62),),
+        discard=True,
+    ),
     "47-start-queue": StartQueue(
         stamped_ms=1_700_000_000_000, group="shop", topic="bills", queue_id=2, offset=7
     ),
@@ -524,7 +539,7 @@ def put_lite(stamped_ms: int, lite_messages: list[Message]) -> bytes:
 LITE_PUT = put_lite(1_700_000_000_000, [lite_message("bills", name) for name in "aba"])
 
 # Use few names, so that commands often refer to the same topics, groups and queues.
-_names = st.sampled_from(["a", "b", "c", "%RETRY%g", "not.legal", HALF_TOPIC])
+_names = st.sampled_from(["a", "b", "c", "%RETRY%g", "%DLQ%g", "not.legal", HALF_TOPIC])
 _groups = st.sampled_from(["g", "h", "not/legal"])
 _times = st.integers(0, 2**40)
 _small = st.integers(-1, 4)
@@ -724,6 +739,14 @@ _subscribing = st.one_of(
                 SubscriberRow, _groups, _names, _times, st.tuples(st.tuples(_queue_ids, _small))
             )
         ),
+    ),
+    st.builds(PurgeMessages, stamped_ms=_times, group=_groups, topic=_names),
+    st.builds(
+        MarkDeadLetters,
+        stamped_ms=_times,
+        topic=_names,
+        queue_id=_queue_ids,
+        ranges=st.lists(st.tuples(_small, _small), max_size=3).map(tuple),
     ),
     st.builds(Unsubscribe, stamped_ms=_times, group=_groups, topic=_names),
     st.builds(

@@ -1,0 +1,195 @@
+"""Runs and cancels waiting jobs, purges queues, and discards dead letters.
+
+Each function needs feature level 8. With *dry_run*, it checks the request and its permissions,
+returns the same description, and changes nothing.
+
+See also: `dead_letters` resends dead letters, and docs/operations/jobs.md describes the actions.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from attrs import evolve, frozen
+
+from dledger_py.admin import message_states
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
+from dledger_py.admin.missing_groups import partial_results
+from dledger_py.admin.queue_browser import address_of
+from dledger_py.admin.requester import leader_of, map_concurrently, writable
+from dledger_py.client.errors import NoRoute, Refused, ResponseError
+from dledger_py.remoting.commands.job_actions import (
+    DiscardDeadLetters,
+    Discarded,
+    EndedWait,
+    EndWait,
+    PurgeQueue,
+)
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
+from dledger_py.remoting.wire.codes import ResponseCode
+
+
+class JobGone(Refused):
+    """Raised when a job has run, or was cancelled or discarded before. Nothing was changed."""
+
+
+@frozen(kw_only=True)
+class Purge:
+    """What a purge drops."""
+
+    group: str
+    topic: str
+    includes_scheduled: bool
+    counts: StateCounts | None
+    """The messages just before the purge, or None if the user may not count them. Dead letters are
+    not purged, so their count is 0, as is that of scheduled messages unless they are included.
+    """
+    is_count_complete: bool = True
+
+    @property
+    def total(self) -> int | None:
+        """The number of messages, if it is known."""
+        return None if self.counts is None else sum(map(self.counts.of, COUNTED_STATES))
+
+
+@frozen(kw_only=True)
+class Discard:
+    """The dead letters that a call discards."""
+
+    dead: int
+    resent: int
+    """How many further dead letters had already been resent."""
+    end_offsets: Mapping[tuple[str, int], int]
+    """The offset after the last of them, by broker group and queue id."""
+
+
+async def run_now(
+    admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False
+) -> EndedWait:
+    """Deliver a retrying or scheduled job immediately, instead of at its time.
+
+    A scheduled job is delivered to every consumer group of its topic, so *group* may be empty.
+
+    **Raises** JobGone if the job is not waiting, and ValueError if *job* is not such a job's id.
+    """
+    return await _end_wait(admin, group, job, cancel=False, dry_run=dry_run)
+
+
+async def cancel(admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False) -> EndedWait:
+    """Drop a retrying or scheduled job. The arguments and errors are those of `run_now`."""
+    return await _end_wait(admin, group, job, cancel=True, dry_run=dry_run)
+
+
+async def _end_wait(
+    admin: Admin, group: str, job: JobId | str, *, cancel: bool, dry_run: bool
+) -> EndedWait:
+    job_id = JobId.parse(str(job))
+    if job_id.place is JobPlace.DEAD:
+        raise ValueError(f"job {job_id} is a dead letter; resend it or discard it instead")
+    request = EndWait(
+        consumer_group=group,
+        topic=job_id.topic,
+        job_id=str(job_id),
+        cancel=cancel,
+        check_only=dry_run,
+    )
+    try:
+        return (await admin.ask(await address_of(admin, job_id.broker), request)).header
+    except ResponseError as error:
+        if error.code == ResponseCode.NO_MESSAGE:
+            raise JobGone(error.remark or "") from None
+        raise
+
+
+async def purge(
+    admin: Admin, group: str, topic: str, *, scheduled: bool = False, dry_run: bool = False
+) -> Purge:
+    """Drop a consumer group's unfinished messages in a topic, including their retries.
+
+    With *scheduled*, the topic's scheduled messages are dropped too, for all consumer groups. A
+    purge that fails in some broker groups can be repeated.
+
+    **Raises** NoRoute if the topic does not exist, and ResponseError if a broker group rejects
+    the purge, for example because it does not know the consumer group.
+    """
+    brokers = writable(await admin.topic_hosts(topic))
+    request = PurgeQueue(consumer_group=group, topic=topic, scheduled=scheduled, check_only=True)
+    addresses = [leader_of(broker) for broker in brokers]
+    await map_concurrently(addresses, lambda address: admin.ask(address, request))
+    result = Purge(group=group, topic=topic, includes_scheduled=scheduled, counts=None)
+    with partial_results():  # The missing groups have been reported above.
+        counts = await message_states.counts(admin, group, topic=topic)
+    if counts is not None:
+        total = evolve(counts.total, dead=0, scheduled=counts.total.scheduled * scheduled)
+        result = evolve(result, counts=total, is_count_complete=counts.is_complete)
+    if not dry_run:
+        change = evolve(request, check_only=False)
+        await map_concurrently(addresses, lambda address: admin.ask(address, change))
+    return result
+
+
+async def discard_dead_letter(
+    admin: Admin, group: str, job: JobId | str, *, dry_run: bool = False
+) -> Discard:
+    """Remove one dead letter from the lists and counts. It can no longer be resent.
+
+    **Raises** JobGone if it is not in the list, and ValueError if *job* is not a dead letter's id.
+    """
+    job_id = JobId.parse(str(job))
+    if job_id.place is not JobPlace.DEAD:
+        raise ValueError(f"job {job_id} is not a dead letter; cancel it instead")
+    queue, offset = (job_id.broker, job_id.queue_id), job_id.offset
+    result = await _discard(admin, group, [(queue, offset, offset + 1)], dry_run=dry_run)
+    if not result.dead + result.resent:
+        raise JobGone(f"consumer group {group} has no dead letter {job_id}; it may be discarded")
+    return result
+
+
+async def discard_all_dead_letters(
+    admin: Admin, group: str, *, preview: Discard | None = None, dry_run: bool = False
+) -> Discard:
+    """Discard a consumer group's dead letters.
+
+    With the result of a dry run as *preview*, those that have arrived since then are kept.
+    """
+    if preview is not None:
+        ranges = [(queue, 0, end) for queue, end in preview.end_offsets.items()]
+        return await _discard(admin, group, ranges, dry_run=dry_run)
+    topic = DEAD_LETTER_PREFIX + group
+    try:
+        hosts = {broker.broker_name for broker in writable(await admin.topic_hosts(topic))}
+        route = await admin.topic_route(topic)
+    except NoRoute:
+        return Discard(dead=0, resent=0, end_offsets={})
+    queues = [
+        (host.broker_name, queue_id)
+        for host in route.queue_datas
+        for queue_id in range(max(host.read_queue_nums, host.write_queue_nums))
+        if host.broker_name in hosts
+    ]
+    return await _discard(admin, group, [(queue, 0, None) for queue in queues], dry_run=dry_run)
+
+
+async def _discard(
+    admin: Admin,
+    group: str,
+    ranges: Iterable[tuple[tuple[str, int], int, int | None]],
+    *,
+    dry_run: bool,
+) -> Discard:
+    """Discard ranges of offsets, each of which is (queue, first offset, end offset)."""
+    parts: dict[tuple[str, int], Discarded] = {}
+    for queue, first, end in ranges:
+        request = DiscardDeadLetters(
+            topic=DEAD_LETTER_PREFIX + group,
+            queue_id=queue[1],
+            first_offset=first,
+            end_offset=end,
+            check_only=dry_run,
+        )
+        parts[queue] = (await admin.ask(await address_of(admin, queue[0]), request)).header
+    return Discard(
+        dead=sum(part.dead for part in parts.values()),
+        resent=sum(part.resent for part in parts.values()),
+        end_offsets={queue: part.end_offset for queue, part in parts.items()},
+    )

@@ -1,0 +1,97 @@
+"""The requests about jobs that tools send through a client. This is not part of the public API.
+
+Each function reports when a broker group lacks the feature, as RocketMQ and feature level 7 do, so
+that its caller can do without.
+"""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import TypeVar
+
+from dledger_py.client import sync
+from dledger_py.client.client import Client
+from dledger_py.client.errors import MalformedAnswer, NoRoute, ResponseError
+from dledger_py.client.queues import Queue
+from dledger_py.remoting.commands.job_actions import (
+    GetDeadLetterMarks,
+    MarkResent,
+    PurgeQueue,
+    QueueMarks,
+    ResentOffsets,
+)
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
+
+BodyT = TypeVar("BodyT")
+
+_UNAVAILABLE = (
+    ResponseCode.REQUEST_CODE_NOT_SUPPORTED,
+    ResponseCode.VERSION_NOT_SUPPORTED,
+    ResponseCode.NO_PERMISSION,  # Older brokers deny the requests that they do not know.
+    ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
+)
+
+
+async def dead_letter_marks(client: Client, queue: Queue) -> QueueMarks | None:
+    """Return the marks of a dead-letter queue, or None if its broker group records none."""
+    request = GetDeadLetterMarks(topic=queue.topic, queue_id=queue.queue_id)
+    body = await _request(client, queue, request)
+    return None if body is None else _decode(QueueMarks, body, queue)
+
+
+async def mark_resent(client: Client, group: str, queue: Queue, offsets: Sequence[int]) -> bool:
+    """Mark dead letters as resent, and return whether that was possible and permitted."""
+    request = MarkResent(consumer_group=group, topic=queue.topic, queue_id=queue.queue_id)
+    body = encode_body(ResentOffsets(offsets=tuple(offsets)))
+    return await _request(client, queue, request, body) is not None
+
+
+async def is_writable(client: Client, queue: Queue) -> bool:
+    """Check whether producers can send to a queue."""
+    with suppress(NoRoute):
+        return queue in (await client._services.routes.get(queue.topic)).write_queues
+    return False
+
+
+def purge(client: sync.Client, group: str, topic: str) -> int | None:
+    """Purge a consumer group's queue, and count the messages, or return None if a group cannot.
+
+    **Raises** ClientError if a request fails.
+    """
+    count: int | None = client._call(_purge, group, topic)
+    return count
+
+
+async def _purge(client: Client, group: str, topic: str) -> int | None:
+    total = 0
+    for queue in {queue.broker: queue for queue in await client.queues(topic)}.values():
+        body = await _request(client, queue, GetMessageCounts(consumer_group=group, topic=topic))
+        purge = PurgeQueue(consumer_group=group, topic=topic)
+        if body is None or await _request(client, queue, purge) is None:
+            return None
+        counts = _decode(MessageCounts, body, queue).total
+        total += counts.ready + counts.in_flight + counts.retrying + counts.blocked
+    return total
+
+
+def _decode(kind: type[BodyT], body: bytes, queue: Queue) -> BodyT:
+    try:
+        return decode_body(kind, body)
+    except MalformedBody as error:
+        raise MalformedAnswer(f"the broker of {queue}", str(error)) from error
+
+
+async def _request(
+    client: Client, queue: Queue, request: Request[None], body: bytes = b""
+) -> bytes | None:
+    try:
+        reply = await client._services.requester.request(
+            queue, request, client._timeout_s, body=body
+        )
+    except ResponseError as error:
+        if error.code in _UNAVAILABLE:
+            return None
+        raise
+    return reply.body

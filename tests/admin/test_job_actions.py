@@ -1,0 +1,370 @@
+"""Tests of running, cancelling and purging jobs, and of marking dead letters, on real brokers."""
+
+from contextlib import suppress
+from datetime import timedelta
+from functools import partial
+from itertools import count
+
+import pytest
+import trio
+from attrs import evolve, frozen
+
+from dledger_py.admin import Admin, dead_letters, groups, job_actions, jobs, message_states
+from dledger_py.admin.job_actions import JobGone
+from dledger_py.broker.jobs import waiting_jobs
+from dledger_py.broker.state import pops
+from dledger_py.client import Client, ClientError, ResponseError, connect, job_requests
+from dledger_py.embedded import Options, ThreadedCluster, open_cluster
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+from dledger_py.remoting.commands.message_states import COUNTED_STATES
+from tests.polling import wait_until
+
+HOUR_S = 3600
+NUMBERS = count()
+ORDERED = {"ordered": True, "order_by": "message_group"}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ThreadedCluster(Options(nodes=1)) as cluster:
+        yield cluster
+
+
+@frozen
+class Shop:
+    """A topic with one queue, and a consumer group with the same name."""
+
+    cluster: object
+    admin: Admin
+    client: Client
+    name: str
+
+    async def send(self, *bodies, **options):
+        for body in bodies:
+            await self.client.send(self.name, body, **options)
+
+    async def receive(self, number, outcome=lambda message: message.ack(), group=None, **options):
+        """Return the sorted bodies of the next messages."""
+        bodies, group = [], group or self.name
+        async with self.client.pop_consumer(group, self.name, from_="first", **options) as consumer:
+            with trio.fail_after(20):
+                while len(bodies) < number:
+                    outcome(message := await anext(consumer))
+                    bodies.append(message.body.decode())
+        return sorted(bodies)
+
+    async def fail(self, number, delay_s=HOUR_S, **options):
+        await self.receive(number, lambda message: message.nack(retry_after=delay_s), **options)
+
+    async def ids(self, state):
+        page = await jobs.list_jobs(self.admin, self.name, state)
+        return {job.preview: job.id for job in page.jobs}
+
+    async def counts(self, group=None):
+        total = (await message_states.counts(self.admin, group or self.name)).total
+        return {state.key: total.of(state) for state in COUNTED_STATES if total.of(state)}
+
+    async def wait_for(self, **counts):
+        async def is_reached():
+            with suppress(ClientError):  # The route may still name the previous leader.
+                return counts == await self.counts()
+
+        await wait_until(is_reached)
+
+    async def advance(self, seconds):
+        await trio.to_thread.run_sync(self.cluster.clock.advance, timedelta(seconds=seconds))
+
+    async def resend(self, **options):
+        letters = [letter async for letter in dead_letters.dead_letters(self.client, self.name)]
+        results = await dead_letters.resend_dead_letters(
+            self.admin, self.client, self.name, letters, **options
+        )
+        return sorted(result.skipped for result in results)
+
+
+@pytest.fixture
+async def shop(cluster):
+    async with connect(cluster.address, timeout_s=30) as client:
+        name = f"shop{next(NUMBERS)}"
+        await client.create_topic(name, queues=1)
+        yield Shop(cluster, Admin(cluster.address), client, name)
+
+
+async def in_table(shop, monkeypatch):
+    await shop.send("a", "b", "c")
+    await shop.fail(3)
+    return "retrying", JobPlace.POPPED
+
+
+async def in_wheel(shop, monkeypatch):
+    monkeypatch.setattr(pops, "FAILED_KEPT_MAX", 1)
+    await shop.send("a", "b", "c")
+    await shop.fail(3)
+
+    async def have_moved():
+        return all(":t" in job_id for job_id in (await shop.ids("retrying")).values())
+
+    await wait_until(have_moved)
+    return "retrying", JobPlace.TIMER
+
+
+async def in_order(shop, monkeypatch):
+    for body in "abc":
+        await shop.send(body, group=body)
+    await shop.fail(3, **ORDERED)
+    return "retrying", JobPlace.POPPED
+
+
+async def in_level(shop, monkeypatch):
+    await shop.send("a", "b", "c")
+    async with shop.client.consumer(shop.name, shop.name, from_="first") as consumer:
+        for _ in range(3):
+            (await anext(consumer)).nack(retry_after=HOUR_S)
+    return "retrying", JobPlace.LEVEL
+
+
+async def scheduled(shop, monkeypatch):
+    await shop.receive(0)
+    await shop.send("a", "b", "c", delay=HOUR_S)
+    return "scheduled", JobPlace.TIMER
+
+
+PLACES = pytest.mark.parametrize("wait", [in_table, in_wheel, in_order, in_level, scheduled])
+
+
+@pytest.mark.slow
+@PLACES
+async def test_a_job_that_is_run_now_arrives_once_and_a_cancelled_one_never(
+    shop, monkeypatch, wait
+):
+    state, place = await wait(shop, monkeypatch)
+    ids, arguments = await shop.ids(state), (shop.admin, shop.name)
+    assert {place} == {JobId.parse(job_id).place for job_id in ids.values()}
+    preview = await job_actions.cancel(*arguments, ids["a"], dry_run=True)
+    assert (state == "scheduled", {state: 3}) == (preview.is_scheduled, await shop.counts())
+
+    await job_actions.cancel(*arguments, ids["b"])
+    await job_actions.run_now(*arguments, ids["c"])
+
+    await shop.wait_for(ready=1, **{state: 1})
+    assert ["a"] == list(await shop.ids(state))
+    for action in (job_actions.run_now, job_actions.cancel):
+        for body in "bc":
+            with pytest.raises(JobGone, match="is not waiting"):
+                await action(*arguments, ids[body])
+    await shop.advance(2 * HOUR_S)
+    assert {"ready": 2} == await shop.counts()
+    if wait is not in_level:
+        assert ["a", "c"] == await shop.receive(2, **(ORDERED if wait is in_order else {}))
+
+
+@pytest.mark.slow
+@PLACES
+async def test_a_purge_drops_waiting_jobs_but_not_later_ones(shop, monkeypatch, wait):
+    state, _place = await wait(shop, monkeypatch)
+    await shop.send("ready")
+    purge = partial(job_actions.purge, shop.admin, shop.name, shop.name, scheduled=True)
+    assert 4 == (await purge(dry_run=True)).total
+
+    assert 4 == (await purge()).total
+
+    assert ({}, {}) == (await shop.counts(), await shop.ids(state))
+    await shop.send("later", delay=HOUR_S)
+    await shop.advance(2 * HOUR_S)
+    assert {"ready": 1} == await shop.counts()
+
+
+@pytest.mark.slow
+async def test_a_purge_spares_other_groups_and_scheduled_messages(shop, monkeypatch):
+    await in_wheel(shop, monkeypatch)
+    await shop.fail(3, group=f"other-{shop.name}")
+    await shop.send("scheduled", delay=HOUR_S)
+
+    await job_actions.purge(shop.admin, shop.name, shop.name)
+
+    await shop.send("later")
+    await shop.fail(1)
+    await shop.advance(2 * HOUR_S)
+    assert ["later", "scheduled"] == await shop.receive(2)
+    assert ({}, {"ready": 5}) == (await shop.counts(), await shop.counts(f"other-{shop.name}"))
+
+
+async def test_a_message_that_fails_after_its_purge_is_not_retried(shop):
+    await shop.send("a")
+    async with shop.client.pop_consumer(shop.name, shop.name, from_="first") as consumer:
+        message = await anext(consumer)
+        await job_actions.purge(shop.admin, shop.name, shop.name)
+        message.nack(retry_after=1)
+    assert {} == await shop.counts()
+
+
+@pytest.mark.slow
+async def test_skipping_the_backlog_drops_the_failed_messages_in_the_wheel(shop, monkeypatch):
+    await in_wheel(shop, monkeypatch)
+
+    await groups.reset(shop.admin, shop.name, shop.name)
+
+    await shop.advance(2 * HOUR_S)
+    assert {} == await shop.counts()
+
+
+@pytest.mark.slow
+async def test_an_id_follows_its_job_into_the_wheel_and_through_its_rings(shop, monkeypatch):
+    await shop.send("retry")
+    await shop.fail(1)
+    await shop.send("far", delay=30 * HOUR_S)
+    await shop.send("near", delay=HOUR_S)
+    ids = await shop.ids("retrying") | await shop.ids("scheduled")
+    monkeypatch.setattr(pops, "FAILED_KEPT_MAX", 1)
+    await shop.send("trigger")
+    await shop.fail(1)
+    await shop.advance(HOUR_S - 15)
+    current = await shop.ids("retrying") | await shop.ids("scheduled")
+    assert ids["retry"] != current["retry"]
+    assert ids["near"] != current["near"]
+
+    await job_actions.cancel(shop.admin, shop.name, ids["near"])
+    await job_actions.cancel(shop.admin, shop.name, ids["retry"])
+    await shop.advance(13 * HOUR_S)
+    assert ids["far"] != (await shop.ids("scheduled"))["far"]
+    await job_actions.run_now(shop.admin, "", ids["far"])
+
+    assert ["far", "trigger"] == await shop.receive(2)
+    assert {} == await shop.counts()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("wait", [in_table, in_wheel, in_level])
+async def test_an_id_does_not_reach_the_job_of_another_group_or_topic(shop, monkeypatch, wait):
+    await wait(shop, monkeypatch)
+    job_id = JobId.parse((await shop.ids("retrying"))["a"])
+
+    for group, forged in [
+        ("intruder", job_id),
+        ("", job_id),
+        ("intruder", evolve(job_id, topic=f"%RETRY%{shop.name}+{shop.name}")),
+        (shop.name, evolve(job_id, topic="other")),
+        (shop.name, evolve(job_id, queue_id=9_999_999_999, offset=10**17, digest=1)),
+    ]:
+        with pytest.raises(JobGone):
+            await job_actions.cancel(shop.admin, group, forged)
+    assert {"retrying": 3} == await shop.counts()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("action, expected", [("run_now", [2, 1]), ("cancel", [1])])
+async def test_an_action_frees_the_messages_behind_an_ordered_job(shop, action, expected):
+    await shop.send("a", "b", group="key")
+    await shop.fail(1, **ORDERED)
+
+    await getattr(job_actions, action)(shop.admin, shop.name, (await shop.ids("retrying"))["a"])
+
+    attempts = []
+
+    def finish(message):
+        attempts.append(message.delivery_attempt)
+        message.ack()
+
+    await shop.receive(len(expected), finish, **ORDERED)
+    assert expected == attempts
+
+
+@pytest.mark.slow
+async def test_the_next_leader_does_not_deliver_the_jobs_again(monkeypatch):
+    async with open_cluster(Options(nodes=3)) as cluster, connect(cluster.address) as client:
+        shop = Shop(cluster, Admin(cluster.address), client, "shop")
+        await client.create_topic(shop.name, queues=1)
+        await scheduled(shop, monkeypatch)
+        ids = await shop.ids("scheduled")
+        await job_actions.run_now(shop.admin, "", ids["b"])
+        await job_actions.cancel(shop.admin, "", ids["c"])
+
+        await cluster.kill_leader()
+        await cluster.wait_leader()
+        await cluster.clock.advance(timedelta(hours=2))
+
+        await shop.wait_for(ready=2)
+        assert ["a", "b"] == await shop.receive(2)
+
+
+async def test_a_job_without_attempts_runs_instead_of_dying(shop):
+    await groups.update(shop.admin, shop.name, {"retry_max_times": 0})
+    await shop.send("a")
+    await shop.fail(1)
+
+    await job_actions.run_now(shop.admin, shop.name, (await shop.ids("retrying"))["a"])
+
+    assert ["a"] == await shop.receive(1)
+
+
+async def test_the_jobs_moved_ahead_in_a_slot_are_limited(shop, monkeypatch):
+    monkeypatch.setattr(waiting_jobs, "QUEUE_RANGES_MAX", 0)
+    await shop.receive(0)
+    await shop.send("a", "b", "c", delay=5 * HOUR_S)
+    ids = await shop.ids("scheduled")
+
+    with pytest.raises(ResponseError, match="too many single jobs"):
+        await job_actions.cancel(shop.admin, "", ids["c"])
+
+
+async def with_dead_letters(shop):
+    await shop.send("a", "b", "c")
+    await shop.receive(3, lambda message: message.reject("broken"))
+    return await shop.ids("dead")
+
+
+@pytest.mark.slow
+async def test_discarded_dead_letters_vanish_and_cannot_be_resent(shop):
+    ids, arguments = await with_dead_letters(shop), (shop.admin, shop.name)
+    letters = [letter async for letter in dead_letters.dead_letters(shop.client, shop.name)]
+
+    await job_actions.discard_dead_letter(*arguments, ids["b"])
+
+    assert (["a", "c"], {"dead": 2}) == (sorted(await shop.ids("dead")), await shop.counts())
+    assert ["", ""] == await shop.resend(dry_run=True)
+    with pytest.raises(JobGone):
+        await job_actions.discard_dead_letter(*arguments, ids["b"])
+    preview = await job_actions.discard_all_dead_letters(*arguments, dry_run=True)
+    await shop.send("d", queue=evolve(letters[0].queue, topic=shop.name))
+    await shop.receive(1, lambda message: message.reject("broken"))
+    assert 2 == (await job_actions.discard_all_dead_letters(*arguments, preview=preview)).dead
+    results = await dead_letters.resend_dead_letters(
+        shop.admin, shop.client, shop.name, letters, again=True
+    )
+    assert ["discarded"] * 3 == [result.skipped for result in results]
+    assert (["d"], {"dead": 1}) == (list(await shop.ids("dead")), await shop.counts())
+
+
+@pytest.mark.slow
+async def test_two_operators_resend_each_dead_letter_once_unless_they_ask(shop):
+    await with_dead_letters(shop)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(shop.resend)
+        nursery.start_soon(shop.resend)
+
+    assert ({"ready": 3}, {}) == (await shop.counts(), await shop.ids("dead"))
+    await shop.advance(2 * HOUR_S)
+    assert ["resent"] * 3 == await shop.resend()
+    assert [""] * 3 == await shop.resend(again=True)
+    assert {"ready": 6} == await shop.counts()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pause_s", [0, 2 * HOUR_S], ids=["by its key", "by its copy"])
+async def test_a_resend_that_stopped_before_its_mark_is_recognised(shop, monkeypatch, pause_s):
+    async def crash(*_arguments):
+        raise InterruptedError
+
+    await with_dead_letters(shop)
+    with monkeypatch.context() as patch:
+        patch.setattr(job_requests, "mark_resent", crash)
+        with pytest.raises(InterruptedError):
+            await shop.resend()
+    await shop.advance(pause_s)
+    if not pause_s:
+        monkeypatch.setattr(dead_letters, "SEARCH_TIMEOUT_S", 0)
+
+    await shop.resend()
+
+    assert {"ready": 3} == await shop.counts()

@@ -1,0 +1,70 @@
+"""Tests the commands that run, cancel, purge, discard and resend jobs, on real brokers."""
+
+import json
+
+import pytest
+
+from dledger_py.client.sync import connect
+from dledger_py.embedded import Options, ThreadedCluster
+from tests.cli.test_state_commands import counts
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with ThreadedCluster(Options(nodes=1)) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def client(cluster):
+    with connect(cluster.address, timeout_s=30) as client:
+        yield client
+
+
+def ids(run, group, state):
+    return [
+        job["id"] for job in json.loads(run(f"admin jobs -g {group} {state} --json").out)["jobs"]
+    ]
+
+
+def test_previews_say_who_is_affected_and_a_purge_needs_consent(run, client):
+    run("admin updateTopic -t Mails -r 1 -w 1")
+    client.send("Mails", b"x")
+    with client.pop_consumer("mail", "Mails", from_="first") as consumer:
+        next(consumer).nack(retry_after=3600)
+    for _ in range(2):
+        client.send("Mails", b"x", delay=3600)
+    job, purge = ids(run, "mail", "scheduled")[0], "admin purgeQueue -g mail -t Mails --scheduled"
+
+    assert "for every reader of topic Mails" in run(f"admin cancelJob -i {job} --dry-run").out
+    assert "scheduled messages (2) for every consumer group" in run(f"{purge} --dry-run").out
+    assert "--force" in run(purge, 1).err
+    assert {"retrying": 1, "scheduled": 2} == counts(run, "mail")
+    run(f"admin runJob -i {job}")
+    assert "is not waiting" in run(f"admin cancelJob -i {job}", 1).err
+    assert "1 ready, 0 in flight, 1 retrying" in run(f"{purge} --force").out
+    assert {} == counts(run, "mail")
+
+
+def test_dead_letters_are_resent_once_and_discarded_with_consent(run, client):
+    for _ in range(3):
+        client.send("Bills", b"x")
+    with client.pop_consumer("billing", "Bills", from_="first") as consumer:
+        for _ in range(3):
+            next(consumer).reject("broken")
+    job, resend = ids(run, "billing", "dead")[0], "admin resendDeadLetters -g billing --all"
+
+    assert "use resendDeadLetters" in run(f"admin runJob -i {job}", 2).err
+    run(f"admin discardDeadLetters -g billing -i {job}")
+    assert "2 would be sent" in run(f"{resend} --dry-run").out
+    assert "2 sent" in run(resend).out
+    assert "2 skipped because they were resent before" in run(resend).err
+    assert {"ready": 2} == counts(run, "billing")
+    assert "2 sent" in run(f"{resend} --again").out
+    listed = json.loads(run("admin deadLetters -g billing --json").out)
+    assert [True, True] == [letter["resent"] for letter in listed]
+    assert "--force" in run("admin discardDeadLetters -g billing --all", 1).err
+    run("admin discardDeadLetters -g billing --all --force")
+    assert "has no dead letters" in run("admin deadLetters -g billing").out
