@@ -25,7 +25,7 @@ from kombu.common import Broadcast
 from kombu.exceptions import ChannelError, OperationalError
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import Admin, groups
+from dledger_py.admin import Admin, groups, job_actions, jobs
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
 from dledger_py.integrations.kombu import bindings, formats
@@ -143,6 +143,17 @@ def test_a_countdown_waits_in_the_broker_and_retries_work(app):
     assert app.send_task("now", countdown=1).get(WAIT_S) >= sent_at + 1
     assert 2 == app.send_task("flaky").get(WAIT_S)
     assert {"main@test": []} == app.control.inspect(["main@test"], timeout=WAIT_S).scheduled()
+
+
+def test_a_task_that_an_operator_runs_now_ignores_its_countdown(app, address):
+    admin, group = Admin(address), formats.worker_group(formats.queue_topic("", "celery"))
+    app.send_task("now").get(WAIT_S)  # The worker has subscribed.
+    result = app.send_task("now", countdown=7200)
+    page = anyio.run(jobs.list_jobs, admin, group, "scheduled")
+    anyio.run(
+        job_actions.run_now, admin, group, next(j.id for j in page.jobs if result.id in j.keys)
+    )
+    assert result.get(WAIT_S)
 
 
 @pytest.mark.slow
@@ -285,6 +296,16 @@ def test_purge_counts_and_discards_waiting_tasks(url):
         assert 3 == connection.default_channel.queue_purge("unwanted")
         assert 0 == connection.default_channel.queue_purge("unwanted")
         assert 0 == connection.default_channel.queue_purge("never used")
+
+
+def test_purge_drops_retries_once_the_workers_group_exists(url, address):
+    topic = formats.queue_topic("", "failing")
+    with create_app(url) as app, app.connection() as connection, connect(address) as mq:
+        app.send_task("now", queue="failing")
+        with mq.pop_consumer(formats.worker_group(topic), topic, from_="first") as consumer:
+            next(consumer).nack(retry_after=3600)
+        assert 1 == connection.default_channel.queue_purge("failing")
+        assert 0 == connection.default_channel.queue_purge("failing")
 
 
 @pytest.mark.parametrize("exchange", ["celery", "undeclared"])

@@ -235,8 +235,7 @@ class Channel(virtual.Channel):
     def _purge(self, queue: str) -> int:
         if (temporary := self._process.temporary_queue(queue)) is not None:
             return temporary.purge()
-        size = self._size(queue)
-        return size and work_queues.purge(self._settings, self._topic(queue), size)
+        return work_queues.purge(self._settings, self._process.client, self._topic(queue))
 
     # --- publishing ------------------------------------------------------------------------------
 

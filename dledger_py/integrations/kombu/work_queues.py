@@ -26,6 +26,7 @@ from dledger_py.client import (
     ClientError,
     NoRoute,
     UnsupportedCompression,
+    job_requests,
 )
 from dledger_py.client.gaps import count_backlog
 from dledger_py.client.postponing import postpone
@@ -104,12 +105,19 @@ def backlog(client: Client, topic: str) -> int:
     return count
 
 
-def purge(settings: Settings, topic: str, count_max: int) -> int:
-    """Acknowledge up to *count_max* waiting messages, and return their number.
+def purge(settings: Settings, client: Client, topic: str) -> int:
+    """Drop the waiting messages, and return their number.
 
-    Resetting the offsets would be faster, but would skip retries, and would also discard the
-    messages that workers have received.
+    Without the permission or the feature level for a purge in the broker, they are acknowledged.
     """
+    with suppress(NoRoute):
+        if (count := job_requests.purge(client, formats.worker_group(topic), topic)) is not None:
+            return count
+    size = backlog(client, topic)
+    return size and _acknowledge(settings, topic, size)
+
+
+def _acknowledge(settings: Settings, topic: str, count_max: int) -> int:
     count, client = 0, settings.new_client()
     with ExitStack() as stack:
         stack.callback(client.close)
@@ -121,6 +129,14 @@ def purge(settings: Settings, topic: str, count_max: int) -> int:
             message.ack()
             count += 1
     return count
+
+
+def _payload(message: Message) -> Payload:
+    """Decode a message. A task that an operator has run early must not wait for its `eta`."""
+    payload, times = formats.decode(message.body), message.properties
+    if int(times.get("TIMER_DEQUEUE_MS", 0)) < int(times.get("TIMER_OUT_MS", 0)):
+        payload["headers"]["eta"] = None
+    return payload
 
 
 @define(eq=False)
@@ -181,7 +197,7 @@ class WorkConsumer:
                 break
             self._unsettled[id(message)] = _Lease(message, time.monotonic())
             try:
-                return message, formats.decode(message.body)
+                return message, _payload(message)
             except (ValueError, UnsupportedCompression) as error:
                 self.reject(message, str(error))
         self._wanted.set()
