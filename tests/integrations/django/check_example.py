@@ -4,6 +4,7 @@ import os
 import re
 import subprocess
 import sys
+from datetime import timedelta
 
 import pytest
 
@@ -14,6 +15,15 @@ from tests.integrations.django.example import FOLDER
 SEND_BEFORE_THE_FORK = """
 from dledger_py.integrations.django import send_on_commit
 send_on_commit("Audit", "started")
+"""
+PLACE_AN_ORDER = """
+from django.test import Client
+assert 200 == Client(SERVER_NAME="localhost").post("/orders/100").status_code
+"""
+WITHOUT_BILLING = """
+without_billing = type(app)()
+without_billing.periodic("unpaid-orders", every="10m")(send_unpaid_orders)
+assert any(handler.function is send_unpaid_orders for handler in app.handlers)
 """
 FAILING_CHECK = """
 from django.core import checks
@@ -42,6 +52,41 @@ def test_orders_pass_from_forked_web_processes_to_several_workers(example):
             worker.expect(f"order {number} is paid: {number}00 cents")
     worker.process.terminate()
     assert 0 == worker.wait()
+
+
+def test_the_periodic_job_sends_only_the_order_whose_message_was_lost(example, rocketmq):
+    now = rocketmq.clock.now()
+    rocketmq.clock.advance((now.replace(minute=1) - now) % timedelta(hours=1))
+    example.manage("migrate", "--run-syncdb")
+    example.manage("shell", "-c", PLACE_AN_ORDER + "Order.objects.create(cents=200)")
+    example.append("orders/handlers.py", WITHOUT_BILLING)
+    example.worker("orders.handlers:without_billing")
+    rocketmq.assert_delivered("periodic-unpaid-orders", to="periodic-unpaid-orders")
+    assert ["1"] == [message.text for message in rocketmq.messages("Orders")]
+    rocketmq.clock.advance(minutes=10)
+    rocketmq.assert_delivered("periodic-unpaid-orders", tag="tick", to="periodic-unpaid-orders")
+    assert ["1", "2"] == sorted(message.text for message in rocketmq.messages("Orders"))
+
+
+def test_only_an_order_that_is_unpaid_after_an_hour_has_a_reminder(example, rocketmq):
+    example.manage("migrate", "--run-syncdb")
+    example.manage("shell", "-c", PLACE_AN_ORDER)
+    worker = example.worker("mysite.worker:app")
+    worker.expect("order 1 is paid")
+    worker.process.terminate()
+    assert 0 == worker.wait()
+    example.manage("shell", "-c", PLACE_AN_ORDER)
+    rocketmq.clock.advance(hours=1)
+    rocketmq.assert_delivered("Reminders")
+    assert ["2"] == [message.text for message in rocketmq.messages("Reminders")]
+
+
+def test_the_digest_is_sent_within_a_week(example, rocketmq):
+    worker = example.worker("mysite.task_worker:app")
+    topic = "periodic-mail-tasks-send_digest"
+    rocketmq.assert_delivered(topic, to=topic)
+    rocketmq.assert_delivered(topic, tag="tick", to=topic, within=timedelta(days=7))
+    worker.expect("sending the weekly digest")
 
 
 def test_a_task_that_is_enqueued_in_the_shell_runs_in_the_worker(example):

@@ -10,3 +10,9 @@ from orders.models import Order
 def bill(order_id: int) -> None:
     Order.objects.filter(id=order_id).update(is_paid=True)
     send_on_commit("Payments", json=order_id)
+
+
+@app.periodic("unpaid-orders", every="10m")
+def send_unpaid_orders() -> None:
+    for order in Order.objects.filter(is_paid=False):
+        send_on_commit("Orders", json=order.id, idempotency_key=f"order-{order.id}")

@@ -2,7 +2,7 @@ from django.db import transaction
 from django.http import JsonResponse
 from django.views.decorators.http import require_POST
 
-from dledger_py.integrations.django import send_on_commit
+from dledger_py.integrations.django import get_client, send_on_commit
 from orders.models import Order
 
 
@@ -10,5 +10,7 @@ from orders.models import Order
 @transaction.atomic
 def place_order(request, cents):
     order = Order.objects.create(cents=cents)
-    send_on_commit("Orders", json=order.id)
+    order.reminder = get_client().send("Reminders", json=order.id, delay=3600).recall_handle
+    order.save()
+    send_on_commit("Orders", json=order.id, idempotency_key=f"order-{order.id}")
     return JsonResponse({"id": order.id})
