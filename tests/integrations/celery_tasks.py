@@ -5,10 +5,12 @@ import fcntl
 import os
 import signal
 import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from celery import Celery
 from celery.exceptions import Reject
+from celery.schedules import crontab
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
@@ -28,6 +30,19 @@ def create_app(broker=None):
 
 
 app = create_app()
+
+if beat_runs := os.environ.get("BEAT_RUNS"):
+    an_hour_ago = datetime.now(UTC) - timedelta(hours=1)
+    app.conf.beat_schedule = {
+        "interval": {"task": "record", "schedule": 0.2, "args": (beat_runs, "interval")},
+        "crontab": {
+            "task": "record",
+            "schedule": crontab(minute=(an_hour_ago.minute + 30) % 60),
+            "args": (beat_runs, "crontab"),
+            "last_run_at": an_hour_ago,
+            "options": {"expires": 600},
+        },
+    }
 
 
 @app.task(name="add")

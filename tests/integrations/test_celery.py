@@ -157,6 +157,20 @@ def test_a_task_that_an_operator_runs_now_ignores_its_countdown(app, address):
 
 
 @pytest.mark.slow
+def test_beat_sends_an_interval_and_a_crontab_that_is_due(address, tmp_path):
+    url = f"dledger://{address}/beat"
+    runs, words = tmp_path / "runs", f"beat --schedule {tmp_path / 'schedule'}"
+    options = process_options(url)
+    options["env"]["BEAT_RUNS"] = str(runs)
+    with (
+        worker(url, tmp_path / "solo.log", "--pool solo --without-mingle --queues celery"),
+        running(*CELERY, *words.split(), **options),
+    ):
+        block_until(lambda: lines(runs).count("interval") >= 3 and "crontab" in lines(runs))
+    assert 1 == lines(runs).count("crontab")
+
+
+@pytest.mark.slow
 def test_the_command_line_needs_only_the_url(app, url):
     assert "pong" in command(url, f"inspect ping --destination main@test --timeout {WAIT_S}")
 
