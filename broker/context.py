@@ -43,6 +43,7 @@ from dledger_py.broker.quotas.throttles import Throttles
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
+from dledger_py.broker.state.feature_level import UNFINISHED
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.statistics.durations import Durations
 from dledger_py.broker.statistics.rates import Rates
@@ -172,7 +173,7 @@ class BrokerContext:
             broker=self,
             dialer=self.dialer,
         )
-        self.disk = DiskMonitor(settings, environment.files, ledger)
+        self.disk = DiskMonitor(settings, environment.files, ledger, state.archive)
 
         self._make_batches()
 
@@ -278,6 +279,11 @@ class BrokerContext:
     def config(self) -> BrokerConfig:
         """The settings that are currently in effect."""
         return self.settings.config
+
+    @property
+    def keeps_unfinished(self) -> bool:
+        """Whether `keep_unfinished` applies. An earlier release would delete what it keeps."""
+        return self.state.feature_level.has(UNFINISHED) and bool(self.config.keep_unfinished)
 
     def view(self) -> RoleView:
         """Return this member's role.
@@ -398,7 +404,11 @@ def open_context(
     """
     state = ReplicatedState()
     settings = LiveSettings(
-        start=config, files=environment.files, host=environment.host, recorded=state.settings
+        start=config,
+        files=environment.files,
+        host=environment.host,
+        recorded=state.settings,
+        adoption=state.adoption,
     )
     config = settings.config
     cache = DeduplicationCache(config.deduplication_messages) if config.deduplicates else None

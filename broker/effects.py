@@ -124,6 +124,7 @@ class EffectPerformer:
             case GapsEnabled():
                 broker.ledger.track_losses()
             case PeersEnabled():
+                broker.settings.refresh()  # The group may have been founded.
                 broker.registrar.changed()
                 self.peers.restart()
             case DropEntries(index):

@@ -14,6 +14,7 @@ from attrs import define, field
 from dledger_py import __version__
 from dledger_py.broker.admin.settings_report import settings_report
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.monitoring.archive_monitor import room_warning
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.state.archive import WARNING_SHARE
@@ -187,6 +188,7 @@ class RuntimeTable:
             "archiveUnreadableChunks": ", ".join(map(str, health.unreadable(CHUNKS_MAX))),
             "archiveFailure": health.failure() or "",
             "archiveTrimmingDelay": health.trimming_delay or "",
+            "archiveRoomWarning": room_warning(self.broker),
             "archiveTableUsedPercent": str(round(100 * share)),
             "archiveTableIsFilling": str(share >= WARNING_SHARE).lower(),
         }

@@ -31,6 +31,7 @@ from dledger_py.remoting.commands.operations import (
     GetBrokerConfig,
     GetBrokerConfigReply,
     GetMemberFiles,
+    GetMemberFilesReply,
     UpdateBrokerConfig,
 )
 from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
@@ -63,10 +64,13 @@ class SettingsHandler:
         return Response(header, body=text.encode())
 
     @handles(GetMemberFiles)
-    def show_files(self, request: GetMemberFiles, context: RequestContext) -> Response[None]:
-        """Return what this member's files say about the broker group's settings."""
+    def show_files(
+        self, request: GetMemberFiles, context: RequestContext
+    ) -> Response[GetMemberFilesReply]:
+        """Return what this member's files say about the group's settings, and its capacity."""
         files = self.broker.settings.own_files()
-        return Response(body=cbor.encode(MEMBER_FILES.to_primitives(files)))
+        header = GetMemberFilesReply(capacity_bytes=self.broker.disk.capacity_bytes())
+        return Response(header, body=cbor.encode(MEMBER_FILES.to_primitives(files)))
 
     @handles(ChangeGroupSettings)
     def commit(

@@ -21,6 +21,7 @@ from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.merging import Policy, choose_merge, choose_policy, next_group
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.state import archive as archive_table
 from dledger_py.broker.state.archive import Chunk, ChunkId, PlacedSpan, Span
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
 from dledger_py.broker.store.chunk_runs import run_of
@@ -130,7 +131,7 @@ class Rewriter:
 
     def _start_round(self) -> None:
         archive, now = self.broker.state.archive, trio.current_time()
-        topics, policy = archive.topics(), choose_policy(archive, self.needed_rows)
+        topics, policy = archive.topics(), self._policy()
         self._compacted.clear()
         self._retry_at = {topic: at for topic, at in self._retry_at.items() if at > now}
         self._progress = {topic: item for topic, item in self._progress.items() if topic in topics}
@@ -141,6 +142,11 @@ class Rewriter:
         }
         self._topics.extend(sorted(topics - self._settled.keys() - self._retry_at.keys()))
 
+    def _policy(self) -> Policy:
+        """Choose the policy. Merging must do its utmost before unfinished messages are given up."""
+        margin = archive_table.ROWS_MAX // 5 if self.broker.keeps_unfinished else 0
+        return choose_policy(self.broker.state.archive, self.needed_rows + margin)
+
     async def _step(self, topic: str) -> bool:
         """Read or replace at most one chunk's worth. Return whether the topic's turn is over."""
         archive = self.broker.state.archive
@@ -149,7 +155,7 @@ class Rewriter:
         if self._compaction is not None:
             await self._compact(self._compaction)
             return False
-        policy = choose_policy(archive, self.needed_rows)
+        policy = self._policy()
         if group := choose_merge(archive, topic, policy, self._unreadable):
             await self._replace(group, None)
         elif topic not in self._compacted:  # A compaction may have left keys for the next one.

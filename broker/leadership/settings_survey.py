@@ -1,7 +1,8 @@
 """Asks the members what their files say about the broker group's settings. The leader does this.
 
 From feature level 8, the responses are recorded in the log, so the next leader knows them even if a
-member is down. Below that level, they are kept only in the leader's memory.
+member is down. Below that level, they are kept only in the leader's memory. The responses
+also give the capacity of each member's disk, which is never recorded.
 
 See also: `settings.agreement` decides which values apply.
 """
@@ -74,6 +75,7 @@ class SettingsSurvey(SupervisedTask):
             self._wakeup = trio.Event()
             if not broker.leadership.leads:
                 settings.surveyed, settings.is_survey_late, retries = {}, False, 0
+                broker.disk.other_capacities = {}
                 settings.refresh()
                 await self._wakeup.wait()
                 continue
@@ -87,17 +89,19 @@ class SettingsSurvey(SupervisedTask):
 
     async def _query_members(self) -> None:
         broker = self.broker
-        responses = dict(broker.settings.surveyed)
+        responses, capacities = dict(broker.settings.surveyed), {}
 
         async def query(node: str, address: str) -> None:
             host, port = split_address(address, owner=node)
             try:
                 async with broker.dialer.open_as_server(host, port) as connection:
-                    files = await _request_files(connection, node)
+                    files, capacity_bytes = await _request_files(connection, node)
             except (ClientError, InvalidParameter, MalformedBody, MalformedCommand) as error:
                 log.debug("settings.not_surveyed", member=node, reason=str(error))
             else:
                 responses[files.node] = files
+                if capacity_bytes is not None:
+                    capacities[files.node] = capacity_bytes
 
         with trio.move_on_after(TIMEOUT_S):
             async with trio.open_nursery() as nursery:
@@ -106,6 +110,7 @@ class SettingsSurvey(SupervisedTask):
                         nursery.start_soon(query, node, address)
         names = broker.ledger.members.names
         broker.settings.surveyed = {node: responses[node] for node in names if node in responses}
+        broker.disk.other_capacities = capacities
         broker.settings.refresh()
 
     async def _record(self) -> None:
@@ -128,7 +133,7 @@ class SettingsSurvey(SupervisedTask):
             log.debug("settings.not_recorded", reason=str(error))  # The next round tries again.
 
 
-async def _request_files(connection: Connection, node: str) -> MemberFiles:
+async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, int | None]:
     try:
         reply = await connection.call(GetMemberFiles())
     except ResponseError as error:
@@ -136,5 +141,5 @@ async def _request_files(connection: Connection, node: str) -> MemberFiles:
             raise
         # An earlier release shows only the values that apply.
         shown = await connection.call(GetBrokerConfig())
-        return files_from_shown_settings(node, decode_settings(shown.body))
-    return MEMBER_FILES.from_primitives(cbor.decode(reply.body))
+        return files_from_shown_settings(node, decode_settings(shown.body)), None
+    return MEMBER_FILES.from_primitives(cbor.decode(reply.body)), reply.header.capacity_bytes

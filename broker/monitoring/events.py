@@ -31,6 +31,8 @@ LEVELS: Final = {
     "clock.stepped": logging.WARNING,
     "log.gap_left": logging.WARNING,
     "retention.deleted_unread": logging.WARNING,
+    "retention.room_running_out": logging.WARNING,
+    "retention.room_recovered": logging.INFO,
     "archive.store_failed": logging.WARNING,
     "archive.store_recovered": logging.INFO,
     "archive.trimming_delayed": logging.WARNING,

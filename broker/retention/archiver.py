@@ -20,7 +20,7 @@ the reasons.
 """
 
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import pairwise
 from typing import Final, NamedTuple
@@ -32,7 +32,8 @@ from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.retention.copier import ChunkTooLarge, Copier
-from dledger_py.broker.retention.rules import Cuts, Rules, TopicCut
+from dledger_py.broker.retention.rules import Cuts, TopicCut
+from dledger_py.broker.retention.unfinished import Unfinished
 from dledger_py.broker.retention.unread_losses import Losses, Readers, UnreadLosses
 from dledger_py.broker.state import needs
 from dledger_py.broker.state.archive import Chunk, ChunkId
@@ -105,6 +106,9 @@ class _Part(NamedTuple):
     command: TrimMessages
 
 
+FindCuts = Callable[[], Awaitable[Cuts]]
+"""Evaluates what a trim must keep. It is called for every step."""
+
 _NO_TOPIC: Final = ""
 """The name for a conflict that no topic has caused."""
 
@@ -120,17 +124,17 @@ class Archiver:
     """
 
     broker: BrokerContext
-    rules: Rules
+    unfinished: Unfinished
     losses: UnreadLosses
     _halvings: int = field(default=0, init=False)
     _recorded_chunks: int = field(default=0, init=False)
 
-    async def trim(self, trim_point: End) -> None:
+    async def trim(self, trim_point: End, find_cuts: FindCuts) -> None:
         """Trim the log up to an applied entry. **Raises** `StoreFailed` and `TrimDelayed`."""
         recorded_chunks = self._recorded_chunks
         while True:
             try:
-                position = await self._trim_step(trim_point)
+                position = await self._trim_step(trim_point, find_cuts)
             except StoreFailed:
                 self._halvings = min(self._halvings + 1, HALVINGS_MAX)
                 if recorded_chunks == self._recorded_chunks:
@@ -145,7 +149,7 @@ class Archiver:
     async def expire(self) -> None:
         """Delete what the rules do not keep, and archived messages that are no longer pending."""
         state, pacer = self.broker.state, Pacer()
-        cuts = await self.rules.cuts()
+        cuts = await self.unfinished.cuts_for_expiry()
         parts = []
         for topic in sorted({*cuts.by_topic, *state.archive.topics()}):
             if command := self._plan_expiry(topic, cuts):
@@ -159,11 +163,11 @@ class Archiver:
 
     # --- trimming --------------------------------------------------------------------------------
 
-    async def _trim_step(self, trim_point: End) -> int:
+    async def _trim_step(self, trim_point: End, find_cuts: FindCuts) -> int:
         """Repeat a step until all topics have been trimmed, and return the position of its end."""
         attempts, contended, limit = Counter[str](), set[str](), trim_point.position
         while True:
-            cuts = await self.rules.cuts()
+            cuts = await find_cuts()
             limit, topics = await self._plan_step(cuts, limit, contended)
             ends = (*self.broker.ledger.log.boundaries, trim_point)
             end = [EMPTY, *(end for end in ends if end.position <= limit)][-1]

@@ -22,7 +22,7 @@ from dledger_py.broker.state.attributes import (
     parse_changes,
 )
 from dledger_py.broker.state.readers import readers_of
-from dledger_py.broker.state.retention_rules import rule_error
+from dledger_py.broker.state.retention_rules import can_have_rule, rule_error
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 from dledger_py.remoting.commands.topic_storage import (
@@ -45,16 +45,21 @@ class StorageHandler:
     async def storage(self, request: GetTopicStorage, context: RequestContext) -> Response[None]:
         """Measure the topic, and count what the change would delete now. Nothing is changed."""
         state, topic = self.broker.state, request.topic
-        known_topic(state, topic)
+        config = known_topic(state, topic)
         is_change = bool(request.attributes or request.without_rule)
         retry_topics = self._inheriting_retry_topics(topic) if is_change else []
         rules = self._rules_after(request, context.frame.body)
         readers, positions = await self.retention.losses.find_readers(), ExpiredPositions()
-        retries = {
-            name: await self._deletion(name, await self._cut(name, rules, positions), readers)
-            for name in retry_topics
-        }
-        own = await self._deletion(topic, await self._cut(topic, rules, positions), readers)
+        excluded = {*rules, topic} if request.without_rule else rules.keys()
+
+        async def deletion(name: str) -> Deletion:
+            keeps = self.broker.keeps_unfinished
+            cut = self.retention.unfinished.cut(name, excluded) if keeps else None
+            cut = cut or await self._cut(name, rules, positions)
+            return await self._deletion(name, cut, readers)
+
+        retries = {name: await deletion(name) for name in retry_topics}
+        own = await deletion(topic)
         deletions = own, *retries.values()
         storage = TopicStorage(
             **await self._stored(topic),
@@ -62,16 +67,17 @@ class StorageHandler:
             deleted_bytes=sum(item.size_bytes for item in deletions),
             deleted_unread=dict(sum((Counter(item.unread) for item in deletions), Counter[str]())),
             deleted_retries=retries if is_change else None,
+            keeps_unfinished=self.broker.keeps_unfinished and can_have_rule(config),
         )
         return Response(body=encode_body(storage))
 
     def _inheriting_retry_topics(self, topic: str) -> list[str]:
-        """Return the retry topics whose archived messages the topic's rule may be keeping.
+        """Return the retry topics whose archived messages the topic may be keeping.
 
         A rule never deletes retries from the log.
         """
         state = self.broker.state
-        if state.retention_rule(topic) is None:
+        if state.retention_rule(topic) is None and not self.broker.keeps_unfinished:
             return []
         pulled = set(map(names.retry_topic_name, readers_of(state, topic)))
         return sorted(

@@ -46,6 +46,7 @@ from dledger_py.broker.delay.deliveries import Deliveries
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.retention.archiver import Archiver, TableFull, TrimDelayed
 from dledger_py.broker.retention.rules import Rules
+from dledger_py.broker.retention.unfinished import Unfinished
 from dledger_py.broker.retention.unread_losses import Losses, UnreadLosses
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.commands.trims import QueueTrim
@@ -145,12 +146,16 @@ class Retention(SupervisedTask):
     rules: Rules = field(
         default=Factory(lambda self: Rules(self.broker), takes_self=True), init=False
     )
+    unfinished: Unfinished = field(
+        default=Factory(lambda self: Unfinished(self.broker, self.rules), takes_self=True),
+        init=False,
+    )
     rewriter: Rewriter = field(
         default=Factory(lambda self: Rewriter(self.broker), takes_self=True), init=False
     )
     _archiver: Archiver = field(
         default=Factory(
-            lambda self: Archiver(self.broker, self.rules, self.losses), takes_self=True
+            lambda self: Archiver(self.broker, self.unfinished, self.losses), takes_self=True
         ),
         init=False,
     )
@@ -241,6 +246,7 @@ class Retention(SupervisedTask):
         async with self._checking:
             try:
                 if self._has_archive:
+                    await self.unfinished.report_backlogs()
                     await self._archiver.expire()
                 trim_point = self._choose(boundaries, timestamps)
                 if trim_point is not None:
@@ -363,10 +369,13 @@ class Retention(SupervisedTask):
         return last_safe_boundary(boundaries, trim_point, needed_index)
 
     async def _trim(self, trim_point: End) -> None:
-        if self._has_archive:
-            await self._archiver.trim(trim_point)
-        else:
+        if not self._has_archive:
             await self._trim_without_archive(trim_point)
+            return
+        if uncopied_point := self.unfinished.uncopied_point(trim_point):
+            await self._archiver.trim(uncopied_point, self.rules.cuts)
+        if uncopied_point != trim_point:
+            await self._archiver.trim(trim_point, self.unfinished.cuts_for_trim)
 
     async def _trim_without_archive(self, trim_point: End) -> None:
         """Commit the new first offsets of the queues. The last command also drops the entries."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 import trio
-from attrs import Factory, define, field, frozen
+from attrs import Factory, define, evolve, field, frozen
 
 from dledger_py.broker.clients.current_readers import current_readers
 from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
@@ -59,6 +59,10 @@ class TopicCut:
         """Return the offset below which messages are deleted now."""
         return max(self.expired.get(queue_id, 0), min(self.first_archived(queue_id), first_in_log))
 
+    def releases(self, chunk: Chunk) -> bool:
+        """Check whether none of a chunk's messages has to stay."""
+        return all(span.next_offset <= self.first_archived(span.queue_id) for span in chunk.spans)
+
 
 @frozen(kw_only=True)
 class Cuts:
@@ -74,7 +78,7 @@ class Rules:
 
     broker: BrokerContext
     sizes: LogSizes = field(default=Factory(lambda self: LogSizes(self.broker), takes_self=True))
-    _ages: LogAges = field(default=Factory(lambda self: LogAges(self.broker), takes_self=True))
+    ages: LogAges = field(default=Factory(lambda self: LogAges(self.broker), takes_self=True))
 
     async def cuts(self) -> Cuts:
         """Evaluate the rules of all topics."""
@@ -96,8 +100,7 @@ class Rules:
         expired = await self._over_limits(topic, rule, positions)
         if not rule.until_consumed or not (groups := current_readers(self.broker, topic)):
             return TopicCut(expired=expired)
-        unneeded, consumed = self._consumed(topic, groups)
-        return TopicCut(expired=expired, unneeded=unneeded, consumed=consumed)
+        return evolve(self.until_consumed(topic, groups), expired=expired)
 
     async def cut_retries(
         self, topic: str, rules: Mapping[str, RetentionRule], positions: ExpiredPositions
@@ -115,13 +118,11 @@ class Rules:
             size_bytes=_widest([rule.size_bytes for rule in inherited]),
         )
         over_limits = await self._over_limits(topic, limits, positions)
-        unneeded, consumed = self._consumed(topic, [group])
-        return TopicCut(unneeded=_highest(unneeded, over_limits), consumed=consumed)
+        cut = self.until_consumed(topic, [group])
+        return evolve(cut, unneeded=highest(cut.unneeded, over_limits))
 
-    def _consumed(
-        self, topic: str, groups: Sequence[str]
-    ) -> tuple[Offsets, tuple[QueueStart, ...]]:
-        """Return the offsets that all these groups have reached, and the guard for them."""
+    def until_consumed(self, topic: str, groups: Sequence[str]) -> TopicCut:
+        """Return the cut that keeps what any of these groups has not consumed."""
         state, offsets, guard = self.broker.state, {}, []
         for queue_id, end in state.queues.ends(topic).items():
             lowest = min(state.offsets.get(group, topic, queue_id) or 0 for group in groups)
@@ -129,20 +130,20 @@ class Rules:
             guard.append(
                 (topic, queue_id, min(lowest, consumed_offset(state, topic, queue_id) or 0))
             )
-        return offsets, tuple(guard)
+        return TopicCut(unneeded=offsets, consumed=tuple(guard))
 
     async def _over_limits(
         self, topic: str, rule: RetentionRule, positions: ExpiredPositions
     ) -> Offsets:
         too_old = await self._too_old(topic, rule.age_ms, positions) if rule.age_ms else {}
         too_large = await self._too_large(topic, rule.size_bytes) if rule.size_bytes else {}
-        return _highest(too_old, too_large)
+        return highest(too_old, too_large)
 
     async def _too_old(self, topic: str, age_ms: int, positions: ExpiredPositions) -> Offsets:
         broker = self.broker
         if age_ms not in positions:
             cutoff_ms = broker.now_ms() - broker.clock.age_limit_ms(age_ms)
-            positions[age_ms] = cutoff_ms, await self._ages.expired_position(cutoff_ms)
+            positions[age_ms] = cutoff_ms, await self.ages.expired_position(cutoff_ms)
         cutoff_ms, position = positions[age_ms]
         chunks, expired_count = broker.state.archive.of_topic(topic), 0
         for count, chunk in enumerate(chunks, 1):
@@ -150,9 +151,9 @@ class Rules:
                 expired_count = count
             elif chunk.newest_ms <= broker.now_ms() + SKEW_MAX_MS:
                 partly = await self._expired_part(chunk, cutoff_ms)
-                return _highest(_ends_of(chunks[:expired_count]), partly)
-        in_log = await self._offsets_at(topic, position) if position else {}
-        return _highest(_ends_of(chunks[:expired_count]), in_log)
+                return highest(ends_of(chunks[:expired_count]), partly)
+        in_log = await self.offsets_at(topic, position) if position else {}
+        return highest(ends_of(chunks[:expired_count]), in_log)
 
     async def _expired_part(self, chunk: Chunk, cutoff_ms: int) -> Offsets:
         """Search the first chunk that has young messages for the first of them in each queue."""
@@ -182,16 +183,16 @@ class Rules:
                 count -= 1
                 kept_bytes += sum(span.size_bytes for span in chunks[count].spans)
                 await pacer.step()
-            return _ends_of(chunks[:count])
+            return ends_of(chunks[:count])
         offsets: Offsets = {}
         while high - low > max(1, limit_bytes // SIZE_PRECISION):
             middle = (low + high) // 2
-            candidate = await self._offsets_at(topic, middle)
+            candidate = await self.offsets_at(topic, middle)
             if await self._log_bytes(topic, candidate, ends) >= limit_bytes:
                 low, offsets = middle, candidate
             else:
                 high = middle
-        return _highest(_ends_of(chunks), offsets)
+        return highest(ends_of(chunks), offsets)
 
     async def _log_bytes(self, topic: str, starts: Offsets, ends: Offsets) -> int:
         total = 0
@@ -199,7 +200,7 @@ class Rules:
             total += await self.sizes.size_bytes(topic, queue_id, (starts.get(queue_id, 0), end))
         return total
 
-    async def _offsets_at(self, topic: str, position: int) -> Offsets:
+    async def offsets_at(self, topic: str, position: int) -> Offsets:
         """Return each queue's first offset in the log at or after a log position."""
         offsets, pacer = {}, Pacer()
         position = self.broker.state.log_losses.position_of(position)
@@ -209,13 +210,14 @@ class Rules:
         return offsets
 
 
-def _ends_of(chunks: Sequence[Chunk]) -> Offsets:
+def ends_of(chunks: Sequence[Chunk]) -> Offsets:
     """Return the offset after each queue's last message in these chunks."""
     spans = sorted(span for chunk in chunks for span in chunk.spans)
     return {span.queue_id: span.next_offset for span in spans}
 
 
-def _highest(left: Offsets, right: Offsets) -> Offsets:
+def highest(left: Offsets, right: Offsets) -> Offsets:
+    """Return the higher offset of each queue."""
     return {key: max(left.get(key, 0), right.get(key, 0)) for key in left | right}
 
 

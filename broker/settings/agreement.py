@@ -24,6 +24,10 @@ CAUTIOUS_SETTINGS: Final = (
 )
 """The settings for which a higher value keeps data for longer, and 0 keeps it forever."""
 
+KEEP_UNFINISHED: Final = "keep_unfinished"
+UNDECIDED: Final = -1
+"""The value of `keep_unfinished` in a configuration that sets neither it nor `retention_hours`."""
+
 _SAVED_LIMITS: Final = ("retention_hours", "retention_bytes", "transaction_check_max")
 """The limits that an unreadable `settings.json` may have raised."""
 
@@ -35,12 +39,15 @@ class Agreement:
     changes: Mapping[str, int | None]
     members: Mapping[str, MemberFiles]
     voters: Collection[str]
+    is_new: bool = False
+    """Whether the broker group started at feature level 8."""
 
     def values_of(self, node: str) -> dict[str, int]:
         """Return the values that apply on a member."""
         values = self._own_values(self.members[node])
         for name in CAUTIOUS_SETTINGS:
             values[name] = max(self._by_member(name).values(), key=lambda value: value or inf)
+        values[KEEP_UNFINISHED] = max(self._by_member(KEEP_UNFINISHED).values(), default=0)
         return values
 
     def differences(self) -> dict[str, dict[str, int]]:
@@ -91,7 +98,11 @@ class Agreement:
     def _own_values(self, member: MemberFiles) -> dict[str, int]:
         saved = {name: value for name, value in member.saved or () if name not in self.changes}
         changed = {name: value for name, value in self.changes.items() if value is not None}
-        return dict(member.configured) | saved | changed
+        values = dict(member.configured) | saved | changed
+        if values.get(KEEP_UNFINISHED) == UNDECIDED:
+            has_limit = values["retention_bytes"] or "retention_hours" in saved | changed
+            values[KEEP_UNFINISHED] = int(self.is_new and not has_limit)
+        return values
 
 
 def merge_files(recorded: Mapping[str, MemberFiles], current: MemberFiles) -> MemberFiles:

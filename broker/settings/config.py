@@ -36,7 +36,7 @@ from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
-from dledger_py.runtime.settings import setting
+from dledger_py.runtime.settings import Unwritten, setting
 from dledger_py.runtime.tls import TlsFiles
 from dledger_py.storage.archive_settings import ArchiveSettings
 
@@ -292,12 +292,18 @@ class BrokerConfig:
         "its size)",
     )
     retention_hours: int = setting(
-        72,
+        Unwritten(72),
         doc="the age at which messages are deleted, one log segment at a time; 0 keeps them "
         "forever (RocketMQ: 72)",
     )
     retention_bytes: int = setting(
         0, doc="the log size above which the oldest messages are deleted; 0 means no limit"
+    )
+    keep_unfinished: bool | None = setting(
+        None,
+        doc="whether unconsumed messages and dead letters outlive these two limits while the disks "
+        "have room; by default they do, unless one of the limits is set or a release before 0.10.0 "
+        "created the broker group",
     )
     transaction_timeout_ms: int = setting(
         6_000,

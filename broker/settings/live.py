@@ -17,15 +17,22 @@ import structlog
 from attrs import define, evolve, field
 
 from dledger_py.broker.errors import InvalidParameter, NotPermitted
-from dledger_py.broker.settings.agreement import CAUTIOUS_SETTINGS, Agreement, merge_files
+from dledger_py.broker.settings.agreement import (
+    CAUTIOUS_SETTINGS,
+    UNDECIDED,
+    Agreement,
+    merge_files,
+)
 from dledger_py.broker.settings.apache import COMBINED_KEYS, IGNORED_KEYS, KEY_MAPPINGS
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.rules import RANGES
+from dledger_py.broker.state.adoption import Adoption
 from dledger_py.broker.state.recorded_settings import Change, MemberFiles, RecordedSettings
 from dledger_py.readers.json_text import parse_json
 from dledger_py.readers.text_files import decode_text
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.property_settings import flag
+from dledger_py.runtime.settings import Unwritten
 from dledger_py.storage import FileSystem
 from dledger_py.storage.checked_json import add_checksum, verified
 from dledger_py.storage.files import replace_file
@@ -45,6 +52,7 @@ RUNTIME_SETTINGS: Final[Mapping[str, str]] = {
     "enableMixedMessageType": "mixed_topics",
     "enableTopicMessageTypeCheck": "check_message_types",
     "fileReservedTime": "retention_hours",
+    "keepUnfinished": "keep_unfinished",
     "maxMessageSize": "max_message_bytes",
     "retentionBytes": "retention_bytes",
     "transactionCheckInterval": "transaction_check_interval_ms",
@@ -108,13 +116,21 @@ def _parse(name: str, text: str) -> int:
 def _with_values(config: BrokerConfig, values: Mapping[str, int]) -> BrokerConfig:
     """Apply values, ignoring settings that only a later release has. **Raises** ValueError."""
     fields: dict[str, Any] = {
-        name: type(getattr(config, name))(value)  # A flag is recorded as 0 or 1.
+        # A flag is recorded as 0 or 1.
+        name: bool(value) if isinstance(getattr(config, name), bool | None) else value
         for name, value in values.items()
         if hasattr(config, name)
     }
     if keep_unused_s := values.get("archive.keep_unused_s"):
         fields["archive"] = evolve(config.archive, keep_unused_s=keep_unused_s)
     return evolve(config, **fields)
+
+
+def _configured(config: BrokerConfig, name: str) -> int:
+    value: int | None = attrgetter(name)(config)
+    if value is None:  # Only `keep_unfinished` can be None.
+        return UNDECIDED if isinstance(config.retention_hours, Unwritten) else 0
+    return int(value)
 
 
 def files_from_shown_settings(node: str, shown: Mapping[str, str]) -> MemberFiles:
@@ -136,7 +152,8 @@ class LiveSettings:
     files: FileSystem
     host: Host
     recorded: RecordedSettings = field(factory=RecordedSettings)
-    """The table in the replicated state."""
+    adoption: Adoption = field(factory=Adoption)
+    """These two are tables of the replicated state."""
     surveyed: Mapping[str, MemberFiles] = field(factory=dict, init=False)
     """The latest responses of the other members, if this member is the leader."""
     is_survey_late: bool = field(default=False, init=False)
@@ -194,7 +211,7 @@ class LiveSettings:
 
     def own_files(self) -> MemberFiles:
         """Return what this member's files say about the settings of the broker group."""
-        configured = tuple((name, int(attrgetter(name)(self.start))) for name in _GROUP_SETTINGS)
+        configured = tuple((name, _configured(self.start, name)) for name in _GROUP_SETTINGS)
         saved = tuple((name, self._saved[name]) for name in _GROUP_SETTINGS if name in self._saved)
         return MemberFiles(self.start.node, configured, None if self.is_file_unreadable else saved)
 
@@ -204,7 +221,12 @@ class LiveSettings:
         for files in (*self.surveyed.values(), self.own_files()):
             members[files.node] = merge_files(self.recorded.members, files)
         voters = [node for node in self.voters if self.has_unrecorded_past or node in members]
-        return Agreement(changes=self.recorded.changes, members=members, voters=voters)
+        return Agreement(
+            changes=self.recorded.changes,
+            members=members,
+            voters=voters,
+            is_new=self.adoption.founded_ms is not None,
+        )
 
     def refresh(self) -> None:
         """Derive `config` and `unknown_limits`, and notify the listeners if `config` changes."""

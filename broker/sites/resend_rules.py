@@ -18,7 +18,9 @@ from dledger_py.broker.sites.sent_messages import is_recalled
 from dledger_py.broker.state import recalls
 from dledger_py.broker.state.change_times import BACKLOG_SKIP, subscription_name
 from dledger_py.broker.state.log_losses import OFFSETS_PER_MS
+from dledger_py.broker.state.names import is_dead_letter_topic
 from dledger_py.broker.state.readers import readers_of
+from dledger_py.broker.state.retention_rules import can_have_rule
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 from dledger_py.remoting.commands.site_exports import ExportedMessage
@@ -104,6 +106,9 @@ class ResendRules:
             if is_deleted and 0 < expiration_ms(topic) < age_ms:
                 return "the lite topic has expired"
         rule = state.retention_rule(topic.name)
+        is_awaited = bool(skip_times) or is_dead_letter_topic(topic.name)
+        if rule is None and self.broker.keeps_unfinished and can_have_rule(topic) and is_awaited:
+            return ""
         age_max_ms = rule.age_ms if rule else self.broker.config.retention_hours * 3_600_000
         if 0 < (age_max_ms or 0) < age_ms:
             return "the topic's retention has passed"

@@ -38,6 +38,11 @@ instead refuses sends to the topics that exceed their share.
 WARNING_SHARE: Final = 0.7
 """The share of the rows from which operators are warned. Merging tries to stay below half."""
 
+FULL_SHARE: Final = 0.9
+"""The share of the rows, or of the disk space, above which the leader gives up unfinished messages.
+The rest is for copying, and for the sends that arrive until room has been made.
+"""
+
 
 class Span(NamedTuple):
     """The messages of one queue in a chunk."""
@@ -110,6 +115,11 @@ class Chunk:
         return self.writer != 0
 
     @property
+    def disk_bytes(self) -> int:
+        """The space that the chunk takes on each member's disk."""
+        return self.index_bytes if self.in_bucket else self.size_bytes
+
+    @property
     def messages(self) -> int:
         """The number of messages, including those that have expired."""
         return sum(span.messages for span in self.spans)
@@ -173,6 +183,7 @@ class Archive:
     chunks: dict[ChunkId, Chunk] = field(factory=dict)
     """All chunks, in the order of their ids."""
     rows: int = 0
+    disk_bytes: int = 0
     _topics: dict[str, _TopicChunks] = field(factory=dict)
     _expired: dict[str, dict[int, int]] = field(factory=dict)
 
@@ -279,6 +290,7 @@ class Archive:
         self.chunks[chunk.id] = chunk
         self.highest_id = max(self.highest_id, chunk.id)
         self.rows += count_rows((chunk,))
+        self.disk_bytes += chunk.disk_bytes
         chunks = self._topics.setdefault(chunk.topic, _TopicChunks())
         insort(chunks.by_position, chunk, key=_position_order)
         chunks.size_bytes += chunk.size_bytes
@@ -290,6 +302,7 @@ class Archive:
         """Remove a recorded chunk."""
         chunk = self.chunks.pop(chunk_id)
         self.rows -= count_rows((chunk,))
+        self.disk_bytes -= chunk.disk_bytes
         chunks = self._topics[chunk.topic]
         index = bisect_left(chunks.by_position, _position_order(chunk), key=_position_order)
         del chunks.by_position[index]
@@ -321,6 +334,7 @@ class Archive:
         self._expired.pop(topic, None)
         chunks = self._topics.pop(topic, _TopicChunks()).by_position
         self.rows -= count_rows(chunks)
+        self.disk_bytes -= sum(chunk.disk_bytes for chunk in chunks)
         return tuple(self.chunks.pop(chunk.id).id for chunk in chunks)
 
     def expired_rows(self) -> list[tuple[str, int, int]]:

@@ -114,6 +114,9 @@ LAST_ERRORS: Final = 8
 JOB_ACTIONS: Final = 8
 """An operator can run, cancel and purge jobs, and resent and discarded dead letters are marked."""
 
+UNFINISHED: Final = 8
+"""The leader can keep the unfinished messages of topics without a rule (`keep_unfinished`)."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -23,13 +23,20 @@ def rule_error(config: TopicConfig) -> str | None:
         return None
     if (MESSAGE_TYPE, "LITE") in config.attributes:
         return f"topic {name!r} has the message type LITE, so it cannot have a retention rule"
-    if name in names.SYSTEM_TOPICS or name.startswith(
-        (names.SYSTEM_TOPIC_PREFIX, names.RETRY_PREFIX)
-    ):
+    if not can_have_rule(config):
         return f"topic {name!r} is internal to the broker, so it cannot have a retention rule"
     if error := rule.error():
         return f"invalid retention rule for topic {name!r}: {error}"
     return None
+
+
+def can_have_rule(config: TopicConfig) -> bool:
+    """Check that a topic is neither of the type LITE nor internal to the broker."""
+    return not (
+        (MESSAGE_TYPE, "LITE") in config.attributes
+        or config.name in names.SYSTEM_TOPICS
+        or config.name.startswith((names.SYSTEM_TOPIC_PREFIX, names.RETRY_PREFIX))
+    )
 
 
 def rule_sources(tables: Tables, topic: str) -> Sequence[str]:

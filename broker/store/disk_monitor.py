@@ -11,17 +11,22 @@ The member recovers automatically once the free space exceeds the threshold by a
 the disk fills up anyway, the member stops at the first failed write.
 
 The monitor also measures how fast the disk has been filling, over at most the last hour.
+
+A member's *capacity* is the space that the log and the archive may take on its disk: what they use,
+plus what is free above twice the floor. Writing or deleting their files does not change it, so the
+leader can compare a reported capacity with the current sizes (see `retention.unfinished`).
 """
 
 from collections import deque
-from collections.abc import Sequence
-from typing import Final
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple
 
 import structlog
 from attrs import define, field, frozen
 
 from dledger_py.broker.errors import DiskLow
 from dledger_py.broker.settings.live import LiveSettings
+from dledger_py.broker.state.archive import Archive
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.storage import FileSystem
 
@@ -33,6 +38,19 @@ RECOVERY_PERCENT: Final = 110
 SAMPLE_INTERVAL_S: Final = 10
 SAMPLES_MAX: Final = 360  # One hour
 SAMPLES_MIN: Final = 12  # A shorter trend mostly shows the files that a member creates at startup.
+
+CAPACITY_CHECKS: Final = 15
+"""The capacity is the highest of this many checks, which outlast the file of a dropped chunk."""
+
+
+class Capacity(NamedTuple):
+    """The space that the log and the archive may take on a member's disk."""
+
+    size_bytes: int
+    node: str
+
+
+UNKNOWN_CAPACITY: Final = Capacity(1 << 62, "")
 
 
 @frozen(kw_only=True)
@@ -65,6 +83,10 @@ class DiskMonitor:
     settings: LiveSettings
     files: FileSystem
     ledger: Ledger
+    archive: Archive
+    other_capacities: Mapping[str, int] = field(factory=dict)
+    """The capacities of the members that responded to the leader's last survey."""
+    _capacities: deque[int] = field(factory=lambda: deque(maxlen=CAPACITY_CHECKS))
     _free_bytes: int = 0
     low_on_space: bool = False
     _electable: bool = True
@@ -93,6 +115,24 @@ class DiskMonitor:
         """Return how fast the disk fills, in bytes per second, or None if that is not known yet."""
         return growth_per_s(list(self._samples))
 
+    def used_bytes(self) -> int:
+        """Return the size of the log and of the archive's files."""
+        return self.ledger.committed_position - self.ledger.first_position + self.archive.disk_bytes
+
+    def capacity_bytes(self) -> int | None:
+        """Return this member's capacity, or None if it has only just started."""
+        return max(self._capacities) if len(self._capacities) == CAPACITY_CHECKS else None
+
+    def smallest_capacity(self) -> Capacity:
+        """Return the capacity of the member with the least room. Only the leader knows them all."""
+        sizes = {**self.other_capacities, self.settings.config.node: self.capacity_bytes()}
+        known = (Capacity(size, node) for node, size in sizes.items() if size is not None)
+        return min(known, default=UNKNOWN_CAPACITY)
+
+    def used_share(self) -> float:
+        """Return the share of the smallest capacity that is in use, at most 1."""
+        return min(1.0, self.used_bytes() / max(1, self.smallest_capacity().size_bytes))
+
     def check(self) -> None:
         """Check the free space and update the state. Call this about once per second.
 
@@ -103,6 +143,7 @@ class DiskMonitor:
             self._samples.append(free_bytes)
         self._checks += 1
         floor_bytes = self.floor_bytes
+        self._capacities.append(self.used_bytes() + free_bytes - 2 * floor_bytes)
         percent = RECOVERY_PERCENT if self.low_on_space else 100
         low_on_space = free_bytes * 100 < floor_bytes * percent
         if low_on_space != self.low_on_space:

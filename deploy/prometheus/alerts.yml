@@ -144,6 +144,13 @@ groups:
           summary: "The archive table of {{ $labels.node_id }} is {{ $value | humanizePercentage }} full"
           description: Trimming stops when it is full. Shorten retention rules, or move topics to another broker group.
 
+      - alert: DledgerUnfinishedAtRisk
+        expr: max by (cluster, node_id, topic, consumer_group) (dledger_unfinished_at_risk_bytes) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.node_id }} is running out of room for what {{ $labels.consumer_group }} has not finished in {{ $labels.topic }}"
+          description: Consume or purge the messages, unsubscribe the group if it is unused, or add disk space.
+
       - alert: DledgerChunksMissing
         expr: dledger_archive_missing_chunks > 0 unless dledger_standby_missing_chunks
         for: 15m

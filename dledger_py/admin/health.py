@@ -286,6 +286,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         archive_failure=member.runtime.get("archiveFailure")
         or member.runtime.get("archiveTrimmingDelay", ""),
         archive_table_percent=int(member.runtime["archiveTableUsedPercent"]) if is_filling else 0,
+        room_warning=member.runtime.get("archiveRoomWarning", ""),
         belongs_in_routes=member.belongs_in_routes,
         is_new=member.index("raftLastIndex") == 0,
         site_problem=site_problem(member, leader),

@@ -53,6 +53,11 @@ def shorter_retention(runtimes: Runtimes, target: str, sources: Sequence[str]) -
                 f"{target} deletes messages sooner than {longest}, because its {name} is "
                 f"{settings[name][target]} instead of {settings[name][longest]}; {_ADVICE}"
             )
+    keeps = settings.get("keepUnfinished", {})
+    if keeps.get(target) == "false" and "true" in map(keeps.get, sources):
+        warnings.append(
+            f"{target} deletes unfinished messages, because its keepUnfinished is false; {_ADVICE}"
+        )
     return warnings
 
 

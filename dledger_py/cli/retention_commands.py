@@ -21,9 +21,13 @@ def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
     from dledger_py.admin import retention
     from dledger_py.admin.units import format_retention
 
+    def rule_text(row: "TopicRetention") -> str:
+        keeps = row.rule is None and row.storage is not None and row.storage.keeps_unfinished
+        return format_retention(row.rule) + " (keeps unfinished)" * keeps
+
     fields = (
         Field("brokerName", "Broker Name", "broker_name"),
-        Field("retention", "Retention", lambda row: format_retention(row.rule)),
+        Field("retention", "Retention", lambda row: format_retention(row.rule), rule_text),
         _stored("logMessages", ">Log Messages", "log_messages"),
         _stored("logBytes", ">Log Size", "log_bytes"),
         _stored("archiveMessages", ">Archived Messages", "archive_messages"),

@@ -105,6 +105,8 @@ def describe_limits(settings: Mapping[str, str]) -> str:
     limits = [format_duration(hours, "h")] if hours else []
     if size_bytes:
         limits.append(f"{format_size(size_bytes, exact=True)} for all topics")
+    if limits and settings.get("keepUnfinished") == "true":
+        limits.append("longer if unfinished")
     return ", ".join(limits) or "forever"
 
 

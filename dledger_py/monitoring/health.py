@@ -81,6 +81,8 @@ class MemberReport:
     """The reason why the member's archive is failing or delays trimming, or empty."""
     archive_table_percent: int = 0
     """How full the archive's table is, or 0 if it has enough room."""
+    room_warning: str = ""
+    """The leader's warning that unfinished messages may be deleted, or empty."""
     belongs_in_routes: bool = True
     is_new: bool = False
     """Whether the member's log is empty."""
@@ -102,7 +104,7 @@ def evaluate_group(members: Sequence[MemberReport], routes: Routes) -> tuple[Fin
     findings += [_check_clock(member) for member in members]
     findings += [_check_archive(member, is_voter=member in voters) for member in members]
     if leader is not None:
-        findings += _check_routes(leader, members, routes)
+        findings += [_check_room(leader), *_check_routes(leader, members, routes)]
     return tuple(finding for finding in findings if finding is not None)
 
 
@@ -240,6 +242,17 @@ def _check_archive(member: MemberReport, *, is_voter: bool) -> Finding | None:
         broker_name=member.broker_name,
         node=member.node,
         address=member.address,
+    )
+
+
+def _check_room(leader: MemberReport) -> Finding | None:
+    if not leader.room_warning:
+        return None
+    return Finding(
+        severity=Severity.DEGRADED,
+        about="disk",
+        text=leader.room_warning,
+        broker_name=leader.broker_name,
     )
 
 

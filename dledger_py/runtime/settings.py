@@ -92,6 +92,10 @@ class SettingsError(ValueError):
     exit_code = EXIT_SETTINGS
 
 
+class Unwritten(int):
+    """A default that means something else than the same number in a file."""
+
+
 def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
     """Declare one setting of an attrs class. `doc` describes the setting and its unit.
 
@@ -565,6 +569,8 @@ def _print_class(
         yield f"# {doc}"
         if value is None:
             yield f"# {attribute.name} =  # {origin}"
+        elif isinstance(value, Unwritten):
+            yield f"# {attribute.name} = {value}  # {origin}"
         else:
             yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
     for name, value in sections:

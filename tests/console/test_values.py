@@ -101,9 +101,17 @@ async def test_pages_show_sizes_disks_and_how_long_the_default_retention_is():
     async with open_orders(one_group=True) as (visitor, admin):
         async with connect(admin.name_servers, timeout_s=30) as client:
             await client.send("Orders", bytes(3 << 20), compression=None)
-        assert "Orders 1 1 0 3 MiB default (3d)" in (await visitor.get("/topics")).text
-        assert "Retention default (3d)" in (await visitor.get("/topic?name=Orders")).text
-        assert "or “default” (3d)" in (await visitor.get("/topic/create")).text
+        assert (
+            "Orders 1 1 0 3 MiB default (3d, longer if unfinished)"
+            in (await visitor.get("/topics")).text
+        )
+        assert (
+            "Retention default (3d, longer if unfinished)"
+            in (await visitor.get("/topic?name=Orders")).text
+        )
+        assert (
+            "or “default” (3d, longer if unfinished)" in (await visitor.get("/topic/create")).text
+        )
         await broker_settings.update(
             admin, {"fileReservedTime": "36", "retentionBytes": "10000000000"}
         )

@@ -32,7 +32,12 @@ class UpdateBrokerConfig(Request[None]):
 
 
 @frozen(kw_only=True)
-class GetMemberFiles(Request[None]):
+class GetMemberFilesReply(Reply):
+    capacity_bytes: int | None = None  # The disk space that the log and the archive may take.
+
+
+@frozen(kw_only=True)
+class GetMemberFiles(Request[GetMemberFilesReply]):
     """Get the settings in a member's files. The response body is a `MemberFiles` in CBOR. Code
     59110.
 

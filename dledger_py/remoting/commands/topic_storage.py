@@ -58,3 +58,5 @@ class TopicStorage:
     """The share of each retry topic that has archived messages and inherits from the topic's rule.
     It is None if no change was previewed, or if the broker is of release 0.8.0.
     """
+    keeps_unfinished: bool = False
+    """Whether the topic keeps its unfinished messages while it has no rule."""

@@ -70,7 +70,7 @@ class Session:
         numbers, offset = [], self.state.first_readable_offset(topic, queue_id)
         while offset < self.state.queues.next_offset(topic, queue_id):
             reply = await pull(self.client, topic, offset, queue_id=queue_id)
-            numbers += [int(record.body) for record in decode_records(reply.body)]
+            numbers += [int(record.body[-20:]) for record in decode_records(reply.body)]
             offset = reply.header.next_begin_offset
         return numbers
 

@@ -2,13 +2,15 @@
 
 from dledger_py.admin import Admin
 from dledger_py.client import connect
-from dledger_py.embedded import open_cluster
+from dledger_py.embedded import Options, open_cluster
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
 
+WITH_LIMIT = Options(settings={"retention_hours": 72})
+
 
 async def test_each_group_that_loses_messages_is_reported_with_topic_and_count():
-    async with open_cluster() as cluster, connect(cluster.address) as mq:
+    async with open_cluster(WITH_LIMIT) as cluster, connect(cluster.address) as mq:
         for _ in range(10):
             await mq.send("Orders", b"x", queue=0)
         for group, offset in (("behind", 3), ("finished", 10)):
@@ -40,7 +42,7 @@ async def test_each_group_that_loses_messages_is_reported_with_topic_and_count()
 
 
 async def test_a_loss_is_reported_for_an_offline_group_that_never_received_a_message():
-    async with open_cluster() as cluster, connect(cluster.address) as mq:
+    async with open_cluster(WITH_LIMIT) as cluster, connect(cluster.address) as mq:
         await mq.create_topic("Orders")
         async with connect(cluster.address) as worker, worker.pop_consumer("idle", "Orders"):
             state = (await cluster.group.wait_leader()).broker.context.state

@@ -3,6 +3,7 @@
 import pytest
 
 from dledger_py.broker.errors import PERMANENT_FIELD
+from dledger_py.broker.store.disk_monitor import CAPACITY_CHECKS
 from dledger_py.remoting.commands.offsets import UpdateConsumerOffset
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
@@ -92,3 +93,13 @@ def test_a_member_measures_how_fast_its_disk_fills(harness) -> None:
         with_free(harness, 10_000 - 7 * second)
 
     assert 7 == harness.disk.growth_per_s()
+
+
+def test_the_capacity_ignores_a_short_dip_in_the_free_space(harness) -> None:
+    assert with_free(harness, 1000).disk.capacity_bytes() is None
+    for _ in range(CAPACITY_CHECKS - 1):
+        with_free(harness, 500)
+    used_bytes = harness.disk.used_bytes()
+
+    assert used_bytes + 800 == harness.disk.capacity_bytes()
+    assert used_bytes + 300 == with_free(harness, 500).disk.capacity_bytes()

@@ -59,6 +59,7 @@ class Faults:
             self.name_server_killed,
             self.transaction_left_open,
             self.message_rejected,
+            self.room_running_out,
             self.messages_expired_unread,
             self.archive_failing,
             self.standby_lost_its_archive,
@@ -181,6 +182,18 @@ class Faults:
     async def message_rejected(self) -> None:
         await self.mq.send("Orders", b"bad")
         await self.prometheus.fires("DeadLetters", consumer_group="billing", topic="Orders")
+
+    async def room_running_out(self) -> None:
+        admin, leader = self.cluster.admin(), await self.cluster.wait_leader()
+        # Without an age limit, even a new dead letter counts as an old backlog.
+        changes = {"fileReservedTime": "0", "keepUnfinished": "true"}
+        await settings.update(admin, changes, cluster="DefaultCluster")
+        self.disks[leader].fill_until(2 * FLOOR_BYTES)
+        await self.prometheus.fires("UnfinishedAtRisk", consumer_group="billing")
+        await self._wait_event("retention.room_running_out", leader)
+        self.disks[leader].remove_ballast()
+        await self._wait_event("retention.room_recovered", leader)
+        await settings.update(admin, dict.fromkeys(changes, ""), cluster="DefaultCluster")
 
     async def messages_expired_unread(self) -> None:
         admin = self.cluster.admin()
