@@ -92,6 +92,8 @@ class ArchiveClients:
     random: Random
     fail: Callable[[Violation], None]
     churn: Churn
+    keeps_unfinished: bool = False
+    """Whether the brokers' setting keeps the messages of `UNTIL_CONSUMED`, instead of a rule."""
     history: ArchiveHistory = field(factory=ArchiveHistory)
     popped: dict[str, None] = field(factory=dict)
     """The messages that have been popped from `POPPED`. They are never acknowledged."""
@@ -129,7 +131,8 @@ class ArchiveClients:
     async def _set_up(self, connection: Connection) -> None:
         await wait_for_level(ARCHIVE, connection)
         for topic, queues in QUEUE_COUNTS.items():
-            attributes = RULES[topic].attributes() if topic in RULES else {}
+            has_rule = topic in RULES and not (topic == UNTIL_CONSUMED and self.keeps_unfinished)
+            attributes = RULES[topic].attributes() if has_rule else {}
             await connection.call(
                 CreateTopic(
                     topic=topic,

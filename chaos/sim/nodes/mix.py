@@ -36,6 +36,8 @@ class Feature(StrEnum):
     TRIMMING = "trimming"
     RULES = "rules"
     BUCKET = "bucket"
+    # An unfinished message of a topic without a rule was archived.
+    UNFINISHED = "unfinished"
     # A member with asynchronous flush has lost power.
     ASYNC_FLUSH = "async-flush"
     # A quota has throttled a request.
@@ -100,7 +102,13 @@ SITUATIONS = (Feature.FOLLOWERS, Feature.TWO_GROUPS, Feature.INITIAL_GAP)
 """The awkward clusters. They are drawn independently of each other and of all other features."""
 
 _NOT_STRICT = LOSSES | {Feature.DRILL, Feature.DEAD_MEMBER, Feature.LOST_CHUNK}
-_NEED_TRIMMING = {Feature.RULES, Feature.BUCKET, Feature.DRILL, Feature.LOST_CHUNK}
+_NEED_TRIMMING = {
+    Feature.RULES,
+    Feature.UNFINISHED,
+    Feature.BUCKET,
+    Feature.DRILL,
+    Feature.LOST_CHUNK,
+}
 
 DENSITIES = (0.25, 0.5, 0.75)
 """The probabilities from which a run chooses the one with which it uses each feature."""
@@ -156,7 +164,14 @@ PLAIN = Mix()
 def draw_mix(random: Random) -> Mix:
     """Draw the features of a run. Some runs have strict workloads beside the applications."""
     density = random.choice(DENSITIES)
-    later = (*BAD_JOBS, Feature.GREEDY_TENANT, *SITES, *SITUATIONS, Feature.IDEMPOTENCY)
+    later = (
+        *BAD_JOBS,
+        Feature.GREEDY_TENANT,
+        *SITES,
+        *SITUATIONS,
+        Feature.IDEMPOTENCY,
+        Feature.UNFINISHED,
+    )
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
     }
@@ -181,4 +196,6 @@ def draw_mix(random: Random) -> Mix:
     features.update(feature for feature in SITUATIONS if random.random() < SITUATION_PROBABILITY)
     if random.random() < density:
         features.add(Feature.IDEMPOTENCY)
+    if Feature.TRIMMING in features and random.random() < density:
+        features.add(Feature.UNFINISHED)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

@@ -18,6 +18,7 @@ from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.archive import garbage, repair, rewriter
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state import archive
+from dledger_py.broker.store import disk_monitor
 from dledger_py.remoting.secret_files import create_secret_file
 from dledger_py.storage.archive_settings import ArchiveSettings
 
@@ -65,6 +66,11 @@ def patches_of(mix: Mix, random: Random) -> tuple[Patch, ...]:
     ]
     if Feature.TRIMMING in mix:
         rows = sum(count for part, count in ARCHIVE_ROWS.items() if part in mix) or 24
+        if Feature.UNFINISHED in mix:
+            # The archive's clients excuse no loss, so they need room. Other runs run out of it.
+            has_room = Workload.ARCHIVE in mix
+            rows *= 10 if has_room else 1
+            patches.append((disk_monitor, "CAPACITY_CHECKS", 10**6 if has_room else 4))
         patches += [*SHORT_INTERVALS, (archive, "ROWS_MAX", rows * 4 // 5)]  # The rest is reserve.
     return tuple(patches)
 
@@ -78,6 +84,8 @@ def settings_of(mix: Mix, folder: Path) -> dict[str, Any]:
         settings["access"] = AccessSettings(mode="enforcing", key_file=str(folder / "key"))
     if Feature.TRIMMING in mix:
         settings["retention_bytes"] = TRIMMED_LOG_BYTES
+    if Feature.UNFINISHED in mix:
+        settings["keep_unfinished"] = True
     if Feature.BUCKET in mix:
         settings["archive"] = ArchiveSettings(keep_unused_s=KEEP_UNUSED_S)
     if Feature.ASYNC_FLUSH in mix:

@@ -260,6 +260,7 @@ class World:
             self.archive = ArchiveRun(
                 self.members, self.clients[1], self.seed, self.fail, self.bucket
             )
+            self.archive.clients.keeps_unfinished = Feature.UNFINISHED in self.mix
         if Workload.APPLICATIONS in self.mix:
             self.bucket.upload_s = random_source(self.seed, "uploads").choice(UPLOADS_S)
             context = Context(
@@ -549,6 +550,8 @@ class World:
                     rule = context.state.retention_rule(chunk.topic)
                     if rule is not None and not rule.compacted:
                         self.exercised.add(Feature.RULES)
+                    if rule is None and context.keeps_unfinished and not chunk.pending_only:
+                        self.exercised.add(Feature.UNFINISHED)
                     if chunk.in_bucket:
                         self.exercised.add(Feature.BUCKET)
                 if context.ledger.committed_position == len(self.checks.committed):
