@@ -283,7 +283,7 @@ class BrokerContext:
     @property
     def keeps_unfinished(self) -> bool:
         """Whether `keep_unfinished` applies. An earlier release would delete what it keeps."""
-        return self.state.feature_level.has(UNFINISHED) and bool(self.config.keep_unfinished)
+        return self.state.feature_level.has(UNFINISHED) and self.config.keep_unfinished is True
 
     def view(self) -> RoleView:
         """Return this member's role.

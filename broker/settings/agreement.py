@@ -26,7 +26,7 @@ CAUTIOUS_SETTINGS: Final = (
 
 KEEP_UNFINISHED: Final = "keep_unfinished"
 UNDECIDED: Final = -1
-"""The value of `keep_unfinished` in a configuration that sets neither it nor `retention_hours`."""
+"""The value of `keep_unfinished` if it is "auto" and `retention_hours` has its default value."""
 
 _SAVED_LIMITS: Final = ("retention_hours", "retention_bytes", "transaction_check_max")
 """The limits that an unreadable `settings.json` may have raised."""

@@ -9,6 +9,7 @@ and `settings.live` changes settings while the broker is running.
 
 from operator import attrgetter
 from pathlib import Path
+from typing import Final
 
 from attrs import Factory, evolve, frozen
 
@@ -36,7 +37,7 @@ from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
 from dledger_py.runtime.logs import check_level
-from dledger_py.runtime.settings import Unwritten, setting
+from dledger_py.runtime.settings import setting
 from dledger_py.runtime.tls import TlsFiles
 from dledger_py.storage.archive_settings import ArchiveSettings
 
@@ -45,6 +46,13 @@ TAIL_BYTES = 2 << 20
 
 The cache has room for four full entries. A leader keeps two copies of each cached entry.
 """
+
+
+class Unwritten(int):
+    """A default that can be told from the same number in a file."""
+
+
+RETENTION_HOURS: Final = Unwritten(72)
 
 
 @frozen(kw_only=True)
@@ -292,18 +300,18 @@ class BrokerConfig:
         "its size)",
     )
     retention_hours: int = setting(
-        Unwritten(72),
+        RETENTION_HOURS,
         doc="the age at which messages are deleted, one log segment at a time; 0 keeps them "
         "forever (RocketMQ: 72)",
     )
     retention_bytes: int = setting(
         0, doc="the log size above which the oldest messages are deleted; 0 means no limit"
     )
-    keep_unfinished: bool | None = setting(
-        None,
+    keep_unfinished: bool | str = setting(
+        "",
         doc="whether unconsumed messages and dead letters outlive these two limits while the disks "
-        "have room; by default they do, unless one of the limits is set or a release before 0.10.0 "
-        "created the broker group",
+        "have room; 'auto' means true if the limits have their default values and release 0.10 or "
+        "later created the broker group; the default is 'auto', or false if retention_hours is set",
     )
     transaction_timeout_ms: int = setting(
         6_000,
@@ -349,6 +357,9 @@ class BrokerConfig:
             raise ValueError(
                 f"node = {self.node!r}: expected a letter followed by a number, such as 'n0'"
             )
+        if self.keep_unfinished == "":
+            default = "auto" if isinstance(self.retention_hours, Unwritten) else False
+            object.__setattr__(self, "keep_unfinished", default)
         self._check_values()
         if self.groups:
             self._check_groups()
@@ -375,6 +386,10 @@ class BrokerConfig:
     def _check_values(self) -> None:
         for name in RANGES:
             check_range(name, attrgetter(name)(self))
+        if self.keep_unfinished not in (True, False, "auto"):
+            raise ValueError(
+                f"keep_unfinished = {self.keep_unfinished!r}: expected true, false or 'auto'"
+            )
         check_name("cluster_name", self.cluster_name, example="DefaultCluster", blanks=True)
         check_identity("cluster_id", self.cluster_id, example="dledger")
         if not self.groups:

@@ -24,7 +24,7 @@ from dledger_py.broker.settings.agreement import (
     merge_files,
 )
 from dledger_py.broker.settings.apache import COMBINED_KEYS, IGNORED_KEYS, KEY_MAPPINGS
-from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.settings.config import RETENTION_HOURS, BrokerConfig
 from dledger_py.broker.settings.rules import RANGES
 from dledger_py.broker.state.adoption import Adoption
 from dledger_py.broker.state.recorded_settings import Change, MemberFiles, RecordedSettings
@@ -32,7 +32,6 @@ from dledger_py.readers.json_text import parse_json
 from dledger_py.readers.text_files import decode_text
 from dledger_py.runtime.host import Host
 from dledger_py.runtime.property_settings import flag
-from dledger_py.runtime.settings import Unwritten
 from dledger_py.storage import FileSystem
 from dledger_py.storage.checked_json import add_checksum, verified
 from dledger_py.storage.files import replace_file
@@ -117,7 +116,7 @@ def _with_values(config: BrokerConfig, values: Mapping[str, int]) -> BrokerConfi
     """Apply values, ignoring settings that only a later release has. **Raises** ValueError."""
     fields: dict[str, Any] = {
         # A flag is recorded as 0 or 1.
-        name: bool(value) if isinstance(getattr(config, name), bool | None) else value
+        name: bool(value) if isinstance(getattr(config, name), bool | str) else value
         for name, value in values.items()
         if hasattr(config, name)
     }
@@ -127,9 +126,8 @@ def _with_values(config: BrokerConfig, values: Mapping[str, int]) -> BrokerConfi
 
 
 def _configured(config: BrokerConfig, name: str) -> int:
-    value: int | None = attrgetter(name)(config)
-    if value is None:  # Only `keep_unfinished` can be None.
-        return UNDECIDED if isinstance(config.retention_hours, Unwritten) else 0
+    if (value := attrgetter(name)(config)) == "auto":  # This is `keep_unfinished`.
+        return UNDECIDED if config.retention_hours == RETENTION_HOURS else 0
     return int(value)
 
 

@@ -92,10 +92,6 @@ class SettingsError(ValueError):
     exit_code = EXIT_SETTINGS
 
 
-class Unwritten(int):
-    """A default that means something else than the same number in a file."""
-
-
 def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
     """Declare one setting of an attrs class. `doc` describes the setting and its unit.
 
@@ -504,6 +500,7 @@ def _describe(kind: Any) -> str:
     names = {
         str: "a string",
         bool: "true or false",
+        bool | str: "true, false or a word",
         int: "an integer",
         float: "a number",
         Path: "a path",
@@ -533,6 +530,12 @@ def _strict_hook(*accepted_types: type) -> Any:
     return structure
 
 
+def _flag_or_word(value: Any, _: Any) -> bool | str:
+    if not isinstance(value, bool | str):
+        raise TypeError(type(value).__name__)
+    return value
+
+
 def _to_path(value: Any, _: Any) -> Path:
     if type(value) is not str or not value.strip() or any(character < " " for character in value):
         raise TypeError(type(value).__name__)
@@ -545,6 +548,7 @@ def _converter() -> cattrs.Converter:
     converter.register_structure_hook(int, _strict_hook(int))
     converter.register_structure_hook(bool, _strict_hook(bool))
     converter.register_structure_hook(float, _strict_hook(float, int))
+    converter.register_structure_hook(bool | str, _flag_or_word)
     converter.register_structure_hook(Path, _to_path)
     return converter
 
@@ -569,8 +573,6 @@ def _print_class(
         yield f"# {doc}"
         if value is None:
             yield f"# {attribute.name} =  # {origin}"
-        elif isinstance(value, Unwritten):
-            yield f"# {attribute.name} = {value}  # {origin}"
         else:
             yield f"{attribute.name} = {_to_toml(value)}  # {origin}"
     for name, value in sections:

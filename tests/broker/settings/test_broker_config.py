@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings
+from dledger_py.broker.settings.config import BrokerConfig, GroupSettings, LedgerSettings, Unwritten
 from dledger_py.broker.settings.rules import RANGES
-from dledger_py.runtime.settings import SettingsError, Unwritten, load, setting_names
+from dledger_py.runtime.settings import SettingsError, load, setting_names
 from tests.runtime.certificates import write_files
 
 PEERS = {"n0": "127.0.0.1:11", "n1": "127.0.0.1:12"}
