@@ -3,12 +3,11 @@
 Invariants: `message_states` decides the state of each record, so a list agrees with the counts. The
 work for one request is bounded, and every page advances the cursor.
 
-See also: `listing_order` finds the records.
+See also: `listing_order` finds the records of a list, and `waiting_jobs` finds that of an id.
 """
 
 from contextlib import suppress
 from functools import partial
-from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,6 +20,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.delayed_records import unpack_record
 from dledger_py.broker.errors import ArchiveUnavailable, InvalidParameter, MessagesTrimmed
 from dledger_py.broker.jobs.listing_order import START, JobFinder, Place
+from dledger_py.broker.jobs.waiting_jobs import JobSearch, PoppedJob
 from dledger_py.broker.message_access import MessageAccess, require_original_topics
 from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.message_states.delayed import destination, state_for_group
@@ -137,25 +137,16 @@ class JobListHandler:
         return Response(JobReply(row=encode_body(job.row).decode()), encode_for_client(job.record))
 
     async def _find_waiting(self, job_id: JobId, reader: "_JobReader") -> _Job | None:
-        """Look at the place in the id, and then among the jobs that are due at the same time."""
-        due_ms, queue_id, offset = job_id.due_ms, job_id.queue_id, job_id.offset
-        wanted = job_id.topic, due_ms, job_id.digest
-        stated = [
-            Place(due_ms, topic, queue_id, offset)
-            for topic, kind in _PLACES.items()
-            if kind is job_id.place
-        ]
-        deadline = trio.current_time() + SUMMARISING_S
-        finder = JobFinder(self.counter, reader.group, job_id.topic.__eq__, deadline)
-        for state in (None, MessageState.RETRYING, MessageState.SCHEDULED):
-            places = await finder.places(state, START._replace(due_ms=due_ms)) if state else stated
-            due = islice(takewhile(lambda place: place.due_ms == due_ms, places), RECORDS_MAX)
-            # Several messages can have the same unique id, so one that has not moved comes first.
-            for place in sorted(due, key=lambda place: place[2:] != (queue_id, offset)):
-                job = await reader.read(place)
-                if job and (job.id.topic, job.id.due_ms, job.id.digest) == wanted:
-                    return job
-        return None
+        owner = self.broker.owner_of(reader.context)
+        found = await JobSearch(self.broker, reader.group, job_id, owner).find()
+        if found is None:
+            return None
+        if isinstance(found, PoppedJob):  # For a lite topic, this is not the record's own queue.
+            return await reader.read(Place(job_id.due_ms, *found.group_queue[1:], job_id.offset))
+        record = found.record
+        return await reader.read(
+            Place(job_id.due_ms, record.topic, record.queue_id, record.queue_offset)
+        )
 
 
 @define(eq=False)

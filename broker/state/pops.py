@@ -501,9 +501,11 @@ class Pops:
         message = queue.order.held.get(offset) if queue is not None else None
         if message is not None and message.pop_ms == pop_id.pop_ms != NEVER_POPPED:
             message.until_ms, message.changed = stamped_ms + invisible_ms, True
+            if failed and not message.failed:  # Otherwise, only the delay changes.
+                message.error = None
             message.released, message.failed = released, failed
             if failed:  # The consumer has survived the message.
-                message.deaths, message.error = 0, None
+                message.deaths = 0
             return message.pop_ms
         checkpoint = queue.checkpoints.get(pop_id) if queue is not None else None
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
@@ -520,6 +522,7 @@ class Pops:
             stamped_ms + invisible_ms,
             changed=True,
             released=released,
+            error=checkpoint.error,
         )
         queue.add(new_id, new_checkpoint)
         if failed:

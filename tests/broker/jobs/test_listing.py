@@ -8,6 +8,7 @@ import pytest
 from dledger_py.broker.jobs import listing
 from dledger_py.broker.message_states import summaries
 from dledger_py.broker.state import pops
+from dledger_py.broker.state.commands.pops import FailMessages, HandleChange
 from dledger_py.broker.state.timer_wheel import lane_of_topic
 from dledger_py.remoting.commands.send import RecallMessage, SendMessage
 from dledger_py.remoting.commands.send_back import SendBack
@@ -143,6 +144,21 @@ async def test_an_error_survives_a_snapshot_and_ends_with_the_next_failure(harne
 
     assert (1, "a1 has failed") == (first.failed_attempts, first.last_error)
     assert (2, "") == (second.failed_attempts, second.last_error)
+
+
+@pytest.mark.parametrize("kind", ["pop", "ordered"])
+async def test_an_error_stays_when_only_the_delay_changes(harness, kind):
+    consumer = KINDS[kind](harness)
+    consumer.send(b"a1")
+    consumer.fail(*consumer.receive(1))
+    queue = harness.machine.pops.get((GROUP, "orders", 0))
+    pop_id = next(iter(queue.checkpoints), None) or (0, queue.order.held[0].pop_ms)
+    change = HandleChange(GROUP, "orders", 0, *pop_id, 0, HOUR_MS)
+    harness.apply(FailMessages(stamped_ms=harness.now_ms, changes=(change,)))
+
+    (row,) = await all_jobs(harness, "retrying")
+
+    assert (harness.now_ms + HOUR_MS, "a1 has failed") == (row.time_ms, row.last_error)
 
 
 async def test_a_preview_is_short_and_decompressed(harness):
