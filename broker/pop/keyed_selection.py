@@ -66,7 +66,7 @@ def admission_room(broker: BrokerContext, group: str, order: OrderedQueue) -> in
 
 
 def deliverable_prefix(sequence: OrderedState, offsets: Sequence[int]) -> list[int]:
-    """Return the leading offsets that one pop may receive. A suspect is delivered alone."""
+    """Return the leading offsets that one pop may receive. A suspect has a pop to itself."""
     prefix = list(takewhile(lambda offset: not sequence.held[offset].is_suspect, offsets))
     return prefix or [offsets[0]]
 
@@ -163,7 +163,7 @@ class KeyedSelection:
                 self._blocked_ms.append(until_ms)
             elif not first.deaths or not first.is_suspect:
                 candidates.append((not is_retry, offset, key))
-            elif self.query.skips_suspects:
+            elif first.deaths > self.query.deaths_max:
                 self._blocked_ms.append(now_ms + RECHECK_MS)
             else:
                 self._free[key], self._suspect = [offset], first

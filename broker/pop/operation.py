@@ -21,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Final
 
 from attrs import define, evolve, field
@@ -39,7 +40,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
-from dledger_py.broker.pop.suspects import Allowed, SuspectGate
+from dledger_py.broker.pop.suspects import SuspectGate
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Reason
@@ -100,6 +101,10 @@ class PopOperation:
     _lost_races: int = field(default=0, init=False)
     _allowance: int = field(default=0, init=False)
     """The number of messages that the quotas allowed when the search started."""
+    _deaths_max: float = field(default=inf, init=False)
+    """The most deaths that the gate allowed a suspect to have when the search started."""
+    _is_alone: bool = field(default=False, init=False)
+    """Whether the pop has found a suspect that must be alone."""
     _stamped_ms: int = field(default=0, init=False)
     _results: Sequence[PopResponse] = field(default=(), init=False)
 
@@ -124,29 +129,30 @@ class PopOperation:
         ):
             self.state = PopState.SUBSCRIBING
             return True
-        allowed = self.gate.allowed(request)
-        if self.state is not PopState.PAUSED or allowed is not Allowed.ALL:
+        if (deaths_max := self.gate.deaths_max(request)) is None:
+            return self._withhold(suspects.RECHECK_MS)
+        if self.state is not PopState.PAUSED or deaths_max != self._deaths_max:
+            self._deaths_max = deaths_max
             self._allowance = self.broker.quotas.reads.allowance(
                 self.request.consumer_group, self._user, max(1, self.request.max_msg_nums)
             )
             self._search = Search(
                 selection=self.queues.selection,
-                queries=self._queries(allowed),
+                queries=self._queries(),
                 messages_max=max(1, self._allowance),
                 one_queue=bool(self.request.one_queue),
                 changes=self._count_changes(),
             )
         self.state = PopState.SEARCHING
-        if allowed is Allowed.NONE:
-            return self._withhold()
         match self._search.run():
             case SearchResult.FOUND if not self._allowance and any(
                 part.count for part in self._search.parts
             ):
                 self._throttle()
-            case SearchResult.FOUND if self._search.has_suspect and not self.gate.take(request):
-                return self._withhold()
             case SearchResult.FOUND:
+                self._is_alone = self.gate.must_be_alone(self._search.parts[0])
+                if self._is_alone and not self.gate.isolate(request):
+                    return self._withhold(suspects.RECHECK_MS)
                 self._claim()
             case SearchResult.NOT_CACHED:
                 self._load()
@@ -154,15 +160,17 @@ class PopOperation:
                 self._pause()
             case SearchResult.EMPTY if self._search.is_full:
                 self._respond_full()
+            case SearchResult.EMPTY if self._search.blocked_ms and deaths_max < inf:
+                return self._withhold(RECHECK_MS)  # Nothing announces that a cohort has room.
             case SearchResult.EMPTY:
                 self._record_empty_search()
                 return False
         return True
 
-    def _withhold(self) -> bool:
+    def _withhold(self, wait_ms: int) -> bool:
         """Wait without messages, because of a suspect. Return True, as `_run_search` does."""
         self.broker.held_pops.release(self._held_pulls)
-        self._hold(self.broker.now_ms() + suspects.RECHECK_MS)
+        self._hold(self.broker.now_ms() + wait_ms)
         return True
 
     def _on_subscribed(self, error: Exception | None) -> None:
@@ -171,11 +179,11 @@ class PopOperation:
         else:
             self._fail(error)
 
-    def _queries(self, allowed: Allowed) -> Iterator[QueueQuery]:
+    def _queries(self) -> Iterator[QueueQuery]:
         """Return the queues to search. A queue whose records have just been loaded comes first."""
         queries = self.queues.queries(self.request, self.message_filter)
-        if allowed is Allowed.NO_SUSPECTS:
-            queries = (query._replace(skips_suspects=True) for query in queries)
+        if self._deaths_max < inf:
+            queries = (query._replace(deaths_max=self._deaths_max) for query in queries)
         if self._loaded is None:
             return queries
         (group_queue, reader), self._loaded = self._loaded, None
@@ -370,15 +378,15 @@ class PopOperation:
         selection, parts = self.queues.selection, self._search.parts
         for part in parts:
             self._charge(part, +1)
-        self.gate.claims += 1
+        self.gate.claims.append(parts[0])
         propose_claims(selection, self.request, parts, self._on_claimed, self._on_claim_lost)
 
     def _on_claim_lost(self, error: Exception) -> None:
-        self.gate.claims -= 1
+        self.gate.claims.remove(self._search.parts[0])
         self._fail(error)
 
     def _on_claimed(self, stamped_ms: int, outcomes: ClaimResults) -> None:
-        self.gate.claims -= 1
+        self.gate.claims.remove(self._search.parts[0])
         self._stamped_ms = stamped_ms
         results: list[PopResponse] = []
         lost_race = False
@@ -423,7 +431,7 @@ class PopOperation:
         self.owners.record_pops(self.consumer, self.request, pops)
         if self._search.has_suspect:
             self.gate.record_suspect(pops[0])
-            if self.request.confirms_suspects:
+            if self._is_alone and self.request.confirms_suspects:
                 self.owners.await_confirmation(self.consumer, pops[0])
         self.broker.cold_reads.read(
             self._read_records, self._on_read, self._on_read_failed, self._owner
@@ -460,7 +468,13 @@ class PopOperation:
                 check_popped_access(broker, self.context, result.part.group_queue[1], body)
         remaining_count = self.queues.count_left(request, self.message_filter)
         response = build_response(
-            request, broker.config.broker_name, self._stamped_ms, results, bodies, remaining_count
+            request,
+            broker.config.broker_name,
+            self._stamped_ms,
+            results,
+            bodies,
+            remaining_count,
+            is_alone=self._is_alone,
         )
         self._count_delivery(len(response.body))
         self.state = PopState.DONE

@@ -39,15 +39,17 @@ from dledger_py.broker.clients.client_table import (
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.leadership.scheduler import Scheduler
+from dledger_py.broker.pop.death_counts import alone_deaths
 from dledger_py.broker.pop.invisible_time import INVISIBLE_MS_MAX
 from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     HandleChange,
+    InterruptCohort,
     InterruptPops,
     ReleaseMessages,
     RenewPops,
 )
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
+from dledger_py.broker.state.feature_level import COHORTS, EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.connection_reports import ReportedConsumer
 from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
@@ -237,12 +239,16 @@ class PopOwners(Scheduler[Owner]):
                 self.release_undelivered([suspect])
             owned_pops = self._owned_pops.pop(owner).pops
             for rows in self._rows(filter(self.is_leased, owned_pops), WORK_QUEUES):
-                self.broker.proposer.propose(
-                    InterruptPops(stamped_ms=self.broker.now_ms(), pops=rows)
-                )
+                self.broker.proposer.propose(self._interruption(rows))
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
             if client := consumer_on(self.broker, connection, owner[1]):
                 self._orphaned_pops.append(_OrphanedPops(due_ms, client.client_id, owner[1], pops))
+
+    def _interruption(self, pops: tuple[PopHandle, ...]) -> InterruptPops | InterruptCohort:
+        level, now_ms = self.broker.state.feature_level, self.broker.now_ms()
+        if not level.has(COHORTS):
+            return InterruptPops(stamped_ms=now_ms, pops=pops)
+        return InterruptCohort(stamped_ms=now_ms, pops=pops, alone_deaths=alone_deaths(level))
 
     def forget(self, connection: Connection) -> None:
         """Stop tracking a connection whose consumers may still be running."""

@@ -4,7 +4,7 @@
 |---|---|---|
 | expired or failed | yes | the retry topic, or the dead letters after the last attempt |
 | was released | no | the retry topic |
-| ended with the consumer's death | only for a suspect | as above (see `suspects`) |
+| ended with the consumer's death | only if the message was alone | as above (see `suspects`) |
 
 See also: `retry_queues` lists the queues of the retry topic, and `redelivery` stores the copies.
 """
@@ -17,6 +17,7 @@ from dledger_py.broker.consume.retry_messages import dead_letter_properties, ret
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.original_topics import retried_topic
+from dledger_py.broker.pop.death_counts import alone_deaths, parse_deaths
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECTS, retry_queue_count
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.record_copies import DELAY_PROPERTIES
@@ -81,12 +82,12 @@ class RedeliveredCopies:
         property_map.setdefault(props.ORIGIN_MESSAGE_ID, record.offset_message_id)
         if delivery.has_failed or delivery.error:
             property_map[props.LAST_ERROR] = delivery.error
-        deaths = _number(property_map.pop(props.CONSUMER_DEATHS, "")) or 0
+        deaths = parse_deaths(property_map.pop(props.CONSUMER_DEATHS, None))
         if delivery.has_failed or topic != self._retry_topic:
             deaths = 0
         counts = delivery.was_attempted
         if delivery.was_interrupted and self._has_queues:
-            counts, deaths = deaths >= SUSPECT_DEATHS, deaths + 1
+            counts, deaths = deaths >= alone_deaths(self.broker.state.feature_level), deaths + 1
         settings = self.broker.state.groups.get(group) or GroupConfig(name=group)
         if not counts:  # The copy increments the count again.
             record = evolve(record, reconsume_times=max(0, record.reconsume_times) - 1)

@@ -55,9 +55,11 @@ def build_response(
     results: Sequence[PopResponse],
     bodies: Sequence[bytes],
     remaining_count: int,
+    *,
+    is_alone: bool,
 ) -> Response[PopReply]:
     """Build the response from the claimed messages and their encoded records."""
-    if results[0].part.is_suspect and results[0].part.deaths:
+    if results[0].part.is_suspect and request.order:
         bodies = [_with_deaths(bodies[0], results[0].part.deaths)]
     if isinstance(request, LitePop):
         return _lite_response(request, stamped_ms, results, bodies)
@@ -103,7 +105,7 @@ def build_response(
         start_offset_info=start_offsets(queues),
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,
-        suspect=(results[0].part.is_suspect and request.confirms_suspects) or None,
+        suspect=(is_alone and request.confirms_suspects) or None,
     )
     return Response(
         header,

@@ -8,10 +8,12 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import Final
 
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.pop.death_counts import parse_deaths
 from dledger_py.broker.pop.selected import (
+    RECHECK_MS,
     UNAVAILABLE_MS,
     InFlightLimitReached,
     QueueBlocked,
@@ -20,6 +22,9 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.store.message_reader import BYTES_MAX
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
+from dledger_py.remoting.wire import properties as props
+from dledger_py.remoting.wire.message import decode_records
 
 CLAIMS_MAX: Final = 1_024
 """The maximum number of queues in one proposed pop.
@@ -63,7 +68,7 @@ class Search:
     miss: BlockingIOError = field(init=False)
     """The error that `uncached` caused."""
     unread: SelectedMessages | None = field(default=None, init=False)
-    """The archived messages that `uncached` selected, unless the selection itself needs records."""
+    """The messages that `uncached` selected, unless the selection itself needs records."""
     unavailable: ArchiveUnavailable | None = field(default=None, init=False)
     """The reason why a queue was passed over, if its archived messages could not be read."""
     parts: list[SelectedMessages] = field(factory=list, init=False)
@@ -118,17 +123,23 @@ class Search:
         if isinstance(part, QueueBlocked):
             self.blocked_ms.append(part.until_ms)
             return False
-        if part is not None and part.is_suspect:  # Nothing has been claimed yet.
-            self.parts.clear()
+        if part is not None and part.is_suspect:
+            if query.has_suspects:
+                part = self._with_records(query, part)
+                (record,) = decode_records(part.read(self.selection.broker.reader, nowait=True))
+                deaths = parse_deaths(record.property(props.CONSUMER_DEATHS))
+                part = evolve(part, deaths=max(deaths, SUSPECT_DEATHS))
+            if part.deaths > query.deaths_max:
+                self.blocked_ms.append(self.selection.broker.now_ms() + RECHECK_MS)
+                return False
+            self.parts.clear()  # Nothing has been claimed yet.
             self._messages = self._bytes = 0
         # Previously failed messages get a separate response. Otherwise, a second failure would stop
         # the consumer before it reached the other queues' messages.
         if part is None or (part.follows_failure and self._messages):
             return False
         if part.is_archived:
-            self.unread = part
-            part = self.selection.with_records(query, part)
-            self.unread = None
+            part = self._with_records(query, part)
         self.parts.append(part)
         self._messages += part.count
         self._bytes += part.size
@@ -140,3 +151,9 @@ class Search:
             or self._bytes >= BYTES_MAX
             or len(self.parts) >= CLAIMS_MAX
         )
+
+    def _with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:
+        self.unread = part
+        part = self.selection.with_records(query, part)
+        self.unread = None
+        return part

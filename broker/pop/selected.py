@@ -3,6 +3,7 @@
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import takewhile
+from math import inf
 from typing import Final, NamedTuple, Protocol
 
 from attrs import define, field, frozen
@@ -48,8 +49,8 @@ class QueueQuery(NamedTuple):
     """A reader that has already loaded the records, if they were not cached."""
     has_suspects: bool = False
     """Whether this is the retry queue of the suspects."""
-    skips_suspects: bool = False
-    """Whether the consumer already has a suspect, and must not receive another one."""
+    deaths_max: float = inf
+    """The consumer has no room for a suspect that has seen more deaths than this."""
 
 
 class Span(NamedTuple):
@@ -83,9 +84,9 @@ class SelectedMessages:
     follows_failure: bool = False
     """Whether these are ordered messages that were popped before but not acknowledged."""
     is_suspect: bool = False
-    """Whether this is a single message that the consumer must receive alone (see `suspects`)."""
+    """Whether this is a single message that may have killed its consumers (see `suspects`)."""
     deaths: int = 0
-    """The deaths of an ordered suspect's consumers. Other suspects store this in their record."""
+    """The deaths of a suspect's consumers. An unordered suspect's record must be read first."""
     keys: frozenset[int] = frozenset()
     """The keys of the messages that a keyed pop claims or admits."""
     are_missing: bool = False

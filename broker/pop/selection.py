@@ -116,8 +116,6 @@ class PopSelection:
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
         if not query.has_suspects:
             return self._select_next(query, offset, end, limit, bytes_max)
-        if query.skips_suspects:
-            return QueueBlocked(broker.now_ms() + RECHECK_MS)
         part = self._select_next(query, offset, end, 1, bytes_max)
         return part and evolve(part, is_suspect=part.count > 0)
 
@@ -456,7 +454,7 @@ class PopSelection:
                 return QueueBlocked(broker.now_ms() + RECHECK_MS)
             return self._keyed_selection(query, queue, limit).select_refill()
         first = order.held[held[0]]
-        if first.is_suspect and query.skips_suspects:
+        if first.deaths > query.deaths_max:
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
         held = deliverable_prefix(order, held)
         offsets, are_missing = leading_offsets(index, query.group_queue, held, bytes_max)

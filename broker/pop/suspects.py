@@ -1,25 +1,38 @@
-"""Lets a consumer process a suspect alone, so that its death shows whether the suspect is guilty.
+"""Delivers suspects in shrinking cohorts, until a consumer's death shows which one is guilty.
 
 A *suspect* is a message that was in flight at the deaths of `SUSPECT_DEATHS` consumers in a row.
 Those deliveries did not count as attempts, because any other message may have been the cause.
 
-When a pop finds a suspect, its connection receives nothing until it has finished its other
-messages. It then receives the suspect, and again nothing until it has finished the suspect. Both
-waits are limited, so that a slow message cannot keep a whole consumer idle.
+A pop returns one suspect. The suspects that a connection has in flight are its *cohort*. The more
+deaths a suspect has seen, the smaller is the cohort that it may join (`COHORT_SIZES`). Harmless
+suspects thus finish together, and the connection receives other messages meanwhile.
 
-Invariant: A connection has at most one suspect in flight.
+After the smallest cohort, a suspect is delivered *alone*, and only then does a death count as an
+attempt. When a pop finds such a suspect, its connection receives nothing until it has finished its
+other messages. It then receives the suspect, and again nothing until it has finished the suspect.
+Both waits are limited, so that a slow message cannot keep a whole consumer idle.
+
+Invariant: A suspect that is alone never shares its connection with another suspect.
 
 See also: `owners` detects the deaths, and docs/decisions/bad-messages.md explains the design.
 """
 
-from enum import Enum, auto
+from math import inf
 from typing import Final
 
 from attrs import define, field
 
+from dledger_py.broker.pop.death_counts import alone_deaths
 from dledger_py.broker.pop.owners import PopOwners, is_tracked
+from dledger_py.broker.pop.selected import SelectedMessages
 from dledger_py.broker.state.handles import PopHandle
-from dledger_py.remoting.commands.pop import SUSPECT_ALONE_MS_MAX, SUSPECT_DRAIN_MS_MAX, PopMessage
+from dledger_py.remoting.commands.pop import (
+    COHORT_SIZES,
+    SUSPECT_ALONE_MS_MAX,
+    SUSPECT_DEATHS,
+    SUSPECT_DRAIN_MS_MAX,
+    PopMessage,
+)
 from dledger_py.remoting.router import Connection
 
 RECHECK_MS: Final = 20
@@ -28,15 +41,10 @@ RECHECK_MS: Final = 20
 ABANDONED_MS: Final = 1_000
 """A drain ends if no pop has found the suspect for this long, because another consumer has it."""
 
+TURN_MS_MAX: Final = 1_000
+"""After a suspect was alone, other messages go first for as long as it took, up to this limit."""
+
 _ATTRIBUTE_KEY: Final = "suspect gate"
-
-
-class Allowed(Enum):
-    """The messages that a pop may receive."""
-
-    ALL = auto()
-    NO_SUSPECTS = auto()
-    NONE = auto()
 
 
 @define
@@ -53,48 +61,59 @@ class SuspectGate:
 
     _owners: PopOwners
     _connection: Connection
-    claims: int = field(default=0, init=False)
-    """The number of pops whose claims are in flight."""
+    claims: list[SelectedMessages] = field(factory=list, init=False)
+    """The first part of each pop whose claims are in flight."""
+    _cohort: list[PopHandle] = field(factory=list, init=False)
     _drain: _Drain | None = field(default=None, init=False)
-    _taken_ms: int | None = field(default=None, init=False)
-    _suspect: PopHandle | None = field(default=None, init=False)
-    """The suspect's pop, once its claim has been applied."""
+    _alone_since_ms: int | None = field(default=None, init=False)
+    _turn_until_ms: int = field(default=0, init=False)
 
-    def allowed(self, request: PopMessage) -> Allowed:
-        """Return which messages a search may select."""
-        if self._taken_ms is None and self._drain is None:
-            return Allowed.ALL
+    def deaths_max(self, request: PopMessage) -> float | None:
+        """Return the most deaths that a selected message may have, or None to select nothing."""
+        if not is_tracked(self._connection):
+            return inf
         now_ms = self._owners.broker.monotonic_ms()
-        if self._taken_ms is not None:
-            suspect = self._suspect
-            if self.claims if suspect is None else self._owners.is_leased_or_renewed(suspect):
-                is_alone = now_ms < self._taken_ms + SUSPECT_ALONE_MS_MAX
-                return Allowed.NONE if is_alone else Allowed.NO_SUSPECTS
-            self._taken_ms = self._suspect = None
+        self._cohort = list(filter(self._owners.is_leased_or_renewed, self._cohort))
+        size = len(self._cohort) + sum(part.is_suspect for part in self.claims)
+        if self._alone_since_ms is not None:
+            alone_ms = now_ms - self._alone_since_ms
+            if size:
+                return None if alone_ms < SUSPECT_ALONE_MS_MAX else SUSPECT_DEATHS - 1
+            self._alone_since_ms, self._turn_until_ms = None, now_ms + min(alone_ms, TURN_MS_MAX)
         if self._drain is not None and now_ms > self._drain.found_ms + ABANDONED_MS:
             self._drain = None
-        is_open = self._drain is None or self._drain.source == _source(request)
-        return Allowed.ALL if is_open else Allowed.NONE
+        if self._drain is not None and self._drain.source != _source(request):
+            return None
+        if not size and now_ms >= self._turn_until_ms:
+            return inf
+        cohorts_with_room = sum(size < size_max for size_max in COHORT_SIZES)
+        return min(SUSPECT_DEATHS + cohorts_with_room, self._alone_deaths) - 1
 
-    def take(self, request: PopMessage) -> bool:
-        """Return whether a pop may claim the suspect that it has found. If not, start to drain."""
+    def must_be_alone(self, part: SelectedMessages) -> bool:
+        """Check whether the consumer's death would count as an attempt for this suspect."""
+        return part.is_suspect and part.deaths >= self._alone_deaths
+
+    def isolate(self, request: PopMessage) -> bool:
+        """Return whether a pop may claim a suspect that must be alone. If not, start to drain."""
         if not is_tracked(self._connection):  # The pops may belong to many consumers.
             return True
         now_ms = self._owners.broker.monotonic_ms()
         drain = self._drain = self._drain or _Drain(_source(request), now_ms, now_ms)
         drain.found_ms = now_ms
         is_busy = self.claims or self._owners.has_leases(self._connection)
-        if self._taken_ms is not None or (
-            is_busy and now_ms < drain.started_ms + SUSPECT_DRAIN_MS_MAX
-        ):
+        if is_busy and now_ms < drain.started_ms + SUSPECT_DRAIN_MS_MAX:
             return False
-        self._drain, self._taken_ms = None, now_ms
+        self._drain, self._alone_since_ms = None, now_ms
         return True
 
     def record_suspect(self, pop: PopHandle) -> None:
-        """Record the pop of the suspect that `take` has allowed."""
-        if self._taken_ms is not None:
-            self._suspect = pop
+        """Add a suspect to the cohort, once its claim has been applied."""
+        if is_tracked(self._connection):
+            self._cohort.append(pop)
+
+    @property
+    def _alone_deaths(self) -> int:
+        return alone_deaths(self._owners.broker.state.feature_level)
 
 
 def gate_of(owners: PopOwners, connection: Connection) -> SuspectGate:

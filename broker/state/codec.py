@@ -59,6 +59,7 @@ from dledger_py.broker.state.commands.pops import (
     AcknowledgeMessages,
     ExpirePops,
     FailMessages,
+    InterruptCohort,
     InterruptPops,
     PopDeferringMessages,
     PopKeyedMessages,
@@ -163,6 +164,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     71: ReturnWithErrors,
     73: PurgeMessages,
     74: MarkDeadLetters,
+    80: InterruptCohort,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

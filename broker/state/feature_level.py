@@ -96,6 +96,9 @@ PEERS: Final = 8
 CHANGE_TIMES: Final = 8
 """The time of each change to a topic, consumer group or user is recorded (see `change_times`)."""
 
+COHORTS: Final = 8
+"""Suspects are delivered in shrinking cohorts before they are delivered alone."""
+
 SETTINGS: Final = 8
 """Changes to the group's settings are in the log (see `recorded_settings`)."""
 

@@ -80,9 +80,9 @@ class OrderedMessage:
         """Check whether this pop delivered the message."""
         return self.pop_ms == pop_id.pop_ms and self.first_offset in (None, pop_id.first_offset)
 
-    def interrupt(self) -> None:
-        """Record that the consumer may have died, which is an attempt only for a suspect."""
-        self.released = not self.is_suspect
+    def interrupt(self, alone_deaths: int) -> None:
+        """Record that the consumer may have died, which is an attempt if the message was alone."""
+        self.released = self.deaths < alone_deaths
         self.deaths += 1
 
     def deliver(self, stamped_ms: int, invisible_ms: int, first_offset: int | None = None) -> None:

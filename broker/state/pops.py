@@ -118,8 +118,8 @@ class Checkpoint:
         """The lowest offset that is still in flight."""
         return self.offsets[(self.pending & -self.pending).bit_length() - 1]
 
-    def interrupt(self) -> None:
-        """Record that the consumer may have died."""
+    def interrupt(self, _alone_deaths: int) -> None:
+        """Record that the consumer may have died. Redelivery decides whether that is an attempt."""
         self.deaths = 1
 
     def in_flight(self) -> tuple[int, ...]:

@@ -200,14 +200,17 @@ class PopConsumer:
             on_found=self._start_polling,
             on_failure=self._abort,
         )
+        self._in_progress: dict[int, PoppedMessage] = {}
         self._suspects = SuspectGuard(
-            extender=self._extender, outcomes=self._outcomes, is_busy=self._has_messages
+            extender=self._extender,
+            outcomes=self._outcomes,
+            prefetch=self._prefetch,
+            in_progress=self._in_progress,
         )
         self._stall = StallDetector(group, concurrency)
         self._lateness = LateFinishDetector(group, invisible_s)
         self._now = running_backend().clock()
         self._receivers = Receivers()
-        self._in_progress: dict[int, PoppedMessage] = {}
         self._pending_pops: list[_PendingPop] = []
         self._needs_client_time: set[Queue] = set()
         self._changed = anyio.Event()
@@ -365,9 +368,6 @@ class PopConsumer:
         """Send a reply to the request *message*."""
         remaining_s = timeout_or_default(timeout_s, self._services.timeout_s)
         await self._services.replier.reply(message, body, properties, remaining_s)
-
-    def _has_messages(self) -> bool:
-        return bool(self._prefetch or self._in_progress)
 
     def _activity(self) -> Activity:
         return Activity(

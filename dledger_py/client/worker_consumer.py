@@ -16,12 +16,12 @@ from dledger_py.client.client import Client
 from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.consume.pop_options import PopOptions, pop_options
 from dledger_py.client.consume.pop_settings import read_retries_max
+from dledger_py.client.consume.pop_suspects import deaths_of
 from dledger_py.client.messages import Message, checked_topic
 from dledger_py.client.pop_consumer import PopConsumer
 from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
-from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
+from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
 
 HOLD_S_MAX: Final = 12 * 3600.0
 """The longest time for which brokers hold the leases of a silent consumer."""
@@ -165,8 +165,8 @@ def open_blocking_worker_consumer(
 
 def proven_deaths(message: Message) -> int:
     """Return how many consumers died with *message*, or 0 if none died while it held only this."""
-    deaths = _deaths(message)
-    return deaths if deaths > SUSPECT_DEATHS else 0
+    deaths = deaths_of(message)
+    return deaths if deaths > ALONE_DEATHS else 0
 
 
 def broker_time_s(message: Message) -> float:
@@ -178,10 +178,5 @@ def broker_time_s(message: Message) -> float:
 
 
 def is_suspect(message: Message) -> bool:
-    """Check whether the broker withholds other messages until *message* is finished."""
-    return _deaths(message) >= SUSPECT_DEATHS
-
-
-def _deaths(message: Message) -> int:
-    text = message.properties.get(CONSUMER_DEATHS, "")
-    return int(text) if text.isascii() and text.isdecimal() and len(text) < 10 else 0
+    """Check whether the broker may withhold other messages until *message* is finished."""
+    return deaths_of(message) >= SUSPECT_DEATHS

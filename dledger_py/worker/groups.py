@@ -35,6 +35,9 @@ A message is first extended after one to two intervals. The remaining time is en
 extension that fails during a leader election.
 """
 
+COHORT_WAIT_S: Final = 0.5
+"""How long a batch waits after its first suspect. The broker may withhold all further messages."""
+
 HOLD_MARGIN_S: Final = 10.0
 """This exceeds the watchdog's margin, so a frozen process exits before it loses its messages."""
 
@@ -143,8 +146,10 @@ class GroupRunner:
                     wait.deadline = anyio.current_time() + handler.batch_wait_s
                 self._held[id(message)] = message
                 batch.append(message)
-                if len(batch) == handler.batch or is_suspect(message):  # Nothing follows a suspect.
+                if len(batch) == handler.batch:
                     return
+                if is_suspect(message):
+                    wait.deadline = min(wait.deadline, anyio.current_time() + COHORT_WAIT_S)
 
     def _record_exhausted(self, message: Message, reason: str | None) -> None:
         runner, _ = self._route(message)

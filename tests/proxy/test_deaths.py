@@ -9,6 +9,7 @@ from dledger_py.broker.state.commands.pops import ExpirePops
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.proxy.consume import renewals
 from dledger_py.proxy.proto import service_pb2 as rpc
+from dledger_py.remoting.commands.pop import ALONE_DEATHS
 from tests.proxy.consumers import GROUP, receive, renew, seen, send, wait_held
 from tests.proxy.harness import open_site, subscribing
 
@@ -82,7 +83,7 @@ async def test_a_consumer_that_shuts_down_has_not_died(site):
 async def test_a_consumer_that_holds_a_suspect_does_not_keep_the_others_waiting(site):
     await site.create_topic(one_group=True)
     await send(site.client(), b"suspect")
-    for number in range(2):
+    for number in range(ALONE_DEATHS):
         client = site.client(host=f"10.0.0.{number}")
         await receive(client, 20)
         await die(site, client)

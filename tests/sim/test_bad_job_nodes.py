@@ -19,7 +19,7 @@ PLANTED_BUGS = {
     "W28": (redelivered_copies, "queue_for_time", lambda *_args: None),
     "W29": (PopQueue, "renew", lambda *_args: None),
     "W13": (Checkpoint, "interrupt", lambda *_args: None),
-    "W30": (redelivered_copies, "_number", lambda _text: None),
+    "W30": (redelivered_copies, "parse_deaths", lambda _text: 0),
     "W31": (redelivered_copies, "SUSPECTS", 0),
 }
 

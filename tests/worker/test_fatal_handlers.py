@@ -49,7 +49,7 @@ def test_only_the_message_that_kills_the_process_becomes_a_dead_letter(start, ro
         for body in [*good[:3], "fatal", *good[3:]]:
             mq.send("Orders", body, group=body if ordered else None)
 
-    for _ in range(8):
+    for _ in range(12):
         program = start(f"attempts=3, ordered={ordered}")
         if program.expect("started fatal|becomes a dead letter") != "started fatal":
             break

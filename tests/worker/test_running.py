@@ -510,7 +510,7 @@ async def test_delayed_messages_of_a_priority_topic_end_prefetching(rocketmq):
             await wait_until(lambda: messages._prefetch.is_limited)
 
 
-@pytest.mark.parametrize("attempt, deaths, is_called", [(4, 5, False), (3, 4, True), (4, 2, True)])
+@pytest.mark.parametrize("attempt, deaths, is_called", [(4, 8, False), (3, 7, True), (4, 5, True)])
 async def test_a_batch_omits_a_message_that_has_killed_its_consumers(attempt, deaths, is_called):
     app = Worker()
 
@@ -524,6 +524,28 @@ async def test_a_batch_omits_a_message_that_has_killed_its_consumers(attempt, de
 
     assert (is_called, not is_called) == (caller.call.called, message.reject.called)
     assert int(not is_called) == runner.counters.dead_lettered
+
+
+@pytest.fixture
+def _patient_batches(monkeypatch):
+    monkeypatch.setattr("dledger_py.worker.groups.COHORT_WAIT_S", 600)
+
+
+@on_asyncio
+@pytest.mark.usefixtures("_patient_batches")
+async def test_suspects_share_a_batch(rocketmq):
+    app, batches = Worker(), []
+
+    @app.handler("Orders", group="billing", batch=2, batch_wait_s=600)
+    async def bill(texts: list[str]):
+        batches.append(sorted(texts))
+
+    async with app.running(rocketmq.address) as running:
+        for body in "ab":
+            await running.client.send("Orders", body, properties={"CONSUMER_DEATHS": "2"})
+        await rocketmq.assert_delivered("Orders", b"b", to="billing")
+
+    assert [["a", "b"]] == batches
 
 
 @on_asyncio

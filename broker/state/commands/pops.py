@@ -28,6 +28,7 @@ from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReache
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import (
     ARCHIVE,
+    COHORTS,
     EXACT_ATTEMPTS,
     KEYED_POPS,
     LOST_CHUNKS,
@@ -43,7 +44,7 @@ from dledger_py.broker.state.request_modes import MODES, MODES_MAX, RequestMode
 from dledger_py.broker.state.tables import Tables
 from dledger_py.ledger.machine import Applied
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
-from dledger_py.remoting.commands.pop import Outcome
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Outcome
 
 REDELIVER_TAG: Final = 21
 REDELIVER_VERSION: Final = 1
@@ -243,15 +244,35 @@ class InterruptPops:
     pops: tuple[PopHandle, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        leases = {  # Several handles can match the same ordered message.
-            id(lease): lease
-            for pop in self.pops
-            if tables.feature_level.has(WORK_QUEUES) and (queue := tables.pops.get(pop.group_queue))
-            for lease in queue.leases(pop.pop_id)
-        }
-        for lease in leases.values():
-            lease.interrupt()
+        if tables.feature_level.has(WORK_QUEUES):
+            _interrupt(tables, self.pops, SUSPECT_DEATHS)
         return Applied(Done(changed=True))
+
+
+@frozen(kw_only=True)
+class InterruptCohort:
+    """Like `InterruptPops`, if suspects are delivered in cohorts. This requires feature level 8."""
+
+    stamped_ms: int
+    pops: tuple[PopHandle, ...]
+    alone_deaths: int
+    """The death is an attempt for an ordered message that has already seen this many."""
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        if tables.feature_level.has(COHORTS):
+            _interrupt(tables, self.pops, self.alone_deaths)
+        return Applied(Done(changed=True))
+
+
+def _interrupt(tables: Tables, pops: Sequence[PopHandle], alone_deaths: int) -> None:
+    leases = {  # Several handles can match the same ordered message.
+        id(lease): lease
+        for pop in pops
+        if (queue := tables.pops.get(pop.group_queue))
+        for lease in queue.leases(pop.pop_id)
+    }
+    for lease in leases.values():
+        lease.interrupt(alone_deaths)
 
 
 @frozen(kw_only=True)

@@ -2,9 +2,9 @@
 
 - W28: A failed message is not delivered before its retry delay has passed.
 - W29: A steady leader keeps the leases and the handles of a connected but silent consumer.
-- W30: If a consumer of a steady leader dies, the death is recorded in its messages. Unless they are
-  suspects, it does not count as an attempt.
-- W31: A suspect is delivered alone.
+- W30: If a consumer of a steady leader dies, the death is recorded in its messages. It counts as an
+  attempt only for a suspect that has passed through all the cohorts.
+- W31: A suspect has a pop to itself.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from chaos.sim.nodes.clients import RETRY_DELAY_S, TOPIC, Clients, wait_for_leve
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.pop_clients import ACCEPTED_CODES, Delivery, deliveries_of
 from chaos.sim.nodes.steadiness import INTERVAL_S, Steadiness
-from dledger_py.broker.state.feature_level import WORK_QUEUES
+from dledger_py.broker.state.feature_level import COHORTS
 from dledger_py.client import ClientError, ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.clients import Heartbeat
@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.heartbeats import (
     HeartbeatData,
     encode_heartbeat,
 )
-from dledger_py.remoting.commands.pop import ANY_QUEUE, SUSPECT_DEATHS, PopMessage
+from dledger_py.remoting.commands.pop import ALONE_DEATHS, ANY_QUEUE, SUSPECT_DEATHS, PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode
 
 GROUP = "sim-leases"
@@ -98,7 +98,7 @@ class LeaseClients:
         consumer = ConsumerData(group_name=GROUP, consume_type=ConsumeType.CONSUME_POP)
         heartbeat = HeartbeatData(client_id=client_id, consumer_data_set=(consumer,))
         async with clients.dial(member) as connection:
-            await wait_for_level(WORK_QUEUES, connection)
+            await wait_for_level(COHORTS, connection)
             await connection.call(Heartbeat(), encode_heartbeat(heartbeat))
             while not clients.stopped:
                 began_s = trio.current_time()
@@ -109,7 +109,7 @@ class LeaseClients:
                     await trio.sleep(RETRY_DELAY_S)
                     continue
                 has_killed = any(delivery.deaths for delivery in deliveries)
-                if self.random.random() < (0.6 if has_killed else 0.15):
+                if self.random.random() < (0.7 if has_killed else 0.15):
                     break
                 is_silent = self.random.random() < 0.2
                 await trio.sleep(SILENCE_S if is_silent else 0)
@@ -177,7 +177,7 @@ class LeaseClients:
             self._check(
                 "W30",
                 (delivery.deaths >= history.deaths_min or not is_shown)
-                and delivery.attempts == latest.attempts + (latest.deaths >= SUSPECT_DEATHS),
+                and delivery.attempts == latest.attempts + (latest.deaths >= ALONE_DEATHS),
                 f"{latest} returned as {delivery} after {history.deaths_min} deaths",
             )
         else:
@@ -221,7 +221,7 @@ class LeaseClients:
             history = self._histories[delivery.name]
             if history.latest is delivery:
                 history.died_at_s = died_at_s
-                history.attempts_max -= delivery.deaths < SUSPECT_DEATHS
+                history.attempts_max -= delivery.deaths < ALONE_DEATHS
 
     def _check(self, invariant: str, holds: bool, failure: str) -> None:
         self.checked[invariant] += 1

@@ -97,6 +97,9 @@ class Prefetch:
     def __len__(self) -> int:
         return len(self._waiting)
 
+    def __contains__(self, popped: PoppedMessage) -> bool:
+        return popped in self._waiting
+
     @property
     def ready_count(self) -> int:
         """The number of messages that are ready for delivery."""

@@ -47,16 +47,23 @@ HOLD_INTERVAL_FRACTION: Final = 0.2
 """See `PopMessage.hold_time`."""
 
 SUSPECT_DEATHS: Final = 2
-"""A message is a *suspect* once this many consumers have died while it was in flight.
+"""A message is a *suspect* once this many consumers have died while it was in flight."""
 
-The broker delivers a suspect alone, and only its further deaths count as attempts.
+COHORT_SIZES: Final = (64, 8, 2)
+"""The largest cohort that a suspect may join, from `SUSPECT_DEATHS` deaths upwards.
+
+Each size lets a fatal message kill one more consumer. With the last size, it takes only one
+innocent suspect with it into isolation.
 """
+
+ALONE_DEATHS: Final = SUSPECT_DEATHS + len(COHORT_SIZES)
+"""After this many deaths, a suspect is delivered alone, and its further deaths are attempts."""
 
 SUSPECT_DRAIN_MS_MAX: Final = 5_000
 """How long a suspect waits for the consumer's other messages. Most fatal ones act sooner."""
 
 SUSPECT_ALONE_MS_MAX: Final = 60_000
-"""How long a consumer that has a suspect receives no other messages."""
+"""How long a consumer receives no other messages while a suspect is alone."""
 
 FROM_FIRST, FROM_LAST = 0, 1
 """The values of `init_mode`, which sets a consumer group's initial position in a queue."""
@@ -314,7 +321,8 @@ class PopMessage(Request[PopReply]):
     confirms_suspects: bool | None = None
     """Whether the consumer renews a suspect before it starts to process it. This is an extension.
 
-    The response then identifies a suspect, and a death before that renewal is not held against it.
+    The response then identifies a suspect that must be alone, and a death before that renewal is
+    not held against it.
     """
 
 

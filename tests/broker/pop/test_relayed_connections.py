@@ -14,7 +14,7 @@ from dledger_py.remoting.commands.connection_reports import (
     ReportConnection,
     ReportedConsumer,
 )
-from dledger_py.remoting.commands.pop import ChangeInvisibleTime
+from dledger_py.remoting.commands.pop import ALONE_DEATHS, ChangeInvisibleTime
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -195,7 +195,7 @@ def test_the_leader_renews_the_leases_only_of_a_silent_worker(harness, relay, st
 
 
 def test_only_the_consumer_with_a_suspect_waits_and_its_pops_do_not_spin(harness, relay):
-    for _ in range(2):
+    for _ in range(ALONE_DEATHS):
         relay.pop(ALICE)
         relay.reporter.remove(ALICE)
         advance(harness, INVISIBLE_MS)
@@ -208,6 +208,21 @@ def test_only_the_consumer_with_a_suspect_waits_and_its_pops_do_not_spin(harness
         harness.advance(RECHECK_MS)
     assert ResponseCode.POLLING_TIMEOUT == PopResult(relay.link.answers[-1]).code
     assert [b"y"] == relay.pop(BOB).bodies
+
+
+def test_a_consumer_with_a_full_cohort_waits_and_its_pops_do_not_spin(harness, relay):
+    harness.send(b"y")
+    harness.send(b"z")
+    for _ in range(ALONE_DEATHS - 1):
+        while relay.pop(ALICE).bodies:
+            pass
+        relay.reporter.remove(ALICE)
+        advance(harness, INVISIBLE_MS)
+        relay.connect(ALICE)
+    assert [1, 1, 0] == [len(relay.pop(ALICE).bodies) for _ in range(3)]
+
+    assert harness.ask(pop(poll_time=15_000), **relay.on_behalf_of(ALICE)) is None
+    assert [b"z"] == relay.pop(BOB).bodies
 
 
 @pytest.mark.parametrize(("language", "failed"), [("JAVA", 1), ("GO", 0)])

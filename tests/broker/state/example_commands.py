@@ -52,6 +52,7 @@ from dledger_py.broker.state.commands.pops import (
     ExpirePops,
     FailMessages,
     HandleChange,
+    InterruptCohort,
     InterruptPops,
     KeyedPop,
     Pop,
@@ -420,6 +421,11 @@ EXAMPLES: dict[str, Command] = {
     "52-interrupt-pops": InterruptPops(
         stamped_ms=1_700_000_003_000, pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),)
     ),
+    "80-interrupt-cohort": InterruptCohort(
+        stamped_ms=1_700_000_003_000,
+        pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),),
+        alone_deaths=5,
+    ),
     "53-pop-deferring-messages": PopDeferringMessages(
         stamped_ms=1_700_000_003_000,
         pops=(
@@ -635,6 +641,12 @@ _pops = st.one_of(
         ExpirePops,
         stamped_ms=_soon,
         pops=st.lists(st.builds(PopHandle, *_handled), max_size=3).map(tuple),
+    ),
+    st.builds(
+        InterruptCohort,
+        stamped_ms=_soon,
+        pops=st.lists(st.builds(PopHandle, *_handled), max_size=3).map(tuple),
+        alone_deaths=st.integers(0, 2),
     ),
     st.builds(
         SetRequestMode,

@@ -21,7 +21,7 @@ from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.client import Client, ClientError, Consumer, Message, PopConsumer
 from dledger_py.client.worker_consumer import open_worker_consumer
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, decode_handle
+from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS, decode_handle
 from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
 
 INVISIBLE_S = 4.0
@@ -36,7 +36,7 @@ OUTAGE_PROBABILITY = 0.3
 OUTAGE_S = (3.0, 20.0)
 OUTAGE_RETRY_AFTER_S = (0.5, 12.0)
 POISON_RATIO = 8
-"""One in this many messages kills its consumers, until it has killed one as a suspect."""
+"""One in this many messages kills its consumers, until it has killed one while it was alone."""
 SILENCE_PROBABILITY = 0.1
 SILENCE_S = (0.5 * INVISIBLE_S, 3 * INVISIBLE_S)
 HOLD_S = 2.5 * INVISIBLE_S
@@ -130,7 +130,7 @@ class GroupConsumer:
         if deaths >= SUSPECT_DEATHS:
             self.context.exercised |= self.context.mix.features & {Feature.POISON}
         is_poison = crc32(value_of(message.body).encode()) % POISON_RATIO == 0
-        return self._suffers(Feature.POISON) and is_poison and deaths <= SUSPECT_DEATHS
+        return self._suffers(Feature.POISON) and is_poison and deaths <= ALONE_DEATHS
 
     async def _maybe_freeze(self, process: Process) -> None:
         """Stop all tasks of the process for a while, as a handler that holds the GIL does."""
