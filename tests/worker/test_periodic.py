@@ -89,14 +89,15 @@ def test_recent_missed_ticks_are_run_and_older_ones_are_skipped(
 
 
 @pytest.mark.slow
-def test_a_deployment_replaces_the_schedule(rocketmq, rocketmq_worker):
+def test_a_new_schedule_replaces_the_old_one_from_its_deployment(rocketmq, rocketmq_worker):
     ticks = []
     set_clock(rocketmq, 1)
     with rocketmq_worker(job(ticks, cron="10,20,40 * * * *")):
         rocketmq.clock.advance(minutes=15)
+    rocketmq.clock.advance(minutes=20)
     with rocketmq_worker(job(ticks, cron="5,30,40 * * * *")):
         rocketmq.clock.advance(hours=1)
-    assert [10, 30, 40, 5] == minutes(ticks)
+    assert [10, 40, 5, 30] == minutes(ticks)
 
 
 @pytest.mark.slow
