@@ -33,6 +33,7 @@ from dledger_py.integrations.kombu.process_state import _states
 from dledger_py.remoting.secret_files import create_secret_file
 from tests.dev.running import dev, running
 from tests.integrations.celery_tasks import create_app
+from tests.integrations.topic_shapes import shapes
 from tests.polling import block_until
 
 pytestmark = pytest.mark.e2e
@@ -473,6 +474,38 @@ def test_a_maximum_priority_takes_effect_on_an_existing_queue(url, highest):
             bodies = [queue.get(timeout=WAIT_S).payload for _ in range(13)]
     bodies.remove("old")
     assert sorted(priorities * 4, reverse=True) == [body["priority"] for body in bodies]
+
+
+@pytest.mark.slow
+def test_a_deleted_priority_queue_is_created_again_with_its_levels(url, address):
+    queue = Queue("deleted", routing_key="deleted", max_priority=9)
+    with Connection(url) as connection, Connection(url) as other:
+        publish = connection.Producer().publish
+        publish("before", routing_key="deleted", priority=1, declare=[queue])
+        anyio.run(Admin(address).delete_topic, "deleted")
+        with pytest.raises(ChannelError, match="NOT_FOUND"):
+            other.default_channel.queue_declare("deleted", passive=True)
+        assert 0 == connection.default_channel.queue_declare("deleted", passive=True).message_count
+        publish("after", routing_key="deleted", priority=1, declare=[queue])
+    assert {(10, "PRIORITY")} == shapes(address, "deleted")
+
+
+@pytest.mark.slow
+def test_a_temporary_queue_continues_after_its_broker_has_restarted_empty(url, address):
+    exchange = Exchange("restarted", "fanout")
+    with Connection(url) as connection:
+        connection.Producer().publish("unheard", exchange=exchange, declare=[exchange])
+        Queue("earlier", exchange, exclusive=True)(connection).declare()
+        anyio.run(Admin(address).delete_topic, "restarted-exchange")
+        queue = Queue("listener", exchange, exclusive=True)(connection)
+        queue.declare()
+        connection.Producer().publish("before", exchange=exchange)
+        assert "before" == block_until(lambda: queue.get(no_ack=True)).payload
+        temporary = connection.default_channel._process.temporary_queue("listener")
+        for position in temporary._positions.values():
+            position.offset += 100  # The queue of the earlier broker was longer.
+        connection.Producer().publish("after", exchange=exchange)
+        assert "after" == block_until(lambda: queue.get(no_ack=True)).payload
 
 
 FORKING_CLIENT = """

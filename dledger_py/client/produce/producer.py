@@ -21,7 +21,7 @@ selects the broker.
 
 import random
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from enum import IntEnum
 from typing import Protocol
 
@@ -124,7 +124,7 @@ class Producer:
         self._now_s = now_s
         _, self._now = pending_call.for_running_loop()
         self._round_robins: dict[str, queue_choice.RoundRobin] = {}
-        self._renderers: defaultdict[tuple[int, int, int], dict[Queue, Callable[..., bytes]]] = (
+        self._renderers: defaultdict[tuple[int, ...], dict[Queue, Callable[..., bytes]]] = (
             defaultdict(dict)
         )
         self._refreshed_at: dict[str, float] = {}
@@ -486,7 +486,8 @@ class Producer:
         """Return the encoded frame without its body."""
         if self._credentials is not None:
             return self._signed_head(self._credentials, encoded, queue, opaque, flag)
-        renderers = self._renderers[encoded.code, flag, encoded.sys_flag]
+        has_creator = queue.topic in self._routes.creators
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
         render = renderers.get(queue)
         if render is None:
             render = renderers[queue] = request_renderer(
@@ -497,7 +498,8 @@ class Producer:
     def _signed_head(
         self, credentials: Credentials, encoded: EncodedSend, queue: Queue, opaque: int, flag: int
     ) -> bytes:
-        renderers = self._renderers[encoded.code, flag, encoded.sys_flag]
+        has_creator = queue.topic in self._routes.creators
+        renderers = self._renderers[encoded.code, flag, encoded.sys_flag, has_creator]
         render = renderers.get(queue)
         if render is None:
             template = self._template(queue, encoded)
@@ -510,7 +512,8 @@ class Producer:
             _render(name).replace(b"%", b"%%") for name in (self._group, queue.topic, queue.broker)
         ]
         batch = b"true" if encoded.code == RequestCode.SEND_BATCH_MESSAGE else b"false"
-        template = (DEFAULT_TOPIC.encode(), DEFAULT_TOPIC_QUEUES)
+        template_topic = "" if queue.topic in self._routes.creators else DEFAULT_TOPIC
+        template = (template_topic.encode(), DEFAULT_TOPIC_QUEUES)
         queue_and_flag = (queue.queue_id, encoded.sys_flag)
         return _FIELDS % (*names[:2], *template, *queue_and_flag, batch, names[2])
 
@@ -544,6 +547,8 @@ class Producer:
         if remaining_s <= 0:
             return
         with anyio.move_on_after(remaining_s):
+            if (create := self._routes.creators.get(topic)) is not None:
+                await _create_if_missing(create, attempts)
             if route is not None:
                 await self._refresh_route(topic, route)
             if attempts.failures > 1 or route is None:
@@ -579,3 +584,11 @@ class Producer:
         self._refreshed_at[route.topic] = now
         with anyio.move_on_after(PROVISIONAL_REFRESH_INTERVAL_S):
             await self._refresh_route(route.topic, route)
+
+
+async def _create_if_missing(create: Callable[[], Awaitable[None]], attempts: Attempts) -> None:
+    try:
+        with anyio.move_on_after(retry.ATTEMPT_TIMEOUT_S):
+            await create()
+    except ClientError as error:
+        attempts.reason += f", and the topic could not be created: {error}"

@@ -13,7 +13,7 @@ See also: `name_server_queries` chooses the name servers.
 
 import logging
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 
 import anyio
@@ -98,6 +98,8 @@ class RouteCache:
         self._routes: dict[str, TopicRoute] = {}
         self._route_counts: Counter[str] = Counter()
         """The number of cached routes that contain each broker address."""
+        self.creators: dict[str, Callable[[], Awaitable[None]]] = {}
+        """The topics that the template does not suit. Each function creates its missing topic."""
         self._lookups: dict[str, _Lookup] = {}
         self._is_doubted = False
         """Whether a route has been refreshed since the name servers were last compared."""

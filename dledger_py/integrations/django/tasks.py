@@ -28,7 +28,8 @@ from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
-from dledger_py.client import NoRoute
+from dledger_py.client import AccessDenied, NoRoute
+from dledger_py.client.declared_topics import keep_priority_topic
 from dledger_py.client.sync import Client
 from dledger_py.integrations.django.sending import connect_arguments, get_client
 from dledger_py.integrations.django.task_types import DledgerTask, DledgerTaskResult, identify
@@ -147,18 +148,23 @@ def find_task(path: str) -> Task | None:
 
 
 def declare_topic(client: Client, topic: str) -> None:
-    """Create a queue's topic unless the client knows its route. **Raises** ImproperlyConfigured."""
+    """Create or convert a topic that lacks the levels. **Raises** ImproperlyConfigured."""
+    keep_priority_topic(client, topic, LEVELS)
     try:
         queues = client.queues(topic)
     except NoRoute:
         client.create_topic(topic, queues=LEVELS, message_type="PRIORITY")
         return
-    if (count := 1 + max((queue.queue_id for queue in queues), default=LEVELS)) < LEVELS:
+    if (count := 1 + max((queue.queue_id for queue in queues), default=LEVELS)) >= LEVELS:
+        return
+    try:
+        client.ensure_topic(topic, queues=LEVELS, message_type="PRIORITY")
+    except AccessDenied as error:
         raise ImproperlyConfigured(
             f"topic {topic!r} has {count} queues, but tasks need one for each priority; run "
             f"`dledger admin updateTopic -t {topic} -r {LEVELS} -w {LEVELS} "
             "-a +message.type=PRIORITY`"
-        )
+        ) from error
 
 
 def _schedule(message: TaskMessage) -> dict[str, Any]:

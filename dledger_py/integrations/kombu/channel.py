@@ -19,6 +19,7 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 
 from dledger_py.client import NoRoute
+from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
 from dledger_py.integrations.kombu import celery_state, formats, temporary_queues, work_queues
 from dledger_py.integrations.kombu.bindings import StoredBinding
@@ -223,7 +224,7 @@ class Channel(virtual.Channel):
         if queue in self._declarations or self._process.temporary_queue(queue) is not None:
             return True
         try:
-            return bool(self._process.client.queues(self._topic(queue)))
+            return bool(current_queues(self._process.client, self._topic(queue)))
         except NoRoute:
             return False
 

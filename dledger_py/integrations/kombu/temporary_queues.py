@@ -15,7 +15,7 @@ Invariants:
 import logging
 import time
 from collections import deque
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from threading import Event, Lock, Thread
 from typing import Final
 
@@ -29,6 +29,7 @@ from dledger_py.client import (
     PullStatus,
     UnsupportedCompression,
 )
+from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.bindings import WILDCARDS, key_matches
@@ -78,6 +79,8 @@ class _Position:
     binding: Binding
     broker: str
     offset: int
+    since: datetime
+    """The messages that were stored before this time have been read, or are not wanted."""
     has_reader: bool = False
 
 
@@ -129,7 +132,9 @@ class TemporaryQueue:
         with self._lock:
             self._bound_at.setdefault(binding, bound_at)
         for broker, offset in offsets.items():
-            self._add_position(_Position(binding=binding, broker=broker, offset=offset))
+            self._add_position(
+                _Position(binding=binding, broker=broker, offset=offset, since=bound_at)
+            )
 
     def unbind(self, binding: Binding) -> None:
         """Stop receiving the messages of a binding."""
@@ -191,7 +196,7 @@ class TemporaryQueue:
 
     def _brokers_or_create(self, topic: str) -> set[str]:
         try:
-            return self._brokers(topic)
+            return {queue.broker for queue in current_queues(self.client, topic)}
         except NoRoute:
             self.client.send(topic, b"-", tag=DECLARATION_TAG, queue=QUEUE_ID)
         deadline = time.monotonic() + self.timeout_s
@@ -208,7 +213,9 @@ class TemporaryQueue:
         for broker in self._brokers(binding.topic):
             if (binding, broker) not in self._positions and (at := self._bound_at.get(binding)):
                 offset = self.client.search_offset(binding.topic, QUEUE_ID, at, broker=broker)
-                self._add_position(_Position(binding=binding, broker=broker, offset=offset))
+                self._add_position(
+                    _Position(binding=binding, broker=broker, offset=offset, since=at)
+                )
 
     def _add_position(self, position: _Position) -> None:
         with self._lock:
@@ -266,10 +273,7 @@ class TemporaryQueue:
             wait_s=wait_s,
         )
         if result.status is PullStatus.OFFSET_MOVED and result.next_offset < offset:
-            # This member lags behind the one that reported the position. Going back would repeat
-            # old commands.
-            time.sleep(PAUSE_S)
-            return False
+            return self._rewind(position, offset)
         payloads = []
         for message in result.messages:
             if message.tag == DECLARATION_TAG:
@@ -287,10 +291,25 @@ class TemporaryQueue:
         with self._lock:
             if position.offset == offset:
                 position.offset = result.next_offset
+                if result.messages:
+                    position.since = result.messages[-1].stored_at + timedelta(milliseconds=1)
                 self._buffer.extend(payloads)
         if payloads:
             self._notify()
         return offset < result.next_offset < result.max_offset
+
+    def _rewind(self, position: _Position, offset: int) -> bool:
+        """Go back from *offset* if the broker has restarted empty, and return whether it has."""
+        topic, broker = position.binding.topic, position.broker
+        if self.client.max_offset(topic, QUEUE_ID, broker=broker) >= offset:
+            # A member lags behind the leader. Going back would repeat old commands.
+            time.sleep(PAUSE_S)
+            return False
+        first = self.client.search_offset(topic, QUEUE_ID, position.since, broker=broker)
+        with self._lock:
+            if position.offset == offset:
+                position.offset = first
+        return True
 
     def _notify(self) -> None:
         for arrived in list(self._listeners):

@@ -28,6 +28,7 @@ from dledger_py.client import (
     UnsupportedCompression,
     job_requests,
 )
+from dledger_py.client.declared_topics import current_queues, keep_priority_topic
 from dledger_py.client.gaps import count_backlog
 from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Client, Message
@@ -91,6 +92,7 @@ def declare_priorities(client: Client, topic: str, levels: int) -> None:
             f" on the topic, or run: dledger admin updateTopic -t '{topic}' -r {levels} -w {levels}"
             " -a +message.type=PRIORITY"
         ) from error
+    keep_priority_topic(client, topic, levels)
 
 
 def backlog(client: Client, topic: str) -> int:
@@ -98,7 +100,7 @@ def backlog(client: Client, topic: str) -> int:
     group, count = formats.worker_group(topic), 0
     for name in (topic, f"%RETRY%{group}+{topic}"):
         try:
-            queues = client.queues(name)
+            queues = current_queues(client, name)
         except NoRoute:
             continue
         count += count_backlog(client, group, queues)

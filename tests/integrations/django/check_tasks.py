@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from importlib import import_module
 from zoneinfo import ZoneInfo
 
+import anyio
 import pytest
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
@@ -12,14 +13,19 @@ from django.tasks import TaskResultStatus, signals
 from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
-from dledger_py.client import postponing
+from dledger_py.admin import Admin
+from dledger_py.client import AccessDenied, postponing
+from dledger_py.client.produce import topic_creation
 from dledger_py.client.sync import connect
 from dledger_py.integrations.django import handle_tasks, prepare_worker, schedule_task
 from dledger_py.integrations.django.tasks import DledgerBackend
 from dledger_py.worker import Worker
+from tests.integrations.topic_shapes import shapes
+from tests.polling import block_until
 
 BACKEND = "dledger_py.integrations.django.tasks.DledgerBackend"
 JOBS = "tests.integrations.django.jobs"
+LONG_AGO = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 def backend(**parameters):
@@ -260,8 +266,29 @@ def test_what_a_worker_could_not_run_is_refused_by_enqueue(jobs, rocketmq):
     rocketmq.assert_not_delivered("tasks-default")
 
 
-def test_a_topic_with_too_few_levels_is_refused(jobs, rocketmq):
+@pytest.mark.parametrize("options", [{}, {"priority": -100}, {"run_after": LONG_AGO}], ids=str)
+def test_a_deleted_topic_is_created_again_with_its_levels(jobs, work, rocketmq, options):
+    jobs.record.enqueue("before")
+    with work() as worker:
+        worker.wait_idle()
+        anyio.run(Admin(rocketmq.address).delete_topic, "tasks-default")
+        jobs.record.using(**options).enqueue("after")
+        block_until(lambda: ["before", "after"] == jobs.calls)
+    assert {(201, "PRIORITY")} == shapes(rocketmq.address, "tasks-default")
+
+
+def test_a_topic_with_too_few_levels_is_converted(jobs, rocketmq):
     rocketmq.create_topic("tasks-default")
+    jobs.record.enqueue(1)
+    assert {(201, "PRIORITY")} == shapes(rocketmq.address, "tasks-default")
+
+
+def test_a_conversion_that_is_denied_is_explained(jobs, rocketmq, monkeypatch):
+    async def deny(*_):
+        raise AccessDenied(rocketmq.address, "the user may not create topics", "shop")
+
+    rocketmq.create_topic("tasks-default")
+    monkeypatch.setattr(topic_creation, "_create_on", deny)
     with pytest.raises(ImproperlyConfigured, match="updateTopic -t tasks-default -r 201 -w 201"):
         jobs.record.enqueue(1)
 

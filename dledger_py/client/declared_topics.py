@@ -1,0 +1,33 @@
+"""Lets the integrations recover when a topic disappears. It is not part of the public API.
+
+A client keeps the route of a topic that has been deleted, or whose broker has restarted empty. Its
+next send would then create an ordinary topic from the template.
+"""
+
+from contextlib import suppress
+from functools import partial
+
+from dledger_py.client import sync
+from dledger_py.client.client import Client
+from dledger_py.client.errors import ClientError, NoRoute
+from dledger_py.client.produce.topic_creation import create_topic
+from dledger_py.client.queues import Queue
+
+
+def keep_priority_topic(client: sync.Client, topic: str, levels: int) -> None:
+    """Make the sends of *client* create *topic* with its *levels* whenever it is missing."""
+    services = client._client._services
+    services.routes.creators[topic] = partial(create_topic, services, topic, levels, "PRIORITY")
+
+
+def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
+    """Like `Client.queues`, but raise NoRoute if the name servers have forgotten the topic."""
+    if client._call(_is_missing, topic):
+        raise NoRoute(topic, "the topic does not exist")
+    return client.queues(topic)
+
+
+async def _is_missing(client: Client, topic: str) -> bool:
+    with suppress(ClientError):  # While no name server responds, the cached route applies.
+        return not await client._services.routes.exists(topic)
+    return False
