@@ -19,7 +19,7 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.message_states.leases import finished_ranges
 from dledger_py.broker.message_states.lite_progress import count_in_flight, offset_sums
-from dledger_py.broker.produce.message_types import PRIORITY, topic_type
+from dledger_py.broker.pop.priorities import shown_priority
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import LEVELS_MS
@@ -82,6 +82,7 @@ class QueueStatisticsHandler:
                 max_offset=end,
                 last_update_timestamp=await self._stored_before(topic.name, queue_id, end) or 0,
                 gaps=broker.state.queues.gaps(topic.name, queue_id).ranges or None,
+                priority=shown_priority(broker.state.topics, topic.name, queue_id),
             )
         tps = broker.rates.put_by_topic.of(topic.name).per_second(TPS_WINDOW_S)
         return Response(body=encode_body(TopicStats(offset_table=table, topic_put_tps=tps)))
@@ -365,7 +366,7 @@ class QueueStatisticsHandler:
             pull_offset=max(pull_offset, offset),
             gaps=gaps.ranges or None,
             last_timestamp=await self._stored_before(topic, queue_id, offset) or 0,
-            priority=queue_id if topic_type(broker.state.topics.get(topic)) == PRIORITY else None,
+            priority=shown_priority(broker.state.topics, topic, queue_id),
         )
 
     def _topics_of(self, group: str) -> list[str]:

@@ -23,7 +23,13 @@ from dledger_py.broker.state.attributes import (
     parse_changes,
 )
 from dledger_py.broker.state.commands import topics_and_groups as commands
-from dledger_py.broker.state.feature_level import ARCHIVE, FIRST, LITE_TOPICS, QUOTAS
+from dledger_py.broker.state.feature_level import (
+    ARCHIVE,
+    FIRST,
+    LITE_TOPICS,
+    PRIORITY_NUMBERS,
+    QUOTAS,
+)
 from dledger_py.broker.state.topics import Topics
 from dledger_py.broker.wire_records import (
     exceeds_frame,
@@ -34,6 +40,7 @@ from dledger_py.broker.wire_records import (
 from dledger_py.remoting.commands.attribute_names import (
     LITE_EXPIRATION,
     MESSAGE_TYPE,
+    PRIORITY_LOWEST,
     RESERVE_BYTES,
     RESERVE_MODE,
 )
@@ -233,6 +240,8 @@ def _needed_level(change: Change) -> int:
         return LITE_TOPICS
     if value is None:
         return FIRST
+    if key == PRIORITY_LOWEST:
+        return PRIORITY_NUMBERS
     if key in QUOTA_ATTRIBUTES:
         return QUOTAS
     return ARCHIVE if key in (RESERVE_BYTES, RESERVE_MODE) or parse_rule({key: value}) else FIRST

@@ -21,6 +21,7 @@ from dledger_py.broker.message_states import lite_progress
 from dledger_py.broker.message_states.positions import pull_offsets
 from dledger_py.broker.monitoring.blocked_groups import is_look_ahead_full, key_backlogs
 from dledger_py.broker.monitoring.events import Events
+from dledger_py.broker.pop.priorities import shown_priority
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state.pops import PopQueue
 from dledger_py.monitoring.samples import Pacer
@@ -44,7 +45,10 @@ EVENTS_MAX: Final = 20
 
 
 PRIORITIES_MAX: Final = 16
-"""The number of priorities with a series of their own. Higher priorities share the last one."""
+"""The number of priorities with a series of their own. Higher priorities share the last one.
+
+If a topic has more levels, only those that have been used have a series.
+"""
 
 
 class QueueBacklog(NamedTuple):
@@ -162,9 +166,12 @@ class LagSurvey:
         old_backlogs = {queue.queue_id: queue for queue in self._backlogs.get((group, topic), ())}
         offsets, ends = state.offsets.of_topic(group, topic), state.queues.ends(topic)
         lag, queues = Lag(group, topic), []
-        config = state.topics.get(topic)
+        config, highest = state.topics.get(topic), 0
+        lowest = shown_priority(state.topics, topic, 0) or 0
         if config is not None and topic_type(config) == PRIORITY:
-            lag.by_priority = dict.fromkeys(range(min(config.queues, PRIORITIES_MAX)), 0)
+            levels = range(config.queues) if config.queues <= PRIORITIES_MAX else sorted(ends)
+            lag.by_priority = {lowest + level: 0 for level in levels[:PRIORITIES_MAX]}
+            highest = max(lag.by_priority, default=0)
         keyed_queues = []
         for queue_id, end in ends.items():
             unconsumed_before = lag.ready + lag.in_flight
@@ -182,7 +189,7 @@ class LagSurvey:
                 lag.in_flight += gaps.count(offset, next_offset)
             lag.ready += gaps.count(next_offset, end)
             if lag.by_priority:
-                priority = min(queue_id, len(lag.by_priority) - 1)
+                priority = min(lowest + queue_id, highest)
                 lag.by_priority[priority] += lag.ready + lag.in_flight - unconsumed_before
             old_backlog = old_backlogs.get(queue_id)
             since_ms = (

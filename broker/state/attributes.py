@@ -14,11 +14,17 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.broker.state.feature_level import ARCHIVE, LITE_TOPICS, FeatureLevel
+from dledger_py.broker.state.feature_level import (
+    ARCHIVE,
+    LITE_TOPICS,
+    PRIORITY_NUMBERS,
+    FeatureLevel,
+)
 from dledger_py.remoting.commands.attribute_names import (
     CLEANUP_POLICY,
     LITE_EXPIRATION,
     MESSAGE_TYPE,
+    PRIORITY_LOWEST,
     QUOTA_BYTES_ATTRIBUTE,
     QUOTA_MESSAGES_ATTRIBUTE,
     RESERVE_BYTES,
@@ -99,18 +105,26 @@ QUOTA_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
     QUOTA_BYTES_ATTRIBUTE: Attribute(default="", minimum=1),
 }
 
-SUPPORTED_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
+_ARCHIVE_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
     **_LITE_ATTRIBUTES,
     RESERVE_BYTES: Attribute(default="-1"),
     RESERVE_MODE: Attribute(default=MODES[0], values=frozenset(MODES)),
     **QUOTA_ATTRIBUTES,
 }
+"""The topic attributes at feature levels 6 and 7."""
+
+SUPPORTED_ATTRIBUTES: Final[Mapping[str, Attribute]] = {
+    **_ARCHIVE_ATTRIBUTES,
+    PRIORITY_LOWEST: Attribute(default="0", minimum=-1_000_000, maximum=1_000_000),
+}
 
 
 def topic_attributes(level: FeatureLevel) -> Mapping[str, Attribute]:
     """Return the definitions of the attributes that a topic may have at this feature level."""
-    if level.has(ARCHIVE):
+    if level.has(PRIORITY_NUMBERS):
         return SUPPORTED_ATTRIBUTES
+    if level.has(ARCHIVE):
+        return _ARCHIVE_ATTRIBUTES
     return _LITE_ATTRIBUTES if level.has(LITE_TOPICS) else _EARLY_ATTRIBUTES
 
 

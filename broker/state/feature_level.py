@@ -120,6 +120,9 @@ JOB_ACTIONS: Final = 8
 UNFINISHED: Final = 8
 """The leader can keep the unfinished messages of topics without a rule (`keep_unfinished`)."""
 
+PRIORITY_NUMBERS: Final = 8
+"""A topic can have the attribute `priority.lowest`."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -160,6 +160,7 @@ class Admin(MemberAdmin, QuotaAdmin, ChunkAdmin, SiteAdmin, SubscriptionAdmin):
                 max_offset=offsets.max_offset,
                 last_update_ms=offsets.last_update_timestamp,
                 gaps=offsets.gaps or (),
+                priority=offsets.priority,
             )
             for stats in responses
             for queue, offsets in sorted(stats.offset_table.items(), key=lambda item: item[0])

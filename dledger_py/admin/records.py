@@ -248,6 +248,13 @@ class QueueState:
     """The store time of the newest message in milliseconds since 1970, or 0 if there is none."""
     gaps: tuple[tuple[int, int], ...] = ()
     """The start and end of each range of offsets that was left out after a loss of data."""
+    priority: int | None = None
+    """The priority of the queue's messages, or None if the topic has no priorities."""
+
+    @property
+    def is_empty_level(self) -> bool:
+        """Whether the queue is a priority level without stored messages."""
+        return self.priority is not None and not self.messages
 
     @property
     def messages(self) -> int:
@@ -298,6 +305,11 @@ class QueueLag:
         return self.queue_id == ALL_LITE_TOPICS
 
     @property
+    def is_empty_level(self) -> bool:
+        """Whether the queue is a priority level without unconsumed messages."""
+        return self.priority is not None and not self.lag
+
+    @property
     def lag(self) -> int:
         """The number of messages that have not been consumed yet."""
         return self._distance_to(self.broker_offset)
@@ -344,7 +356,7 @@ class GroupProgress:
         """The lag of each (topic, priority) in all broker groups, highest priority first."""
         lags: dict[tuple[str, int], int] = {}
         for queue in sorted(self.queues, key=lambda queue: (queue.topic, -queue.queue_id)):
-            if queue.priority is not None:
+            if queue.priority is not None and not queue.topic.startswith("%RETRY%"):
                 key = (queue.topic, queue.priority)
                 lags[key] = lags.get(key, 0) + queue.lag
         return lags

@@ -30,6 +30,12 @@ class OffsetMove:
     """The offsets beyond `before` that pop consumers have already finished."""
     is_known: bool = True
     """False if `after` only repeats `before`. Brokers cannot look up a time in lite topics."""
+    priority: int | None = None
+
+    @property
+    def is_empty_level(self) -> bool:
+        """Whether the queue is a priority level in which no message is repeated or skipped."""
+        return self.priority is not None and not self.repeated and not self.skipped
 
     @property
     def repeated(self) -> int:
@@ -174,4 +180,5 @@ def _move(broker: str, queue_id: int, progress: QueueProgress, after: int | None
         gaps=Gaps(progress.gaps or ()),
         finished=progress.finished or (),
         is_known=after is not None,
+        priority=progress.priority,
     )

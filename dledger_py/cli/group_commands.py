@@ -20,7 +20,7 @@ from dledger_py.cli.output import (
     columns,
     hint,
     print_json,
-    print_records,
+    print_queues,
     print_table,
     say,
 )
@@ -412,10 +412,9 @@ def _print_groups(results: "list[tuple[GroupProgress, MessageCounts | None]]") -
 
 
 def _print_progress(progress: "GroupProgress", counts: "MessageCounts | None") -> None:
-    print_records(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
-    if lags := progress.lag_by_priority:
+    print_queues(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
+    if rows := [(*key, lag) for key, lag in progress.lag_by_priority.items() if lag]:
         say()
-        rows = [(*key, lag) for key, lag in lags.items()]
         print_table(columns("Topic", ">Priority", ">Diff"), rows)
     if any(queue.is_lite for queue in progress.queues):
         hint("queue -1 is the sum of all lite topics; getLiteGroupInfo shows individual ones")

@@ -7,7 +7,15 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from dledger_py.cli.admin_group import TOPIC, admin, common_options, run_admin
-from dledger_py.cli.output import Field, hint, print_json, print_records, say
+from dledger_py.cli.output import (
+    Field,
+    hint,
+    hint_at_empty_levels,
+    print_json,
+    print_queues,
+    print_records,
+    say,
+)
 from dledger_py.cli.quantities import Integer
 from dledger_py.cli.timestamps import TIMESTAMP
 from dledger_py.values.times import MARKER_MAX, format_time
@@ -119,7 +127,10 @@ def _reset(
         _show_moves(run_admin(name_servers, preview), f"reset {change}", as_json=as_json)
     else:
         offsets = run_admin(name_servers, lambda admin: groups.reset(admin, group, topic, **target))
-        print_records(offsets, NEW_OFFSET_FIELDS, as_json=as_json)
+        empty = set() if as_json else run_admin(name_servers, lambda a: _empty_levels(a, topic))
+        listed = [new for new in offsets if (new.broker_name, new.queue_id) not in empty]
+        print_records(listed, NEW_OFFSET_FIELDS, as_json=as_json)
+        hint_at_empty_levels(len(offsets) - len(listed))
         hint(f"reset {change}")
     is_skip = target["at_ms"] < 0 and not target.keys() & {"queue_id", "offset"}
     if is_skip and dry_run:
@@ -142,6 +153,17 @@ def warn_about_retries(name_servers: str, group: str, topic: str, change: str) -
             f"{waiting:,} failed messages wait for their retry; to drop them with the backlog, run "
             f"purgeQueue -g {group} -t '{topic}'"
         )
+
+
+async def _empty_levels(admin: "Admin", topic: str) -> set[tuple[str, int]]:
+    """Return the broker group and the id of each priority level that is known to be empty."""
+    from dledger_py.admin import UnknownName, partial_results
+    from dledger_py.client.errors import ClientError
+
+    with suppress(ClientError, UnknownName), partial_results():
+        queues = await admin.topic_status(topic)
+        return {(queue.broker_name, queue.queue_id) for queue in queues if queue.is_empty_level}
+    return set()
 
 
 async def _retries(admin: "Admin", group: str, topic: str) -> tuple[list[tuple[str, int]], int]:
@@ -175,7 +197,7 @@ def _describe_scope(target: dict[str, Any]) -> str:
 
 
 def _show_moves(moves: "tuple[OffsetMove, ...]", change: str, *, as_json: bool) -> None:
-    print_records(moves, MOVE_FIELDS, as_json=as_json)
+    print_queues(moves, MOVE_FIELDS, as_json=as_json)
     if all(move.is_known for move in moves):
         repeated = sum(move.repeated for move in moves)
         skipped = sum(move.skipped for move in moves)

@@ -88,6 +88,21 @@ def print_records(records: Iterable[object], fields: Sequence[Field], *, as_json
     print_table(columns(*(field.column for field in table_fields)), rows)
 
 
+def print_queues(queues: Sequence[Any], fields: Sequence[Field], *, as_json: bool) -> None:
+    """Like `print_records`, but a table shows the priorities, and omits the empty levels."""
+    if as_json or all(queue.priority is None for queue in queues):
+        print_records(queues, fields, as_json=as_json)
+        return
+    listed = [queue for queue in queues if not queue.is_empty_level]
+    print_records(listed, (*fields, Field("priority", ">Priority", "priority")), as_json=False)
+    hint_at_empty_levels(len(queues) - len(listed))
+
+
+def hint_at_empty_levels(count: int) -> None:
+    if count:
+        hint(f"empty priority levels that only --json lists: {count:,}")
+
+
 def print_json(document: Any) -> None:
     print(json.dumps(document, indent=2, ensure_ascii=False))
 

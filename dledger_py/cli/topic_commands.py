@@ -17,7 +17,15 @@ from dledger_py.cli.admin_group import (
     run_admin,
 )
 from dledger_py.cli.confirmation import DRY_RUN, FORCE, confirm_changes
-from dledger_py.cli.output import Field, columns, hint, print_json, print_records, print_table, say
+from dledger_py.cli.output import (
+    Field,
+    columns,
+    hint,
+    print_json,
+    print_queues,
+    print_table,
+    say,
+)
 from dledger_py.cli.partial_results import not_found
 from dledger_py.cli.quantities import Attributes, Integer
 from dledger_py.cli.state_commands import warn_if_incomplete
@@ -133,7 +141,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
         return queues, await message_states.scheduled(admin, topic)
 
     queues, counts = run_admin(name_servers, request)
-    print_records(queues, QUEUE, as_json=as_json)
+    print_queues(queues, QUEUE, as_json=as_json)
     warn_if_incomplete(counts)
     if counts is not None and counts.total.scheduled:
         hint(f"delayed messages that are scheduled for this topic: {counts.total.scheduled:,}")

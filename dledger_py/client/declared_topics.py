@@ -10,14 +10,28 @@ from functools import partial
 from dledger_py.client import sync
 from dledger_py.client.client import Client
 from dledger_py.client.errors import ClientError, NoRoute
-from dledger_py.client.produce.topic_creation import create_topic
+from dledger_py.client.produce.topic_creation import create_topic, ensure_topic
 from dledger_py.client.queues import Queue
 
 
-def keep_priority_topic(client: sync.Client, topic: str, levels: int) -> None:
-    """Make the sends of *client* create *topic* with its *levels* whenever it is missing."""
+def keep_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:
+    """Make the sends of *client* create *topic* with its *priorities* whenever it is missing."""
     services = client._client._services
-    services.routes.creators[topic] = partial(create_topic, services, topic, levels, "PRIORITY")
+    services.routes.creators[topic] = partial(
+        create_topic, services, topic, len(priorities), "PRIORITY", priorities.start
+    )
+
+
+def create_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:
+    """Like `Client.create_topic`, for a topic whose levels the tools show as *priorities*."""
+    arguments = (topic, len(priorities), "PRIORITY", priorities.start)
+    client._thread.call(create_topic, client._client._services, *arguments)
+
+
+def ensure_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:
+    """Like `Client.ensure_topic`, for a topic whose levels the tools show as *priorities*."""
+    arguments = (topic, len(priorities), "PRIORITY", priorities.start)
+    client._thread.call(ensure_topic, client._client._services, *arguments)
 
 
 def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:

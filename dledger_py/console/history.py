@@ -37,8 +37,9 @@ class Series:
 
 
 def largest_first(progress: GroupProgress) -> list[QueueLag]:
-    """Return the queues, sorted by descending lag if they do not fit on one page."""
-    queues = sorted(progress.queues, key=lambda queue: queue.topic.startswith("%"))
+    """Return the queues other than empty levels, by descending lag if they exceed one page."""
+    listed = (queue for queue in progress.queues if not queue.is_empty_level)
+    queues = sorted(listed, key=lambda queue: queue.topic.startswith("%"))
     return queues if len(queues) <= QUEUES_MAX else sorted(queues, key=lambda queue: -queue.lag)
 
 

@@ -60,7 +60,7 @@ async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
         first = await first_offset(admin)
         for path, text in (
             ("/group?name=billing", f"{MARKUP} broker-a / 0 {first:,} 0 1"),
-            ("/group?name=billing", "Jobs 2 2 Jobs 1 0"),
+            ("/group?name=billing", "Offset lag Jobs 2 2 Offsets"),
             ("/group?name=agents", "all lite topics 2"),
             ("/topic?name=Sessions", "Lite topics 1 Subscriptions 1"),
             ("/topic/lite?topic=Sessions&name=s1", f"{MARKUP} agents"),

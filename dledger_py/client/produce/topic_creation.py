@@ -9,7 +9,7 @@ from attrs import evolve
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import CallTimedOut, ClientError, NoRoute, ResponseError
 from dledger_py.client.transport import retry
-from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
+from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE, PRIORITY_LOWEST
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.queue_lists import QUEUES_MAX
 from dledger_py.remoting.commands.routes import BrokerData
@@ -25,9 +25,19 @@ READ_AND_WRITE: Final = 6
 RETRY_PAUSE_S: Final = 0.1
 """The pause between attempts, and between checks for the new route."""
 
+_UNSUPPORTED_ATTRIBUTE_CODES: Final = (
+    ResponseCode.SYSTEM_ERROR,
+    ResponseCode.VERSION_NOT_SUPPORTED,
+)
+"""How Apache's brokers, earlier releases and groups below feature level 8 reject an attribute."""
+
 
 async def create_topic(
-    services: Services, topic: str, queues: int, message_type: MessageType | None
+    services: Services,
+    topic: str,
+    queues: int,
+    message_type: MessageType | None,
+    lowest_priority: int = 0,
 ) -> None:
     """Create a topic on every broker group, and wait for its route. See `Client.create_topic`."""
     if type(queues) is not int or not 1 <= queues <= QUEUES_MAX:
@@ -41,7 +51,7 @@ async def create_topic(
         read_queue_nums=queues,
         write_queue_nums=queues,
         perm=READ_AND_WRITE,
-        attributes=f"+{MESSAGE_TYPE}={message_type}" if message_type else "",
+        attributes=_attributes(message_type, lowest_priority) if message_type else "",
     )
     failure: ClientError = CallTimedOut(
         f"topic {topic!r} had no route after {services.timeout_s:g} s"
@@ -90,10 +100,11 @@ async def _create_in_groups(services: Services, request: CreateTopic, created_on
 
 
 async def ensure_topic(
-    services: Services, topic: str, queues: int, message_type: MessageType
+    services: Services, topic: str, queues: int, message_type: MessageType, lowest_priority: int = 0
 ) -> None:
     """Create a topic, or change its type and add queues. See `Client.ensure_topic`."""
-    await create_topic(services, topic, queues, message_type)
+    await create_topic(services, topic, queues, message_type, lowest_priority)
+    attributes = _attributes(message_type, lowest_priority)
     failure: ClientError = CallTimedOut(
         f"topic {topic!r} was not changed within {services.timeout_s:g} s"
     )
@@ -103,7 +114,7 @@ async def ensure_topic(
                 route = await services.routes.get(topic)
                 for group in await services.routes.broker_groups():
                     if group.broker_name in route.groups:
-                        await _extend_on(services, group, topic, queues, message_type)
+                        await _extend_on(services, group, topic, queues, attributes)
                 await services.routes.refresh(topic, route)
                 return
             except ClientError as error:
@@ -115,13 +126,14 @@ async def ensure_topic(
 
 
 async def _extend_on(
-    services: Services, group: BrokerData, topic: str, queues: int, message_type: MessageType
+    services: Services, group: BrokerData, topic: str, queues: int, attributes: str
 ) -> None:
     connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
     reply = await connection.call(GetTopic(topic=topic), timeout_s=retry.ATTEMPT_TIMEOUT_S)
     config = decode_body(TopicConfig, reply.body)
     has_queues = min(config.read_queue_nums, config.write_queue_nums) >= queues
-    if has_queues and config.attributes.get(MESSAGE_TYPE) == message_type:
+    stored = {f"+{name}={value}" for name, value in config.attributes.items()}
+    if has_queues and stored.issuperset(attributes.split(",")):
         return
     request = CreateTopic(
         topic=topic,
@@ -131,7 +143,7 @@ async def _extend_on(
         topic_filter_type=config.topic_filter_type,
         topic_sys_flag=config.topic_sys_flag,
         order=config.order,
-        attributes=f"+{MESSAGE_TYPE}={message_type}",
+        attributes=attributes,
     )
     await _create_on(services, group, request)
     if queues > config.write_queue_nums:
@@ -145,6 +157,18 @@ async def _extend_on(
         )
 
 
+def _attributes(message_type: MessageType, lowest_priority: int) -> str:
+    """Return the changes to a topic's attributes. Only the first is essential."""
+    numbering = f",+{PRIORITY_LOWEST}={lowest_priority}" if lowest_priority else ""
+    return f"+{MESSAGE_TYPE}={message_type}{numbering}"
+
+
 async def _create_on(services: Services, group: BrokerData, request: CreateTopic) -> None:
     connection = await services.pool.get(group.broker_addrs[min(group.broker_addrs)])
-    await connection.call(request, timeout_s=retry.ATTEMPT_TIMEOUT_S)
+    try:
+        await connection.call(request, timeout_s=retry.ATTEMPT_TIMEOUT_S)
+    except ResponseError as error:
+        essential, _, optional = (request.attributes or "").partition(",")
+        if not optional or error.code not in _UNSUPPORTED_ATTRIBUTE_CODES:
+            raise
+        await _create_on(services, group, evolve(request, attributes=essential))

@@ -47,6 +47,8 @@ async def group(ctx: PageRequest) -> Response:
         queues=ctx.slice(largest_first(summary.progress)),
         largest=max((queue.lag for queue in summary.progress.queues), default=0),
         lags=lags,
-        priorities=ctx.slice(list(summary.progress.lag_by_priority.items()), "priorities"),
+        priorities=ctx.slice(
+            [row for row in summary.progress.lag_by_priority.items() if row[1]], "priorities"
+        ),
         blocked=await summaries.blocked_by_topic(reader, summary.progress),
     )

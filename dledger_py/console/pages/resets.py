@@ -47,7 +47,7 @@ async def preview(ctx: PageRequest) -> Response:
         group=group,
         topic=topic,
         moves=moves,
-        page=ctx.slice(moves),
+        page=ctx.slice([move for move in moves if not move.is_empty_level]),
         problem=problem,
         target=target,
     )

@@ -47,7 +47,7 @@ async def topic(ctx: PageRequest) -> Response:
         quotas=await summaries.quotas_of(reader, "topic", name),
         is_system=summaries.is_system_topic(name),
         topic=summary,
-        queues=ctx.slice(summary.queues),
+        queues=ctx.slice([queue for queue in summary.queues if not queue.is_empty_level]),
         largest_queue_size=max((state.messages for state in summary.queues), default=0),
         groups=groups,
         parents=await summaries.parent_summary(reader, name),

@@ -7,6 +7,7 @@ an exception does not change the outcome of the task.
 import os
 import socket
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from traceback import format_exception
 from typing import Any, Final
 
@@ -18,8 +19,11 @@ from django.tasks.signals import task_finished, task_started
 from django.utils import timezone
 from django.utils.json import normalize_json
 
+from dledger_py.client import ClientError
+from dledger_py.client.declared_topics import ensure_priority_topic
 from dledger_py.client.sync import Client, Message
 from dledger_py.integrations.django.tasks import (
+    PRIORITIES,
     DledgerBackend,
     TaskMessage,
     declare_topic,
@@ -69,6 +73,8 @@ def _add_handler(
 
     def declare(client: Client) -> None:
         declare_topic(client, topic)
+        with suppress(ClientError):  # This only sets the numbers that the tools show.
+            ensure_priority_topic(client, topic, PRIORITIES)
 
     def handle(body: TaskMessage, message: Message) -> None:
         attempt = min(message.delivery_attempt, ATTEMPTS_MAX)

@@ -29,12 +29,17 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from dledger_py.client import AccessDenied, NoRoute
-from dledger_py.client.declared_topics import keep_priority_topic
+from dledger_py.client.declared_topics import (
+    create_priority_topic,
+    ensure_priority_topic,
+    keep_priority_topic,
+)
 from dledger_py.client.sync import Client
 from dledger_py.integrations.django.sending import connect_arguments, get_client
 from dledger_py.integrations.django.task_types import DledgerTask, DledgerTaskResult, identify
 
-LEVELS: Final[int] = TASK_MAX_PRIORITY - TASK_MIN_PRIORITY + 1
+PRIORITIES: Final = range(TASK_MIN_PRIORITY, TASK_MAX_PRIORITY + 1)
+LEVELS: Final = len(PRIORITIES)
 
 _TOPIC: Final = re.compile(r"[\w-]{1,120}", re.ASCII)
 """A queue's consumer group has the name of its topic, and brokers limit that to 120 characters."""
@@ -149,16 +154,16 @@ def find_task(path: str) -> Task | None:
 
 def declare_topic(client: Client, topic: str) -> None:
     """Create or convert a topic that lacks the levels. **Raises** ImproperlyConfigured."""
-    keep_priority_topic(client, topic, LEVELS)
+    keep_priority_topic(client, topic, PRIORITIES)
     try:
         queues = client.queues(topic)
     except NoRoute:
-        client.create_topic(topic, queues=LEVELS, message_type="PRIORITY")
+        create_priority_topic(client, topic, PRIORITIES)
         return
     if (count := 1 + max((queue.queue_id for queue in queues), default=LEVELS)) >= LEVELS:
         return
     try:
-        client.ensure_topic(topic, queues=LEVELS, message_type="PRIORITY")
+        ensure_priority_topic(client, topic, PRIORITIES)
     except AccessDenied as error:
         raise ImproperlyConfigured(
             f"topic {topic!r} has {count} queues, but tasks need one for each priority; run "

@@ -92,7 +92,7 @@ def declare_priorities(client: Client, topic: str, levels: int) -> None:
             f" on the topic, or run: dledger admin updateTopic -t '{topic}' -r {levels} -w {levels}"
             " -a +message.type=PRIORITY"
         ) from error
-    keep_priority_topic(client, topic, levels)
+    keep_priority_topic(client, topic, range(levels))
 
 
 def backlog(client: Client, topic: str) -> int:

@@ -16,7 +16,7 @@ from dledger_py.remoting.commands.topics import TopicConfig
 
 EXTENSIONS: Final = frozenset(
     {
-        *(keys.ORDER_SCOPE, keys.RESERVE_BYTES, keys.RESERVE_MODE),
+        *(keys.ORDER_SCOPE, keys.RESERVE_BYTES, keys.RESERVE_MODE, keys.PRIORITY_LOWEST),
         *(keys.QUOTA_MESSAGES_ATTRIBUTE, keys.QUOTA_BYTES_ATTRIBUTE),
     }
 )

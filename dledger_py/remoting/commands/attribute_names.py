@@ -10,6 +10,8 @@ from typing import Final
 MESSAGE_TYPE: Final = "message.type"
 LITE_EXPIRATION: Final = "lite.topic.expiration"
 """The number of minutes after its last message at which a lite topic is deleted."""
+PRIORITY_LOWEST: Final = "priority.lowest"
+"""The number that tools show for the lowest priority level. This is an extension to RocketMQ."""
 CLEANUP_POLICY: Final = "cleanup.policy"
 RESERVE_TIME: Final = "reserve.time"
 """The number of hours for which the topic keeps a message."""

@@ -42,6 +42,7 @@ class QueueOffsets:
     max_offset: int
     last_update_timestamp: int = 0  # store time of the last message in ms, or 0 if there is none
     gaps: tuple[Range, ...] | None = None  # Extension: the offsets left out after a loss, if any.
+    priority: int | None = None  # Extension: as in `QueueProgress`.
 
     def count_from(self, offset: int) -> int:
         """Count the stored messages at or after an offset."""

@@ -12,6 +12,7 @@ from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.monitoring.lag import LagSurvey
 from dledger_py.broker.monitoring.name_metrics import NameMetrics
 from dledger_py.broker.pop import keyed_selection
+from dledger_py.broker.pop.priorities import shown_priority
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.retention.retention import Retention
 from dledger_py.broker.retention.unread_losses import UnreadLosses
@@ -266,6 +267,20 @@ async def test_lag_is_measured_per_priority(broker):
 
     name = "dledger_consumer_priority_lag_messages"
     assert [1, 0, 3] == [values[name, "jobs", priority] for priority in "012"]
+
+
+async def test_many_priorities_are_reported_with_the_application_s_numbers(broker):
+    broker.create_topic("jobs", "+message.type=PRIORITY,+priority.lowest=-100", queues=201)
+    broker.beat("workers", "jobs")
+    for priority in ("95", "100", "100"):
+        broker.send_with("jobs", b"x", {props.PRIORITY: priority})
+
+    values = await gauges(broker, LagSurvey(broker.context, Events(broker.context)))
+
+    series = {key[2]: lag for key, lag in values.items() if "priority_lag" in key[0]}
+    assert {"-5": 1, "0": 2} == series
+    topics, retries = broker.context.state.topics, "%RETRY%workers+jobs"
+    assert [None, -100, 0] == [shown_priority(topics, retries, queue) for queue in (1, 2, 102)]
 
 
 async def test_a_groups_progress_includes_retries_before_it_has_popped_any(broker):

@@ -277,6 +277,27 @@ def test_a_deleted_topic_is_created_again_with_its_levels(jobs, work, rocketmq, 
     assert {(201, "PRIORITY")} == shapes(rocketmq.address, "tasks-default")
 
 
+def test_the_tools_show_django_s_priorities(jobs, work, rocketmq):
+    def shown(topic):
+        queues = anyio.run(Admin(rocketmq.address).topic_status, topic)
+        return [queue.priority for queue in queues if not queue.is_empty_level]
+
+    rocketmq.create_topic("tasks-mail", queues=201, type="PRIORITY")  # As release 0.9.0 does.
+    for queue in ("default", "mail"):
+        jobs.record.using(queue_name=queue, priority=-3).enqueue(1)
+    with work("mail") as worker:
+        worker.wait_idle()
+    assert [-3] == shown("tasks-default") == shown("tasks-mail")
+
+
+def test_tasks_work_with_brokers_that_cannot_number_priorities(jobs, work, rocketmq, monkeypatch):
+    monkeypatch.setattr("dledger_py.broker.admin.topics.PRIORITY_NUMBERS", 99)
+    jobs.record.enqueue(1)
+    with work() as worker:
+        worker.wait_idle()
+    assert ([1], {(201, "PRIORITY")}) == (jobs.calls, shapes(rocketmq.address, "tasks-default"))
+
+
 def test_a_topic_with_too_few_levels_is_converted(jobs, rocketmq):
     rocketmq.create_topic("tasks-default")
     jobs.record.enqueue(1)
