@@ -1,8 +1,8 @@
 """Keeps the unfinished messages of topics without a rule, while there is room (`keep_unfinished`).
 
-A message is *unfinished* if it is a dead letter, or if a group that reads its topic has not
-consumed it. This module adds such messages to what the topics' rules keep, as `until consumed`
-without a bound would, and `archiver` treats them alike.
+A message is *unfinished* if it is a dead letter that was neither resent nor discarded, or if a
+group that reads its topic has not consumed it. This module adds such messages to what the topics'
+rules keep, as `until consumed` without a bound would, and `archiver` treats them alike.
 
 Invariants: A message is given up only if the log's limits would have deleted it, and never if a
 rule keeps it. Lack of room costs the topic that uses the most its oldest chunks, so an abandoned
@@ -23,12 +23,13 @@ from dledger_py.broker.archive.health import Backlog
 from dledger_py.broker.clients.current_readers import current_readers
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.retention.rules import Cuts, Offsets, Rules, TopicCut, ends_of, highest
-from dledger_py.broker.retention.sizes import archived_size
+from dledger_py.broker.retention.sizes import archived_size, stored_messages
 from dledger_py.broker.state import archive, names
 from dledger_py.broker.state.archive import FULL_SHARE, Chunk, count_rows
 from dledger_py.broker.state.feature_level import UNFINISHED
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
 from dledger_py.monitoring.samples import Pacer
+from dledger_py.remoting.commands.offset_ranges import outside
 from dledger_py.storage.formats import End
 
 COPYING_SHARE: Final = 0.95
@@ -53,7 +54,7 @@ class Unfinished:
     def cut(self, topic: str, with_rule: Container[str]) -> TopicCut | None:
         """Return a cut that keeps a topic's unfinished messages, or None if that does not apply."""
         if names.is_dead_letter_topic(topic) and topic not in with_rule:
-            return TopicCut()
+            return self._dead_letters(topic)
         if names.is_retry_topic(topic):
             group, sources = (
                 names.group_of_retry_topic(topic),
@@ -118,6 +119,21 @@ class Unfinished:
                 if size_bytes := await self._size_bytes(topic, cut.unneeded, ends):
                     backlogs.append(Backlog(size_bytes, topic, self._slowest_group(topic)))
         broker.archive.health.backlogs = nlargest(BACKLOGS_MAX, backlogs)
+
+    def _dead_letters(self, topic: str) -> TopicCut:
+        """Keep each queue from the first letter that is not marked, or that a reader needs."""
+        state, groups = self.broker.state, current_readers(self.broker, topic)
+        ends = state.queues.ends(topic)
+        cut = self.rules.until_consumed(topic, groups) if groups else TopicCut(unneeded=ends)
+        unneeded = {}
+        for queue_id, end in cut.unneeded.items():
+            within = state.first_readable_offset(topic, queue_id), end
+            unmarked = outside(state.dead_letter_marks.get(topic, queue_id).handled, within)
+            stored = (
+                part for part in unmarked if stored_messages(self.broker, topic, queue_id, part)
+            )
+            unneeded[queue_id] = next((first for first, _end in stored), end)
+        return evolve(cut, unneeded=unneeded)
 
     def _readers(self, topic: str, with_rule: Container[str]) -> list[str]:
         """Return the readers of a topic that could have a rule, but has none."""

@@ -17,6 +17,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import archive
 from dledger_py.broker.state.adoption import Adoption
+from dledger_py.broker.state.commands.jobs import MarkDeadLetters
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import UNFINISHED
 from dledger_py.broker.state.recorded_settings import RecordedSettings
@@ -131,6 +132,14 @@ async def test_jobs_retries_and_dead_letters_stay_until_they_are_finished(tmp_pa
         await session.check()
 
         assert list(session.state.archive.topics()) == ["%DLQ%workers"]
+
+        for ranges, left in ((((0, 1), (2, 3)), [1, 2]), (((1, 2),), [])):
+            mark = MarkDeadLetters(
+                stamped_ms=1, topic="%DLQ%workers", queue_id=0, ranges=ranges, discard=True
+            )
+            await session.leader.broker.context.proposer.commit(mark)
+            await session.check()
+            assert await session.read("%DLQ%workers") == left
         assert session.losses() == []
 
 
