@@ -20,10 +20,11 @@ from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.lite_topics import LiteTopic
-from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.names import LITE_INDEX, dead_letter_topic_name
 from dledger_py.broker.state.needs import Range, count_within, union
 from dledger_py.broker.state.readers import lite_groups
 from dledger_py.monitoring.samples import Pacer
+from dledger_py.remoting.commands.offset_ranges import outside
 
 log = structlog.get_logger()
 
@@ -61,8 +62,16 @@ class UnreadLosses:
             for topic in topics:
                 if topic != self.broker.state.groups.options(group).lite_parent:
                     readers[topic].append(group)
+            if self._awaits(group, topic := dead_letter_topic_name(group)) and topic not in topics:
+                readers[topic].append(group)
             await pacer.step(1 + len(topics))
         return readers
+
+    def _awaits(self, group: str, topic: str) -> bool:
+        """Check whether a topic keeps this group's dead letters as unfinished work."""
+        state = self.broker.state
+        is_own = topic == dead_letter_topic_name(group) and topic in state.topics
+        return is_own and self.broker.keeps_unfinished and state.retention_rule(topic) is None
 
     def count_trimmed(self, readers: Readers, queues: Iterable[QueueTrim]) -> Losses:
         """Count the unread messages that would leave the log without being archived."""
@@ -107,6 +116,8 @@ class UnreadLosses:
         The other messages in flight are never deleted.
         """
         state, (start, end) = self.broker.state, within
+        if self._awaits(group, topic):
+            return list(outside(state.dead_letter_marks.get(topic, queue_id).handled, within))
         popped = state.pops.get((group, topic, queue_id))
         if popped is None:
             return union([(max(start, state.offsets.get(group, topic, queue_id) or 0), end)])

@@ -91,6 +91,13 @@ async def change(session, **changes):
     await session.client.call(UpdateBrokerConfig(), encode_settings(changes))
 
 
+async def discard(session, *ranges):
+    mark = MarkDeadLetters(
+        stamped_ms=1, topic="%DLQ%workers", queue_id=0, ranges=ranges, discard=True
+    )
+    await session.leader.broker.context.proposer.commit(mark)
+
+
 def used_bytes(session):
     return session.leader.broker.context.disk.used_bytes()
 
@@ -134,10 +141,7 @@ async def test_jobs_retries_and_dead_letters_stay_until_they_are_finished(tmp_pa
         assert list(session.state.archive.topics()) == ["%DLQ%workers"]
 
         for ranges, left in ((((0, 1), (2, 3)), [1, 2]), (((1, 2),), [])):
-            mark = MarkDeadLetters(
-                stamped_ms=1, topic="%DLQ%workers", queue_id=0, ranges=ranges, discard=True
-            )
-            await session.leader.broker.context.proposer.commit(mark)
+            await discard(session, *ranges)
             await session.check()
             assert await session.read("%DLQ%workers") == left
         assert session.losses() == []
@@ -235,6 +239,20 @@ async def test_a_backlog_does_not_fill_the_archive_table(tmp_path, monkeypatch):
 
         assert session.state.archive.rows == 4
         assert (await session.read("Jobs"))[-1] == 9
+
+
+async def test_the_loss_of_dead_letters_is_reported(tmp_path, capacities):
+    async with open_session(tmp_path) as session:
+        await session.put_topic("%DLQ%workers")
+        await session.send("%DLQ%workers", range(3), JOB_BYTES)
+        await discard(session, (1, 2))
+        await push_out(session)
+        for _chunk in list(session.state.archive.chunks):
+            capacities["n0"] = used_bytes(session)
+            await session.check()
+
+        assert sum(int(text.split()[2]) for text in session.losses()) == 2
+        assert "of %DLQ%workers that workers" in session.losses()[0]
 
 
 async def test_turning_it_off_deletes_only_what_the_limits_do_not_allow(tmp_path):
