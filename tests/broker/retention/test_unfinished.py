@@ -87,6 +87,15 @@ async def archive_jobs(session, chunks):
         await push_out(session)
 
 
+async def abandon_a_job(cluster, mq):
+    """Send a job after its worker has stopped."""
+    await mq.create_topic("Jobs")
+    state = (await cluster.group.wait_leader()).broker.context.state
+    async with connect(cluster.address) as worker, worker.pop_consumer("workers", "Jobs"):
+        await wait_until(lambda: state.subscribed_groups("Jobs"))
+    await mq.send("Jobs", b"job", queue=0)
+
+
 async def change(session, **changes):
     await session.client.call(UpdateBrokerConfig(), encode_settings(changes))
 
@@ -104,18 +113,16 @@ def used_bytes(session):
 
 async def test_by_default_a_long_outage_of_a_worker_loses_no_job():
     async with open_cluster() as cluster, connect(cluster.address) as mq:
+        await mq.create_topic("Unread")
         await mq.send("Unread", b"job", queue=0)
-        await mq.create_topic("Jobs")
-        async with connect(cluster.address) as worker, worker.pop_consumer("workers", "Jobs"):
-            state = (await cluster.group.wait_leader()).broker.context.state
-            await wait_until(lambda: state.subscribed_groups("Jobs"))
-        await mq.send("Jobs", b"job", queue=0)
+        await abandon_a_job(cluster, mq)
+        state = (await cluster.group.wait_leader()).broker.context.state
 
         for _ in range(2):
             await cluster.clock.advance(days=30)
 
         assert list(state.archive.topics()) == ["Jobs"]
-        assert state.first_readable_offset("Unread", 0) == 1
+        assert state.first_readable_offset("Unread", 0) == state.queues.next_offset("Unread", 0) > 0
         async with mq.pop_consumer("workers", "Jobs") as messages:
             assert (await anext(messages)).body == b"job"
 
@@ -187,10 +194,7 @@ async def test_a_small_disk_of_a_follower_costs_the_largest_backlog_its_oldest_j
 
 async def test_health_warns_while_the_jobs_are_still_in_the_log(capacities):
     async with open_cluster() as cluster, connect(cluster.address) as mq:
-        await mq.send("Jobs", b"job", queue=0)
-        await mq.pull("Jobs", 0, 0, group="workers")
-        await cluster.clock.wait_arrived()  # The pull creates the consumer group.
-        await mq.commit_offset("workers", "Jobs", 0, 0)
+        await abandon_a_job(cluster, mq)
         broker = (await cluster.group.wait_leader()).broker
         await cluster.clock.advance(hours=25)
         capacities[broker.context.config.node] = broker.context.disk.used_bytes() * 5 // 4
