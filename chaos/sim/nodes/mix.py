@@ -73,6 +73,8 @@ class Feature(StrEnum):
     INITIAL_GAP = "initial-gap"
     # A repeated send with an idempotency key has been acknowledged.
     IDEMPOTENCY = "idempotency"
+    # An operator has run or cancelled a waiting job.
+    JOB_ACTIONS = "job-actions"
 
 
 class Workload(StrEnum):
@@ -171,6 +173,7 @@ def draw_mix(random: Random) -> Mix:
         *SITUATIONS,
         Feature.IDEMPOTENCY,
         Feature.UNFINISHED,
+        Feature.JOB_ACTIONS,
     )
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
@@ -198,4 +201,6 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.IDEMPOTENCY)
     if Feature.TRIMMING in features and random.random() < density:
         features.add(Feature.UNFINISHED)
+    if random.random() < density:
+        features.add(Feature.JOB_ACTIONS)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

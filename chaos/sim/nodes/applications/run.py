@@ -15,6 +15,7 @@ from chaos.sim.nodes.applications.consumers import GroupConsumer
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
 from chaos.sim.nodes.applications.greedy_tenant import GreedyTenant
 from chaos.sim.nodes.applications.keys import KeyProducers
+from chaos.sim.nodes.applications.managed_jobs import ManagedJobs
 from chaos.sim.nodes.applications.model import (
     Group,
     Mode,
@@ -58,6 +59,7 @@ class Applications:
     started: trio.Event = field(factory=trio.Event)
     """Set once everything is defined."""
     _repeated_sends: RepeatedSends | None = None
+    _managed_jobs: ManagedJobs | None = None
     _produced: trio.Event = field(factory=trio.Event)
     _scope: trio.CancelScope = field(factory=trio.CancelScope)
 
@@ -118,6 +120,15 @@ class Applications:
                         random=self._random("repeated sends"),
                     )
                     nursery.start_soon(self._repeated_sends.run)
+                if Feature.JOB_ACTIONS in self.context.mix:
+                    self._managed_jobs = ManagedJobs(
+                        context=self.context,
+                        clients=self.clients,
+                        members=self.members,
+                        machine=self.new_machine("j", "10.0.3.103"),
+                        random=self._random("managed jobs"),
+                    )
+                    nursery.start_soon(self._managed_jobs.run)
 
     async def _wait_for_queue_lists(self) -> None:
         """Wait until the topics span both broker groups. Until then, their keys may still move."""
@@ -199,6 +210,8 @@ class Applications:
                 return f"{checker.__name__}: {finding}"
         if self._repeated_sends and (stored_twice := self._repeated_sends.finding()):
             return stored_twice
+        if self._managed_jobs and (mishandled := self._managed_jobs.finding()):
+            return mishandled
         subscribed = {event.group for event in history.of(Subscribed)}
         for group in self.administrator.groups:
             name, topic = group.name, group.topic.name
