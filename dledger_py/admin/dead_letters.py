@@ -189,8 +189,8 @@ async def resend_dead_letter(
 ) -> Receipt:
     """Send a copy of a dead letter to the topic `to`, or to the group's retry topic.
 
-    With *once*, the copy has an idempotency key. This function neither checks nor sets the dead
-    letter's mark, as `resend_dead_letters` does.
+    With *once*, the copy has an idempotency key if possible. This function neither checks nor sets
+    the dead letter's mark, as `resend_dead_letters` does.
 
     A copy in the original topic keeps its priority or lite topic. A lite group has no retry topic,
     so for its dead letters, `to` must name a topic.
@@ -206,7 +206,7 @@ async def resend_dead_letter(
         properties.pop(props.FIRST_POP_TIME, None)
     without_traceback = {**dead_letter.properties, props.DEAD_LETTER_TRACEBACK: ""}
     size_bytes = len(props.encode(without_traceback).encode())
-    if size_bytes <= props.PROPERTIES_SIZE_MAX - _RESEND_KEYS_ROOM_BYTES:
+    if has_room := size_bytes <= props.PROPERTIES_SIZE_MAX - _RESEND_KEYS_ROOM_BYTES:
         keys = _resend_keys(dead_letter.queue, dead_letter.queue_offset)
         properties[props.RESEND_KEYS] = props.KEY_SEPARATOR.join(keys)
         if to is not None:
@@ -217,6 +217,8 @@ async def resend_dead_letter(
         # from the dead letter to save space.
         properties.setdefault(props.ORIGIN_MESSAGE_ID, dead_letter.offset_message_id)
     is_original_topic = to == dead_letter.properties.get(props.RETRY_TOPIC, dead_letter.topic)
+    # In a retry topic, the broker accepts a key only from a copy that names its original topic.
+    once = once and has_room and (to is not None or props.RETRY_TOPIC in properties)
     # The dead letter's own broker group is certain to have had its original topic.
     own_queue = Queue(RETRY_PREFIX + group, dead_letter.queue.broker, 0)
     queue: Queue | int | None = None

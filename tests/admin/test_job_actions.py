@@ -9,9 +9,18 @@ import pytest
 import trio
 from attrs import evolve, frozen
 
-from dledger_py.admin import Admin, dead_letters, groups, job_actions, jobs, message_states
+from dledger_py.admin import (
+    Admin,
+    dead_letters,
+    groups,
+    job_actions,
+    jobs,
+    message_states,
+    requester,
+)
 from dledger_py.admin.job_actions import JobGone
 from dledger_py.broker.jobs import waiting_jobs
+from dledger_py.broker.leadership import feature_levels
 from dledger_py.broker.state import pops
 from dledger_py.client import Client, ClientError, ResponseError, connect, job_requests
 from dledger_py.embedded import Options, ThreadedCluster, open_cluster
@@ -368,3 +377,57 @@ async def test_a_resend_that_stopped_before_its_mark_is_recognised(shop, monkeyp
     await shop.resend()
 
     assert {"ready": 3} == await shop.counts()
+
+
+@pytest.mark.slow
+async def test_a_copy_that_dies_too_is_a_new_dead_letter(shop):
+    await shop.send("a", idempotency_key="order-1")
+    for again in (False, False, True):
+        await shop.receive(1, lambda message: message.reject("broken"))
+        assert "" in await shop.resend(again=again)
+    assert {"ready": 3} == await shop.counts()
+
+
+@pytest.mark.slow
+async def test_dead_letters_whose_copies_cannot_have_a_key_are_resent(shop):
+    for size in range(32_767, 32_000, -4):
+        with suppress(ValueError, ClientError):
+            await shop.send("a", properties={"filler": "x" * size, "ORIGIN_MESSAGE_ID": "1"})
+            break
+    await shop.receive(1, lambda message: message.reject("broken"))
+    await shop.client.send(f"%DLQ%{shop.name}", "without an original topic")
+
+    assert (["", ""], ["resent", "resent"]) == (await shop.resend(), await shop.resend())
+
+
+@pytest.mark.slow
+async def test_a_lite_group_s_retry_can_be_cancelled_and_its_queue_purged(shop):
+    shop = evolve(shop, name=f"{shop.name}-lite")
+    await shop.client.create_topic(shop.name, message_type="LITE")
+    await groups.update(shop.admin, shop.name, {}, attributes=f"+lite.bind.topic={shop.name}")
+    async with shop.client.lite_consumer(shop.name, shop.name) as consumer:
+        await consumer.subscribe("room")
+        await shop.send("a", "b", "c", lite_topic="room")
+        (await anext(consumer)).nack(retry_after=HOUR_S)
+    await shop.wait_for(retrying=1, blocked=2)
+
+    await job_actions.cancel(shop.admin, shop.name, (await shop.ids("retrying"))["a"])
+    assert {"ready": 2} == await shop.counts()
+    await job_actions.purge(shop.admin, shop.name, shop.name)
+    assert {} == await shop.counts()
+
+
+@pytest.mark.slow
+async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copies(monkeypatch):
+    monkeypatch.setattr(feature_levels, "HIGHEST", 7)
+    monkeypatch.setattr("dledger_py.embedded.group.HIGHEST", 7)
+    monkeypatch.setattr(requester, "FEATURE_LEVEL_RETRIES", 0)
+    async with open_cluster() as cluster, connect(cluster.address) as client:
+        shop = Shop(cluster, Admin(cluster.address), client, "shop")
+        await client.create_topic(shop.name, queues=1)
+        await with_dead_letters(shop)
+
+        with pytest.raises(ResponseError, match="feature level 8"):
+            await job_actions.purge(shop.admin, shop.name, shop.name)
+        assert ([""] * 3, ["resent"] * 3) == (await shop.resend(), await shop.resend())
+        assert await groups.reset(shop.admin, shop.name, shop.name)
