@@ -37,6 +37,7 @@ from dledger_py.remoting.commands.lost_chunks import (
     LostMessages,
     UnreadableChunk,
 )
+from dledger_py.remoting.commands.offset_ranges import joined
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
 LISTED_MAX: Final = 1000
@@ -146,7 +147,7 @@ class LostChunkHandler:
         """Count the lost messages within these ranges of offsets, which may contain gaps."""
         within = (
             (max(start, part.first_offset), min(end, part.last_offset + 1))
-            for start, end in needs.union(ranges)
+            for start, end in joined(ranges)
         )
         counts = (stored_messages(self.broker, topic, part.queue_id, item) for item in within)
         return min(sum(counts), part.messages)

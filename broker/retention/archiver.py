@@ -44,6 +44,7 @@ from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.replies import Declined
 from dledger_py.monitoring.samples import Pacer
+from dledger_py.remoting.commands.offset_ranges import joined
 from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.storage.formats import EMPTY, End
 
@@ -229,7 +230,7 @@ class Archiver:
                 pending = needs.pending_ranges(
                     state, topic, queue_id, (first, min(kept, end)), broker.now_ms()
                 )
-                ranges = needs.union([*pending, (kept, end)])
+                ranges = joined([*pending, (kept, end)])
                 archived = _fewer_ranges(ranges, max(1, RANGES_MAX // len(queue_ids)))
                 archived = state.queues.gaps(topic, queue_id).remove_from(archived)
                 queues.append(QueueTrim(topic, queue_id, first, end, archived))

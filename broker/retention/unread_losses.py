@@ -21,10 +21,10 @@ from dledger_py.broker.retention.sizes import stored_messages
 from dledger_py.broker.state.commands.trims import QueueTrim
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX, dead_letter_topic_name
-from dledger_py.broker.state.needs import Range, count_within, union
+from dledger_py.broker.state.needs import Range, count_within
 from dledger_py.broker.state.readers import lite_groups
 from dledger_py.monitoring.samples import Pacer
-from dledger_py.remoting.commands.offset_ranges import outside
+from dledger_py.remoting.commands.offset_ranges import joined, outside
 
 log = structlog.get_logger()
 
@@ -120,11 +120,11 @@ class UnreadLosses:
             return list(outside(state.dead_letter_marks.get(topic, queue_id).handled, within))
         popped = state.pops.get((group, topic, queue_id))
         if popped is None:
-            return union([(max(start, state.offsets.get(group, topic, queue_id) or 0), end)])
+            return list(joined([(max(start, state.offsets.get(group, topic, queue_id) or 0), end)]))
         held = ((offset, offset + 1) for offset in popped.order.held if start <= offset < end)
         # Only the records show which of the passed messages belong to deferred keys.
         unread = min(popped.order.deferred.values(), default=popped.next_offset)
-        return union([*held, (max(start, unread), end)])
+        return list(joined([*held, (max(start, unread), end)]))
 
     async def count_lite(self, position: int) -> Losses:
         """Count the messages that lite groups would lose if the log started at `position`."""

@@ -8,7 +8,7 @@ See also: `commands.trims` contains the command, and `retention.archiver` plans 
 """
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import takewhile
 from operator import itemgetter
 
@@ -17,6 +17,7 @@ from dledger_py.broker.state.readers import subscribers_of
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.remoting.commands.gaps import Range as Range
+from dledger_py.remoting.commands.offset_ranges import joined
 
 
 def pending_ranges(
@@ -38,7 +39,7 @@ def pending_ranges(
     ranges = [(offset, offset + 1) for offset in offsets if start <= offset < end]
     if topic in DELAY_TOPICS:
         ranges += tables.moves.waiting(topic, queue_id, within)
-    return union(ranges)
+    return list(joined(ranges))
 
 
 def consumed_offset(tables: Tables, topic: str, queue_id: int) -> int | None:
@@ -48,19 +49,6 @@ def consumed_offset(tables: Tables, topic: str, queue_id: int) -> int | None:
     """
     groups = subscribers_of(tables, topic)
     return min((tables.offsets.get(group, topic, queue_id) or 0 for group in groups), default=None)
-
-
-def union(ranges: Iterable[Range]) -> list[Range]:
-    """Sort the ranges, join those that touch, and omit those that are empty."""
-    joined: list[Range] = []
-    for start, end in sorted(ranges):
-        if start >= end:
-            continue
-        if joined and start <= joined[-1][1]:
-            joined[-1] = joined[-1][0], max(end, joined[-1][1])
-        else:
-            joined.append((start, end))
-    return joined
 
 
 def count_within(ranges: Sequence[Range], within: Range) -> int:
