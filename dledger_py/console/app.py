@@ -22,6 +22,7 @@ from dledger_py.console.checks import HEADERS, Rejected, is_trusted_host, read_f
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages import (
     cluster,
+    dead_letters,
     errors,
     group_settings,
     groups,
@@ -66,7 +67,7 @@ PAGES: Final[Mapping[str, Page]] = {
     "/group/lite-lag": work_queues.lite_lag,
     "/group/reset": resets.preview,
     "/group/unsubscribe": unsubscribing.preview,
-    "/group/resend": send.preview_resending,
+    "/group/resend": dead_letters.preview_resending,
     "/messages": messages.search,
     "/message": messages.message,
     "/message/body": messages.download,
@@ -95,7 +96,7 @@ FORMS: Final[Mapping[str, Page]] = {
     "/group/attributes": work_queues.change_attributes,
     "/group/reset": resets.reset,
     "/group/unsubscribe": unsubscribing.unsubscribe,
-    "/group/resend": send.resend,
+    "/group/resend": dead_letters.resend,
     "/user/create": users.create,
     "/user/settings": users.save,
     "/user/quotas": user_quotas.save,

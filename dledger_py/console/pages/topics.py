@@ -10,8 +10,8 @@ from dledger_py.admin.dead_letters import find_copies
 from dledger_py.admin.queue_browser import ListedMessage
 from dledger_py.console import states, storage, summaries
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.dead_letters import RESEND_BATCH_MAX
 from dledger_py.console.pages.names import show_list
-from dledger_py.console.pages.send import RESEND_BATCH_MAX
 from dledger_py.console.settings import READ_QUEUES, summarise, topic_settings
 from dledger_py.remoting.commands.gaps import Gaps
 
