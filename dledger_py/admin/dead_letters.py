@@ -33,10 +33,11 @@ from dledger_py.admin import queue_browser
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requester import decode_response
 from dledger_py.admin.topic_reader import available_queues, read_range
 from dledger_py.client import Client, Message, Queue, Receipt, job_requests
-from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
-from dledger_py.remoting.commands.job_actions import QueueMarks
+from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
+from dledger_py.remoting.commands.job_actions import GetDeadLetterMarks, QueueMarks
 from dledger_py.remoting.commands.offset_ranges import contains, outside
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.wire import properties as props
@@ -236,6 +237,24 @@ async def resend_dead_letter(
         priority=dead_letter.priority if is_original_topic else None,
         lite_topic=dead_letter.lite_topic if is_original_topic else None,
     )
+
+
+async def find_marks(admin: Admin, queue: Queue, offsets: Iterable[int]) -> dict[int, str] | None:
+    """Return `"resent"` or `"discarded"` for each of these dead letters that has a mark.
+
+    The result is None if the queue does not hold dead letters, or its broker group has no marks.
+    """
+    if queue.topic.startswith(DEAD_LETTER_PREFIX):
+        address = await queue_browser.address_of(admin, queue.broker)
+        request = GetDeadLetterMarks(topic=queue.topic, queue_id=queue.queue_id)
+        with suppress(ResponseError):
+            marks = decode_response(QueueMarks, (await admin.ask(address, request)).body, address)
+            return {
+                offset: "discarded" if contains(marks.discarded, offset) else "resent"
+                for offset in offsets
+                if contains(marks.handled, offset)
+            }
+    return None
 
 
 async def find_copies(admin: Admin, queue: Queue, offsets: Iterable[int]) -> ResentCopies:

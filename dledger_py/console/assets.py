@@ -10,6 +10,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 
 from dledger_py import __version__
+from dledger_py.admin.jobs import LISTED_STATES
 from dledger_py.console import bodies, charts, formats
 from dledger_py.console.checks import HEADERS
 from dledger_py.console.summaries import is_system_topic
@@ -34,12 +35,14 @@ def load_templates() -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    templates.filters.update(formats.FILTERS, excerpt=bodies.excerpt)
+    templates.filters.update(formats.FILTERS, excerpt=bodies.excerpt, preview=bodies.preview)
     templates.globals.update(
         link=formats.link,
         queue_link=formats.queue_link,
+        dead_letter_id=formats.dead_letter_id,
         plot=charts.plot,
         counted_states=COUNTED_STATES,
+        listed_states=LISTED_STATES,
         is_system_topic=is_system_topic,
         version=__version__,
         static={

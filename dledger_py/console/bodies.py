@@ -64,6 +64,13 @@ def excerpt(message: Message) -> str:
     return text + "…" if len(start) > EXCERPT_BYTES_MAX else text or "(blank)"
 
 
+def preview(start: str) -> str:
+    """Return a job's preview of its body, for use in a list."""
+    if "\0" in start or "\N{REPLACEMENT CHARACTER}" in start:
+        return "(binary data)"
+    return visible(start.strip()) or "(blank)"
+
+
 def _body_prefix(message: Message, count: int) -> bytes | None:
     if not message.sys_flag & COMPRESSED:
         return message.stored_body[:count]

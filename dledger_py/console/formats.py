@@ -8,6 +8,7 @@ from urllib.parse import urlencode
 
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoRoute, ResponseError
+from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from dledger_py.values.counts import format_count
 from dledger_py.values.durations import rounded_duration
 from dledger_py.values.sizes import format_size
@@ -30,6 +31,12 @@ def link(path: str, /, **fields: object) -> str:
 
 def queue_link(path: str, queue: Queue, /, **fields: object) -> str:
     return link(path, topic=queue.topic, broker=queue.broker, queue=queue.queue_id, **fields)
+
+
+def dead_letter_id(queue: Queue, offset: int) -> str:
+    """Return the job id of the message at an offset of a dead-letter queue."""
+    place = JobPlace.DEAD
+    return str(JobId(broker=queue.broker, place=place, queue_id=queue.queue_id, offset=offset))
 
 
 def number(value: float | None) -> str:
@@ -57,6 +64,11 @@ def limit(count: int | None) -> str:
 
 def age(milliseconds: float | None) -> str:
     return NO_VALUE if milliseconds is None else rounded_duration(milliseconds / 1000)
+
+
+def relative(milliseconds: float) -> str:
+    """Format the distance of a time from now, such as `in 5 minutes` or `3 hours ago`."""
+    return f"in {age(milliseconds)}" if milliseconds > 0 else f"{age(-milliseconds)} ago"
 
 
 def moment(at: float | datetime, *, precise: bool = False) -> str:
@@ -99,6 +111,7 @@ FILTERS: Final[Mapping[str, Callable[..., str]]] = {
     "limit": limit,
     "duration": rounded_duration,
     "age": age,
+    "relative": relative,
     "moment": moment,
     "visible": visible,
 }

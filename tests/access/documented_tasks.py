@@ -7,7 +7,7 @@ import trio
 from attrs import frozen
 from click.testing import CliRunner
 
-from dledger_py.admin import Admin, groups
+from dledger_py.admin import Admin, groups, jobs
 from dledger_py.cli.main import cli
 from dledger_py.client import Message, NoRoute, connect
 from dledger_py.worker import Reject, Worker
@@ -194,6 +194,25 @@ async def send_in_console(scene, visitor):
 async def resend(scene, visitor):
     is_saved(await visitor.submit(f"/group/resend?{scene.letters}&offset=0"))
     await visitor.wait_for(f"/topic/queue?{scene.letters}", "Resent broker-a")
+
+
+@in_console
+async def discard_in_console(scene, visitor):
+    is_saved(await visitor.submit(f"/group/discard?group={scene.group}&id=broker-a:d0.0"))
+
+
+@in_console
+async def manage_jobs_in_console(scene, visitor):
+    root = {"access_key": "root", "secret_key": SECRET}
+    async with connect(scene.address, **root) as client:
+        await client.send(scene.topic, b"second")
+        async with client.pop_consumer(scene.group, scene.topic, from_="first") as consumer:
+            for _ in range(2):
+                (await anext(consumer)).nack(retry_after=3600)
+    page = await jobs.list_jobs(scene.admin, scene.group, "retrying")
+    for action, job in zip(("run", "cancel"), page.jobs, strict=True):
+        is_saved(await visitor.submit(f"/group/{action}?group={scene.group}&id={job.id}"))
+    is_saved(await change(visitor, "/group/purge", group=scene.group, topic=scene.topic))
 
 
 @in_console

@@ -68,7 +68,8 @@ TASKS = {
     },
     "docs/operations/console.md": {
         "Viewing the overview": pages("/", "/consensus", "/topics"),
-        "Listing": pages("/groups", shows="Consumer groups"),
+        "Listing consumer": pages("/groups", shows="Consumer groups"),
+        "Listing and": pages("/group/jobs?group={g}&state=dead", shows="hello"),
         "Viewing a topic": pages(
             "/topic?name={t}", "/message?topic={t}&broker=broker-a&queue=0&offset=0", shows="hello"
         ),
@@ -82,6 +83,8 @@ TASKS = {
         "Sending": tasks.send_in_console,
         "Resending dead": tasks.resend,
         "Resending the dead letters of a lite": tasks.resend,
+        "Discarding": tasks.discard_in_console,
+        "Running": tasks.manage_jobs_in_console,
         "Resetting": tasks.reset_in_console,
         "Unsubscribing": tasks.unsubscribe_in_console,
         "Changing the leader": tasks.change_members,

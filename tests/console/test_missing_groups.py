@@ -37,6 +37,12 @@ SPANNING = {
     "/group/reset?group=billing&topic=Both&to=oldest": "broker-a",
     "/group/unsubscribe?group=billing&topic=Both": "loses its offsets",
     "/group/resend?topic=%25DLQ%25billing&broker=broker-a&queue=0&offset=0": "",
+    "/group/jobs?group=billing&state=dead": "Newest first",
+    "/group/job?group=billing&id=broker-b:Both:p0.0.1.1": "",
+    "/group/run?group=billing&id=broker-b:Both:p0.0.1.1": "",
+    "/group/cancel?group=billing&id=broker-b:Both:p0.0.1.1": "",
+    "/group/discard?group=billing&id=broker-b:d0.0": "",
+    "/group/purge?group=billing&topic=Both&step=preview": "",
     "/messages?q=key": "OnlyA",
     "/messages?q=other": "In the broker groups that responded",
     "/messages?q=key&topic=OnlyB": "",
@@ -49,6 +55,8 @@ UNCONCERNED = (
     "/topic/send?name=OnlyA",
     "/group/reset?group=billing&topic=OnlyA&to=oldest",
     "/message/body?topic=Both&broker=broker-a&queue=0&offset=0",
+    "/group/discard?group=billing&id=broker-a:d0.0",
+    "/group/purge?group=billing&topic=OnlyA&step=preview",
     "/sign-in",
 )
 

@@ -1,79 +1,181 @@
-"""The pages that resend dead letters."""
+"""The pages that resend and discard dead letters.
 
-from collections.abc import Sequence
+A request selects dead letters by their job ids or, from a queue's page, by their offsets.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
+from attrs import frozen
 from starlette.responses import Response
 
-from dledger_py.admin import queue_browser
+from dledger_py.admin import job_actions, jobs, queue_browser
 from dledger_py.admin.dead_letters import (
     BLOCK_OFFSETS,
     DEAD_LETTER_PREFIX,
     Resend,
     find_copies,
+    find_marks,
     resend_dead_letters,
 )
 from dledger_py.client import Client, Queue
 from dledger_py.client.errors import AccessDenied, ClientError, Refused, SendRefused
 from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected
-from dledger_py.console.formats import counted, link, queue_link
+from dledger_py.console.formats import counted, dead_letter_id, link, queue_link
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.forms import Fields, confirm
+from dledger_py.console.pages.jobs import list_link, list_position, offsets_by_queue, parse_id
+from dledger_py.remoting.commands.job_ids import JobPlace
+from dledger_py.remoting.commands.message_states import MessageState
 
-# Dead letters are resent one at a time, and the whole batch must finish before the request times
+# Dead letters are handled one at a time, and the whole batch must finish before the request times
 # out.
-RESEND_BATCH_MAX: Final = 500
+BATCH_MAX: Final = 500
+
+
+@frozen(kw_only=True)
+class _Selection:
+    """Some dead letters of one consumer group."""
+
+    group: str
+    offsets: Mapping[Queue, Sequence[int]]
+    fields: Fields
+    """The fields that select the same dead letters in a confirmation."""
+    back: str
+
+    @property
+    def ids(self) -> list[str]:
+        return [dead_letter_id(queue, n) for queue, part in self.offsets.items() for n in part]
 
 
 async def preview_resending(ctx: PageRequest) -> Response:
-    if "offset" not in ctx.fields and "count" not in ctx.fields:
-        shown = ctx.text("shown", "")
-        return ctx.redirect(queue_link("/topic/queue", ctx.queue(), offset=shown, unselected=1))
-    queue, group, offsets = await _selected_dead_letters(ctx)
-    resent = await find_copies(ctx.viewer.reader, queue, offsets)
-    again = len(resent.by_offset) == len(offsets)
+    if not ctx.fields.keys() & {"offset", "count", "id", "all"}:
+        return _ask_for_selection(ctx)
+    selection, has_more = (
+        await _listed(ctx) if "all" in ctx.fields else (await _selected(ctx), False)
+    )
+    group, count = selection.group, len(selection.ids)
+    resent, discarded, is_incomplete = await _count_handled(ctx, selection)
+    again = resent + discarded == count and "all" not in ctx.fields
     warning = "The console could not check whether all of them have been resent before."
-    if count := len(resent.by_offset):
-        warning = f"{counted(count, 'dead letter has', 'dead letters have')} been resent before."
-    names = ("topic", "broker", "queue", "offset", "first", "count")
+    if resent:
+        warning = f"{counted(resent, 'dead letter has', 'dead letters have')} been resent before."
     parent, _denial = await _parent_of(ctx, group)
+    effects = [
+        f"A copy of each message is sent to the retry topic of {group}. No other consumer group "
+        "receives it."
+        if parent is None
+        else f"A copy of each message is added to the end of its lite topic in {parent}. Every "
+        "consumer group that subscribes to that lite topic receives it.",
+        "The copy has a new message id, and its retry count starts at zero.",
+        "Each message is delivered once more."
+        if again
+        else "The dead letters are marked as resent. Those that already are will be skipped.",
+    ]
+    if discarded:
+        effects.append(f"{counted(discarded, 'discarded dead letter')} will be skipped.")
+    if has_more:
+        effects.append("These are only the newest dead letters. Repeat the resend for the others.")
     return ctx.show(
         "confirm",
-        title=f"Resend {counted(len(offsets), 'dead letter')} to {group}",
-        effects=[
-            f"A copy of each message is sent to the retry topic of {group}. No other consumer "
-            "group receives it."
-            if parent is None
-            else f"A copy of each message is added to the end of its lite topic in {parent}. Every "
-            "consumer group that subscribes to that lite topic receives it.",
-            "The copy has a new message id, and its retry count starts at zero.",
-            "Each message is delivered once more."
-            if again
-            else "The dead letters are marked as resent. Those that already are will be skipped.",
-        ],
-        obstacle="",
-        warning=warning if count or resent.is_incomplete else "",
+        title=f"Resend {counted(count, 'dead letter')} to {group}",
+        effects=effects,
+        obstacle="A discarded dead letter cannot be resent." if discarded == count else "",
+        warning=warning if resent or is_incomplete else "",
         button="Resend again" if again else "Resend",
-        fields=[field for field in ctx.fields.multi_items() if field[0] in names]
-        + [("again", "1")] * again,
-        back=queue_link("/topic/queue", queue),
+        fields=[*selection.fields, *[("again", "1")] * again],
+        back=selection.back,
     )
 
 
 async def resend(ctx: PageRequest) -> Response:
-    queue, group, offsets = await _selected_dead_letters(ctx)
-    sent_offsets: list[int] = []
-    parent, denial = await _parent_of(ctx, group)
-    reader, again = ctx.viewer.reader, "again" in ctx.fields
+    selection, results = await _selected(ctx), list[Resend]()
+    async with ctx.viewer.open_client() as client:
+        for queue, offsets in selection.offsets.items():
+            await _resend_from(ctx, client, queue, offsets, results)
+    sent = sum(result.receipt is not None for result in results)
+    notice = f"Resent {counted(sent, 'dead letter')}."
+    if skipped := len(results) - sent:
+        notice += f" Skipped {skipped:,} that had been resent or discarded before."
+    is_from_queue = "queue" in ctx.fields
+    address = link("/group", name=selection.group) if is_from_queue else selection.back
+    return ctx.redirect(address, notice)
 
-    results: list[Resend] = []
+
+async def preview_discarding(ctx: PageRequest) -> Response:
+    if "id" not in ctx.fields:
+        return _ask_for_selection(ctx)
+    selection = await _selected(ctx)
+    for queue in selection.offsets:  # This reports a broker group that is missing.
+        await ctx.viewer.reader.topic_hosts(queue.topic, queue.broker)
+    count = await _discard(ctx, selection, dry_run=True)
+    return confirm(
+        ctx,
+        title=f"Discard {counted(count or len(selection.ids), 'dead letter')} of {selection.group}",
+        effects=[
+            "The dead letters leave the list, and no longer count as dead.",
+            "Their contents stay in the dead-letter topic until retention removes them.",
+        ],
+        warnings=["A discarded dead letter cannot be resent."],
+        obstacle="" if count else "The selection has already been discarded or deleted.",
+        button="Discard",
+        fields=selection.fields,
+        back=selection.back,
+    )
+
+
+async def discard(ctx: PageRequest) -> Response:
+    selection = await _selected(ctx)
+    with ctx.audit_change("discard_dead_letters", group=selection.group, job_ids=selection.ids):
+        count = await _discard(ctx, selection, dry_run=False)
+    return ctx.redirect(selection.back, f"Discarded {counted(count, 'dead letter')}.")
+
+
+async def _discard(ctx: PageRequest, selection: _Selection, *, dry_run: bool) -> int:
+    admin, count = ctx.viewer.admin, 0
+    for job_id in selection.ids:
+        try:
+            with suppress(job_actions.JobGone):
+                await job_actions.discard_dead_letter(
+                    admin, selection.group, job_id, dry_run=dry_run
+                )
+                count += 1
+        except ClientError as error:
+            if count and not dry_run:
+                error.add_note(f"Stopped after discarding {counted(count, 'dead letter')}.")
+            raise
+    return count
+
+
+async def _count_handled(ctx: PageRequest, selection: _Selection) -> tuple[int, int, bool]:
+    """Count the resent and the discarded dead letters, and say whether more may be resent."""
+    states: list[str] = []
+    is_incomplete = False
+    for queue, offsets in selection.offsets.items():
+        copies = await find_copies(ctx.viewer.reader, queue, offsets)
+        marks = await find_marks(ctx.viewer.reader, queue, offsets) or {}
+        states += (dict.fromkeys(copies.by_offset, "resent") | marks).values()
+        is_incomplete |= copies.is_incomplete
+    return states.count("resent"), states.count("discarded"), is_incomplete
+
+
+async def _resend_from(
+    ctx: PageRequest, client: Client, queue: Queue, offsets: Sequence[int], results: list[Resend]
+) -> None:
+    """Resend dead letters of one queue, and append what happened to each of them to *results*."""
+    reader, group = ctx.viewer.reader, queue.topic.removeprefix(DEAD_LETTER_PREFIX)
+    parent, denial = await _parent_of(ctx, group)
+    again, earlier = "again" in ctx.fields, len(results)
+    sent_offsets: list[int] = []
 
     def record(result: Resend) -> None:
         results.append(result)
         if result.receipt is not None:
             sent_offsets.append(result.dead_letter.queue_offset)
 
-    async def resend_block(client: Client, block: Sequence[int]) -> None:
+    async def resend_block(block: Sequence[int]) -> None:
         letters = []
         try:
             for offset in block:
@@ -86,26 +188,21 @@ async def resend(ctx: PageRequest) -> Response:
     with ctx.audit_change(
         "resend_dead_letters", group=group, broker_name=queue.broker, sent=sent_offsets
     ):
-        async with ctx.viewer.open_client() as client:
+        try:
             for start in range(0, len(offsets), BLOCK_OFFSETS):
-                try:
-                    await resend_block(client, offsets[start : start + BLOCK_OFFSETS])
-                except (ClientError, ValueError) as error:
-                    failure = error if isinstance(error, ClientError) else Refused(str(error))
-                    if denial and isinstance(error, SendRefused) and not error.retryable:
-                        # Without the group's settings, the retry topic was only a guess.
-                        denial.add_note(f"Sending to the retry topic also failed: {error}.")
-                        failure = denial
-                    stopped_at = offsets[min(len(results), len(offsets) - 1)]
-                    failure.add_note(
-                        f"Stopped at offset {stopped_at}, after resending "
-                        f"{counted(len(sent_offsets), 'dead letter')}."
-                    )
-                    raise failure from error.__cause__
-    notice = f"Resent {counted(len(sent_offsets), 'dead letter')}."
-    if skipped := len(offsets) - len(sent_offsets):
-        notice += f" Skipped {skipped:,} that had been resent or discarded before."
-    return ctx.redirect(link("/group", name=group), notice)
+                await resend_block(offsets[start : start + BLOCK_OFFSETS])
+        except (ClientError, ValueError) as error:
+            failure = error if isinstance(error, ClientError) else Refused(str(error))
+            if denial and isinstance(error, SendRefused) and not error.retryable:
+                # Without the group's settings, the retry topic was only a guess.
+                denial.add_note(f"Sending to the retry topic also failed: {error}.")
+                failure = denial
+            stopped_at = offsets[min(len(results) - earlier, len(offsets) - 1)]
+            sent = sum(result.receipt is not None for result in results)
+            failure.add_note(
+                f"Stopped at offset {stopped_at}, after resending {counted(sent, 'dead letter')}."
+            )
+            raise failure from error.__cause__
 
 
 async def _parent_of(ctx: PageRequest, group: str) -> tuple[str | None, AccessDenied | None]:
@@ -119,16 +216,57 @@ async def _parent_of(ctx: PageRequest, group: str) -> tuple[str | None, AccessDe
         return None, denial
 
 
-async def _selected_dead_letters(ctx: PageRequest) -> tuple[Queue, str, Sequence[int]]:
-    """Return the queue, its consumer group and the selected offsets."""
+def _ask_for_selection(ctx: PageRequest) -> Response:
+    if "queue" not in ctx.fields:
+        return ctx.redirect(list_link(ctx, MessageState.DEAD, unselected=1))
+    shown = ctx.text("shown", "")
+    return ctx.redirect(queue_link("/topic/queue", ctx.queue(), offset=shown, unselected=1))
+
+
+async def _listed(ctx: PageRequest) -> tuple[_Selection, bool]:
+    """Select the newest dead letters of the list, and say whether it has more."""
+    group, topic = ctx.text("group"), ctx.text("topic", "") or None
+    page = await jobs.list_jobs(ctx.viewer.reader, group, "dead", topic=topic, limit=BATCH_MAX)
+    if not page.jobs:
+        raise Rejected("No dead letters were found.", 404)
+    return _by_ids(ctx, [job.id for job in page.jobs]), page.cursor is not None
+
+
+async def _selected(ctx: PageRequest) -> _Selection:
+    if "queue" not in ctx.fields:
+        return _by_ids(ctx, " ".join(ctx.fields.getlist("id")).split())
     queue, first = ctx.queue(), ctx.number("first", 0)
     if not queue.topic.startswith(DEAD_LETTER_PREFIX):
         raise Rejected(f"The topic “{queue.topic}” is not a dead-letter topic.")
     offsets = sorted(set(ctx.numbers("offset"))) or range(first, first + ctx.number("count", 0))
-    if not 0 < len(offsets) <= RESEND_BATCH_MAX:
-        raise Rejected(f"Select between 1 and {RESEND_BATCH_MAX} dead letters.")
+    _check_count(len(offsets))
     if isinstance(offsets, range):
         offsets = await queue_browser.without_gaps(ctx.viewer.reader, queue, offsets)
         if not offsets:
             raise Rejected("These dead letters are no longer stored.", 404)
-    return queue, queue.topic.removeprefix(DEAD_LETTER_PREFIX), offsets
+    names = ("topic", "broker", "queue", "offset", "first", "count")
+    return _Selection(
+        group=queue.topic.removeprefix(DEAD_LETTER_PREFIX),
+        offsets={queue: offsets},
+        fields=[field for field in ctx.fields.multi_items() if field[0] in names],
+        back=queue_link("/topic/queue", queue),
+    )
+
+
+def _by_ids(ctx: PageRequest, ids: Sequence[str]) -> _Selection:
+    _check_count(len(ids))
+    group, letters = ctx.text("group"), [parse_id(text) for text in ids]
+    if any(letter.place is not JobPlace.DEAD for letter in letters):
+        raise Rejected("This job is not a dead letter. Run it or cancel it instead.")
+    return _Selection(
+        group=group,
+        offsets=offsets_by_queue(group, letters),
+        # The ids share one field, because a form has a limited number of fields.
+        fields=[*list_position(ctx).items(), ("id", " ".join(ids))],
+        back=list_link(ctx, MessageState.DEAD),
+    )
+
+
+def _check_count(count: int) -> None:
+    if not 0 < count <= BATCH_MAX:
+        raise Rejected(f"Select between 1 and {BATCH_MAX} dead letters.")

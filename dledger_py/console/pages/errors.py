@@ -69,5 +69,7 @@ def describe(ctx: PageRequest, error: Exception) -> tuple[int, str]:
             return 503, text
         case ResponseError(code=ResponseCode.SERVICE_NOT_AVAILABLE):
             return 503, text
+        case ResponseError(code=ResponseCode.REQUEST_CODE_NOT_SUPPORTED):
+            return 409, f"{text} The broker is too old for this feature, or is one of Apache's."
         case _:
             return 409, text

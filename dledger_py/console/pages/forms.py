@@ -89,12 +89,17 @@ def confirm(
     back: str,
     warnings: Sequence[str] = (),
     obstacle: str = "",
+    facts: Fields = (),
 ) -> Response:
-    """Show a preview whose button posts *fields*. An *obstacle* replaces the button."""
+    """Show a preview whose button posts *fields*. An *obstacle* replaces the button.
+
+    *facts* describe the object of the change.
+    """
     return ctx.show(
         "confirm",
         title=title,
         effects=effects,
+        facts=facts,
         obstacle=obstacle,
         warning=" ".join(warnings),
         is_dangerous=bool(warnings),

@@ -6,14 +6,15 @@ import trio
 from attrs import evolve
 from starlette.responses import Response
 
-from dledger_py.admin import Admin, messages, queue_browser
-from dledger_py.admin.dead_letters import find_copies
+from dledger_py.admin import Admin, jobs, messages, queue_browser
+from dledger_py.admin.dead_letters import find_copies, find_marks
 from dledger_py.admin.missing_groups import missing_so_far
 from dledger_py.client import Message
 from dledger_py.client.errors import NoRoute, UnsupportedCompression
 from dledger_py.console import bodies, lifecycle, states
 from dledger_py.console.formats import queue_link, reason
 from dledger_py.console.page_request import PageRequest
+from dledger_py.console.pages.jobs import parse_id
 from dledger_py.console.summaries import is_system_topic
 from dledger_py.remoting.commands.message_states import MessageState
 
@@ -51,20 +52,24 @@ async def message(ctx: PageRequest) -> Response:
         ctx.viewer.reader, stored_message.message_id, stored_message.topic
     )
     groups = locations.messages[0].groups if locations and locations.messages else ()
+    queue, offsets = stored_message.queue, [stored_message.queue_offset]
     return ctx.show(
         "message",
         groups=groups if any(row.state is not MessageState.UNKNOWN for row in groups) else (),
         message=stored_message,
-        resent=await find_copies(
-            ctx.viewer.reader, stored_message.queue, [stored_message.queue_offset]
-        ),
+        resent=await find_copies(ctx.viewer.reader, queue, offsets),
+        marks=await find_marks(ctx.viewer.reader, queue, offsets),
         body=bodies.format_body(stored_message, view),
         lifecycle=await lifecycle.follow(ctx.viewer.reader, stored_message),
     )
 
 
 async def download(ctx: PageRequest) -> Response:
-    stored_message = await _requested_message(ctx)
+    if "id" in ctx.fields:
+        job_id = str(parse_id(ctx.text("id")))
+        stored_message = (await jobs.get_job(ctx.viewer.reader, ctx.text("group"), job_id)).message
+    else:
+        stored_message = await _requested_message(ctx)
     return Response(
         await trio.to_thread.run_sync(_complete_body, stored_message),
         media_type="application/octet-stream",

@@ -6,11 +6,11 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, QueueState, UnknownName, queue_browser, stored_settings
-from dledger_py.admin.dead_letters import find_copies
+from dledger_py.admin.dead_letters import find_copies, find_marks
 from dledger_py.admin.queue_browser import ListedMessage
 from dledger_py.console import states, storage, summaries
 from dledger_py.console.page_request import PageRequest
-from dledger_py.console.pages.dead_letters import RESEND_BATCH_MAX
+from dledger_py.console.pages.dead_letters import BATCH_MAX
 from dledger_py.console.pages.names import show_list
 from dledger_py.console.settings import READ_QUEUES, summarise, topic_settings
 from dledger_py.remoting.commands.gaps import Gaps
@@ -85,9 +85,10 @@ async def queue(ctx: PageRequest) -> Response:
         last_offset=gaps.previous(state.max_offset),
         scheduled=None if rows else await states.scheduled(reader, requested_queue.topic),
         resent=await find_copies(reader, requested_queue, [row.offset for row in rows]),
+        marks=await find_marks(reader, requested_queue, [row.offset for row in rows]) or {},
         older=older if has_older else None,
         newer=newer if state.count_from(end) else None,
-        resend_max=RESEND_BATCH_MAX,
+        resend_max=BATCH_MAX,
     )
 
 

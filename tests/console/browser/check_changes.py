@@ -146,7 +146,7 @@ def test_dead_letters_show_reasons_and_resends_and_are_found_by_id(tab, portal, 
     tab.click('"order": 0', "gateway.charge")
     tab.click("Resend", "What will happen")
     tab.click("Resend", "Resent 1 dead letter")
-    tab.click("Show", "Resent")
+    tab.click(receipt.broker, "Dead-letter queue")
     tab.click("Resend selected", "Select the dead letters")
     tab.inspect("dead-letters-marked")
     tab.click('"order": 0', "Resent once")
