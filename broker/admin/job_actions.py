@@ -186,8 +186,9 @@ class JobActionHandler:
 async def _find(search: JobSearch, deadline: float) -> PoppedJob | DelayedJob:
     with trio.move_on_at(deadline):
         if (job := await search.find()) is None:
+            other = "another group's retry" if search.group else "a retry, which needs its group"
             raise NothingFound(
-                f"job {search.job_id} is not waiting; it may have run or been cancelled"
+                f"job {search.job_id} is not waiting; it has run, was cancelled, or is {other}"
             )
         return job
     raise Refused(

@@ -17,6 +17,7 @@ from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.queue_browser import address_of
 from dledger_py.admin.requester import leader_of, map_concurrently, writable
 from dledger_py.client.errors import NoRoute, Refused, ResponseError
+from dledger_py.client.transport.connection import HeaderT, Reply
 from dledger_py.remoting.commands.job_actions import (
     DiscardDeadLetters,
     Discarded,
@@ -27,6 +28,7 @@ from dledger_py.remoting.commands.job_actions import (
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
 
 
 class JobGone(Refused):
@@ -94,7 +96,7 @@ async def _end_wait(
         check_only=dry_run,
     )
     try:
-        return (await admin.ask(await address_of(admin, job_id.broker), request)).header
+        return (await _ask(admin, await address_of(admin, job_id.broker), request)).header
     except ResponseError as error:
         if error.code == ResponseCode.NO_MESSAGE:
             raise JobGone(error.remark or "") from None
@@ -115,7 +117,7 @@ async def purge(
     brokers = writable(await admin.topic_hosts(topic))
     request = PurgeQueue(consumer_group=group, topic=topic, scheduled=scheduled, check_only=True)
     addresses = [leader_of(broker) for broker in brokers]
-    await map_concurrently(addresses, lambda address: admin.ask(address, request))
+    await map_concurrently(addresses, lambda address: _ask(admin, address, request))
     result = Purge(group=group, topic=topic, includes_scheduled=scheduled, counts=None)
     with partial_results():  # The missing groups have been reported above.
         counts = await message_states.counts(admin, group, topic=topic)
@@ -124,7 +126,7 @@ async def purge(
         result = evolve(result, counts=total, is_count_complete=counts.is_complete)
     if not dry_run:
         change = evolve(request, check_only=False)
-        await map_concurrently(addresses, lambda address: admin.ask(address, change))
+        await map_concurrently(addresses, lambda address: _ask(admin, address, change))
     return result
 
 
@@ -187,9 +189,18 @@ async def _discard(
             end_offset=end,
             check_only=dry_run,
         )
-        parts[queue] = (await admin.ask(await address_of(admin, queue[0]), request)).header
+        parts[queue] = (await _ask(admin, await address_of(admin, queue[0]), request)).header
     return Discard(
         dead=sum(part.dead for part in parts.values()),
         resent=sum(part.resent for part in parts.values()),
         end_offsets={queue: part.end_offset for queue, part in parts.items()},
     )
+
+
+async def _ask(admin: Admin, address: str, request: Request[HeaderT]) -> Reply[HeaderT]:
+    try:
+        return await admin.ask(address, request)
+    except ResponseError as error:
+        if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+            error.hint = "acting on jobs requires brokers of dledger-py 0.10.0 or later"
+        raise
