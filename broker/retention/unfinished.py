@@ -83,9 +83,10 @@ class Unfinished:
             spare[topic] = list(filter(by_rule.releases, state.archive.of_topic(topic)))
             await self._pacer.step(len(spare[topic]))
         if self.broker.keeps_unfinished:
-            given_up = self._beyond_room(spare, kept)
+            given_up = self._beyond_room(spare, kept) or self._beyond_limits(spare, age_ms=0)
         else:
-            given_up = self._beyond_limits(spare)
+            age_ms = self.broker.settings.limit("retention_hours") * 3_600_000
+            given_up = self._beyond_limits(spare, age_ms=age_ms)
         for topic, chunks in given_up.items():
             if len(chunks) == len(spare[topic]) and not self.broker.keeps_unfinished:
                 del kept[topic]
@@ -95,14 +96,18 @@ class Unfinished:
         return evolve(cuts, by_topic={**cuts.by_topic, **kept})
 
     def uncopied_point(self, trim_point: End) -> End | None:
-        """Return how far the log must be trimmed without copying, or None if there is room."""
-        entry_log = self.broker.ledger.log
-        start = entry_log.start.position
-        excess_bytes = self._excess_bytes(COPYING_SHARE, trim_point.position - start)
-        if excess_bytes <= 0 or not self.broker.keeps_unfinished:
+        """Return how far room or the size limit forces a trim without copying, or None."""
+        if not self.broker.keeps_unfinished:
             return None
-        ends = (end for end in entry_log.boundaries if end.position < trim_point.position)
-        return next((end for end in ends if end.position >= start + excess_bytes), trim_point)
+        entry_log, size_bytes = self.broker.ledger.log, self._size_limit()
+        start, log_end = entry_log.start.position, self.broker.ledger.committed_position
+        ends = [end for end in entry_log.boundaries if end.position < trim_point.position]
+        ends.append(trim_point)
+        forced = [end for end in ends if 0 < size_bytes <= log_end - end.position]
+        if (excess_bytes := self._excess_bytes(COPYING_SHARE, trim_point.position - start)) > 0:
+            enough = (end for end in ends if end.position >= start + excess_bytes)
+            forced.append(next(enough, trim_point))
+        return max(forced, key=lambda end: end.position, default=None)
 
     async def report_backlogs(self) -> None:
         """Publish the largest old backlogs if room is running out, and none otherwise."""
@@ -177,13 +182,18 @@ class Unfinished:
             chunks, kept, lambda chunk: count_rows((chunk,)), excess_rows
         )
 
-    def _beyond_limits(self, spare: Spare) -> Spare:
+    def _size_limit(self) -> int:
+        """Return `retention_bytes` if it applies to unfinished messages, and otherwise 0."""
+        settings = self.broker.settings
+        is_overridden = self.broker.keeps_unfinished and settings.keeps_beyond_size
+        return 0 if is_overridden else settings.limit("retention_bytes")
+
+    def _beyond_limits(self, spare: Spare, *, age_ms: int) -> Spare:
         """Choose the chunks that the log would not have any more.
 
-        Writing a limit turns `keep_unfinished` off. That must not delete what the limit allows.
+        Writing a limit must not delete what that limit allows.
         """
-        broker, limit = self.broker, self.broker.settings.limit
-        age_ms, size_bytes = limit("retention_hours") * 3_600_000, limit("retention_bytes")
+        broker, size_bytes = self.broker, self._size_limit()
         cutoff_ms = broker.now_ms() - broker.clock.age_limit_ms(age_ms) if age_ms else -1
         end, in_log = broker.ledger.committed_position, broker.state.log_losses.in_log
         return {

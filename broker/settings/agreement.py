@@ -50,6 +50,10 @@ class Agreement:
         values[KEEP_UNFINISHED] = max(self._by_member(KEEP_UNFINISHED).values(), default=0)
         return values
 
+    def keeps_beyond_size(self) -> bool:
+        """Check whether `keep_unfinished` is set to true. "auto" obeys `retention_bytes`."""
+        return any(self._stated(files).get(KEEP_UNFINISHED) == 1 for files in self.members.values())
+
     def differences(self) -> dict[str, dict[str, int]]:
         """Return each member's own value of the settings about which the members disagree."""
         names = {name for member in self.members.values() for name, _ in member.configured}
@@ -96,13 +100,18 @@ class Agreement:
         return {node: own[name] for node, own in values.items() if name in own}
 
     def _own_values(self, member: MemberFiles) -> dict[str, int]:
-        saved = {name: value for name, value in member.saved or () if name not in self.changes}
-        changed = {name: value for name, value in self.changes.items() if value is not None}
-        values = dict(member.configured) | saved | changed
+        values = self._stated(member)
         if values.get(KEEP_UNFINISHED) == UNDECIDED:
-            has_limit = values["retention_bytes"] or "retention_hours" in saved | changed
-            values[KEEP_UNFINISHED] = int(self.is_new and not has_limit)
+            has_age_limit = "retention_hours" in self._changed(member)
+            values[KEEP_UNFINISHED] = int(self.is_new and not has_age_limit)
         return values
+
+    def _stated(self, member: MemberFiles) -> dict[str, int]:
+        return dict(member.configured) | self._changed(member)
+
+    def _changed(self, member: MemberFiles) -> dict[str, int]:
+        saved = {name: value for name, value in member.saved or () if name not in self.changes}
+        return saved | {name: value for name, value in self.changes.items() if value is not None}
 
 
 def merge_files(recorded: Mapping[str, MemberFiles], current: MemberFiles) -> MemberFiles:

@@ -310,8 +310,9 @@ class BrokerConfig:
     keep_unfinished: bool | str = setting(
         "",
         doc="whether unconsumed messages and dead letters outlive these two limits while the disks "
-        "have room; 'auto' means true if the limits have their default values and release 0.10 or "
-        "later created the broker group; the default is 'auto', or false if retention_hours is set",
+        "have room; with 'auto', they outlive only the default age limit, and only if release 0.10 "
+        "or later created the broker group; the default is 'auto', or false if retention_hours is "
+        "set",
     )
     transaction_timeout_ms: int = setting(
         6_000,

@@ -163,6 +163,8 @@ class LiveSettings:
     """
     config: BrokerConfig = field(init=False)
     unknown_limits: frozenset[str] = field(default=frozenset(), init=False)
+    keeps_beyond_size: bool = field(default=False, init=False)
+    """Whether `keep_unfinished` also overrides `retention_bytes`."""
     is_file_unreadable: bool = field(default=False, init=False)
     _saved: dict[str, int] = field(factory=dict, init=False)
     """The changes in the file, keyed by their `BrokerConfig` fields."""
@@ -230,6 +232,7 @@ class LiveSettings:
         """Derive `config` and `unknown_limits`, and notify the listeners if `config` changes."""
         agreement = self.agreement()
         self.unknown_limits = agreement.unknown_limits()
+        self.keeps_beyond_size = agreement.keeps_beyond_size()
         values = self._saved | agreement.values_of(self.start.node)
         if values != self._values:
             self._values, self.config = values, _with_values(self.start, values)

@@ -30,7 +30,7 @@ from dledger_py.remoting.commands.settings_text import encode_settings
 from dledger_py.runtime.host import RealHost
 from dledger_py.runtime.settings import load, load_with_origins, print_config
 from dledger_py.storage.files import RealFiles
-from tests.broker.retention.test_archiving import LIMIT_BYTES, SEGMENT_BYTES, Session
+from tests.broker.retention.sessions import LIMIT_BYTES, SEGMENT_BYTES, Session
 from tests.broker.running_brokers import brokers, dial
 from tests.monitoring.scraping import scrape
 from tests.polling import wait_until
@@ -125,6 +125,33 @@ async def test_by_default_a_long_outage_of_a_worker_loses_no_job():
         assert state.first_readable_offset("Unread", 0) == state.queues.next_offset("Unread", 0) > 0
         async with mq.pop_consumer("workers", "Jobs") as messages:
             assert (await anext(messages)).body == b"job"
+
+
+async def test_a_size_limit_deletes_old_jobs_only_once_it_is_reached():
+    async with open_cluster() as cluster, connect(cluster.address) as mq:
+        await abandon_a_job(cluster, mq)
+        state = (await cluster.group.wait_leader()).broker.context.state
+
+        async def has_job_after_a_month(limit):
+            admin = Admin(cluster.address)
+            for group in await admin.broker_groups():
+                body = encode_settings({"retentionBytes": limit})
+                await admin.ask(group.broker_addrs[0], UpdateBrokerConfig(), body)
+            await cluster.clock.advance(days=30)
+            return state.first_readable_offset("Jobs", 0) < state.queues.next_offset("Jobs", 0)
+
+        assert [await has_job_after_a_month("1GiB") for _ in range(2)] == [True, True]
+        assert list(state.archive.topics()) == ["Jobs"]
+        await mq.send("Other", bytes(2 << 20))
+        assert not await has_job_after_a_month("1MiB")
+
+
+async def test_jobs_beyond_a_size_limit_are_not_copied(tmp_path):
+    async with open_session(tmp_path, keep_unfinished="auto") as session:
+        await archive_jobs(session, 1)
+
+        assert await session.read("Jobs") == []
+        assert session.state.archive.highest_id == (0, 0)
 
 
 async def test_jobs_retries_and_dead_letters_stay_until_they_are_finished(tmp_path):
@@ -294,13 +321,14 @@ async def test_an_upgraded_group_keeps_its_behaviour_until_it_opts_in(tmp_path, 
         ("retention_bytes = 0", {"retention_hours": None}, True, True),
         ("", {}, False, False),
         ("retention_hours = 72", {}, True, False),
-        ("retention_bytes = 1000000", {}, True, False),
+        ("retention_bytes = 1000000", {}, True, True),
+        ("retention_bytes = 1000000", {}, False, False),
         ("", {"retention_hours": 72}, True, False),
         ("brokerName=broker-a\nbrokerIP1=127.0.0.1", {}, True, False),
         ("keep_unfinished = true", {"retention_hours": 24}, False, True),
         ("retention_hours = 24", {"keep_unfinished": 1}, False, True),
     ],
-    ids=range(10),
+    ids=range(11),
 )
 def test_the_default_applies_to_a_new_group_without_a_written_limit(
     tmp_path, text, changes, is_new, keeps
