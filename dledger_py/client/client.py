@@ -40,12 +40,11 @@ from dledger_py.client.messages import (
 from dledger_py.client.pop_consumer import PopConsumer
 from dledger_py.client.pop_opening import open_pop_consumer
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
+from dledger_py.client.produce.message_encoding import encode_message
 from dledger_py.client.produce.message_properties import (
     delay_properties,
-    idempotency_properties,
     render_properties,
 )
-from dledger_py.client.produce.message_types import with_message_type
 from dledger_py.client.produce.producer import Producer, Sender
 from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
@@ -228,37 +227,26 @@ class Client:
         stored. Raises NoQueue if *queue* does not exist, and ValueError or TypeError if an argument
         is invalid. NoQueue, ValueError and TypeError are raised before anything is sent.
         """
-        unique_id = self._ids.make()
-        broker = None
-        if isinstance(queue, Queue):
-            broker, queue = queue.broker, queue.queue_id
-        if priority is not None or lite_topic is not None:
-            properties = with_message_type(
-                properties, priority, lite_topic, group=group, queue=queue, delay=delay
-            )
-        if delay is not None:
-            properties = {**(properties or {}), **delay_properties(delay)}
-        if idempotency_key is not None:
-            properties = {**(properties or {}), **idempotency_properties(idempotency_key)}
-        encoded = EncodedSend(
-            RequestCode.SEND_MESSAGE_V2,
-            checked_topic(topic),
-            unique_id,
-            _render(render_properties(unique_id, tag, keys, group, with_context(properties))),
+        encoded = encode_message(
+            self._ids.make(),
+            topic,
             encode_body(body, json),
-            lite_topic or group,
+            tag,
+            keys,
+            group,
+            properties,
             queue,
-            broker=broker,
+            compression,
+            priority,
+            lite_topic,
+            delay,
+            idempotency_key,
         )
-        if idempotency_key is not None:
-            encoded.send_once(idempotency_key)
-        if compression is not None:
-            encoded.compress(compression)
         frame, stored_queue = await self._producer.send(
             encoded, timeout_or_default(timeout_s, self._timeout_s)
         )
         if idempotency_key is not None:
-            encoded.unique_id = frame.fields.get("transactionId", unique_id)
+            encoded.unique_id = frame.fields.get("transactionId", encoded.unique_id)
         return parse_receipt(encoded, frame, stored_queue)
 
     async def recall(self, receipt: Receipt | str) -> None:
@@ -400,7 +388,8 @@ class Client:
 
         **Raises** ClientError if no broker could be reached.
         """
-        encoded = self._encode(
+        encoded = encode_message(
+            self._ids.make(),
             topic,
             encode_body(body, json),
             tag,
@@ -444,7 +433,8 @@ class Client:
         deadline = anyio.current_time() + remaining_s
         request_properties = self._requests.properties(remaining_s)
         all_properties = {**(properties or {}), **request_properties}
-        encoded = self._encode(
+        encoded = encode_message(
+            self._ids.make(),
             topic,
             encode_body(body, json),
             tag,
@@ -502,46 +492,19 @@ class Client:
         all_properties = {**(properties or {}), **self._transactions.properties()}
         if delay is not None:
             all_properties |= delay_properties(delay)
-        encoded = self._encode(
-            topic, encode_body(body, json), tag, keys, group, all_properties, queue, compression
+        encoded = encode_message(
+            self._ids.make(),
+            topic,
+            encode_body(body, json),
+            tag,
+            keys,
+            group,
+            all_properties,
+            queue,
+            compression,
         )
         context = self._transactions.open(encoded, timeout_or_default(timeout_s, self._timeout_s))
         return async_context(context, "mq.transaction(...) as transaction")
-
-    def _encode(
-        self,
-        topic: str,
-        body: bytes,
-        tag: str | None,
-        keys: Iterable[str],
-        group: str | None,
-        properties: Mapping[str, str] | None,
-        queue: int | None,
-        compression: Compression | None,
-        priority: int | None = None,
-        lite_topic: str | None = None,
-    ) -> EncodedSend:
-        """Encode one message for sending.
-
-        `send` inlines this code to avoid the overhead of the call.
-        """
-        unique_id = self._ids.make()
-        if priority is not None or lite_topic is not None:
-            properties = with_message_type(
-                properties, priority, lite_topic, group=group, queue=queue
-            )
-        encoded = EncodedSend(
-            RequestCode.SEND_MESSAGE_V2,
-            checked_topic(topic),
-            unique_id,
-            _render(render_properties(unique_id, tag, keys, group, with_context(properties))),
-            body,
-            lite_topic or group,
-            queue,
-        )
-        if compression is not None:
-            encoded.compress(compression)
-        return encoded
 
     # --- consuming -------------------------------------------------------------------------------
 
