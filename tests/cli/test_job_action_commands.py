@@ -6,7 +6,7 @@ import pytest
 
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
-from tests.cli.test_state_commands import counts
+from tests.cli.output import counts
 
 pytestmark = pytest.mark.slow
 

@@ -8,6 +8,7 @@ import pytest
 from dledger_py.admin import message_states
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
+from tests.cli.output import counts
 
 HOUR = timedelta(hours=1)
 
@@ -22,13 +23,6 @@ def cluster():
 def client(cluster):
     with connect(cluster.address, timeout_s=30) as client:
         yield client
-
-
-def counts(run, group):
-    """Return the states that have any messages."""
-    (progress,) = json.loads(run(f"admin consumerProgress -g {group} --json").out)
-    keys = ("ready", "inFlight", "retrying", "blocked", "scheduled", "dead")
-    return {key: count for key in keys if (count := progress["states"][key])}
 
 
 def located(run, id_or_key):

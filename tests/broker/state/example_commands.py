@@ -84,6 +84,7 @@ from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle
+from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.ordered_pops import Refill
@@ -970,3 +971,10 @@ def log_of(payloads: list[bytes]) -> list[Entry]:
         entries.append(Entry(position, payload))
         position += len(payload)
     return entries
+
+
+def machine_of(log: list[bytes]) -> ReplicatedState:
+    machine = ReplicatedState()
+    for entry in log_of(log):
+        machine.apply(entry)
+    return machine

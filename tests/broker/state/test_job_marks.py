@@ -17,8 +17,7 @@ from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Declined, Done
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.offset_ranges import contains, outside
-from tests.broker.state.example_commands import MOVE
-from tests.broker.state.test_snapshot import machine_of
+from tests.broker.state.example_commands import MOVE, machine_of
 
 DEAD = "%DLQ%g"
 PURGE = PurgeMessages(stamped_ms=9, group="g", topic="t", pull_retries=True, scheduled=True)

@@ -68,6 +68,7 @@ from tests.broker.state.example_commands import (
     Entry,
     lite_message,
     log_of,
+    machine_of,
     payloads,
     put_idempotent,
     put_lite,
@@ -75,13 +76,6 @@ from tests.broker.state.example_commands import (
 
 GOLDEN = Path(__file__).parents[2] / "golden" / "state" / "snapshots"
 AT = SnapshotPoint(index=7, term=3, position=4096)
-
-
-def machine_of(log: list[bytes]) -> ReplicatedState:
-    machine = ReplicatedState()
-    for entry in log_of(log):
-        machine.apply(entry)
-    return machine
 
 
 def tables_of(machine: ReplicatedState) -> list[object]:
@@ -434,7 +428,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Deletion: {"position", "ends"},
         Recalls: {"count", "_minutes", "_cached_minute"},
         Minute: {"latest", "keys"},
-        # `rows` and `_topics` are derived from the chunks.
+        # `rows`, `disk_bytes` and `_topics` are derived from the chunks.
         Archive: {
             "highest_id",
             "rules_version",
@@ -442,6 +436,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
             "chunks",
             "_expired",
             "rows",
+            "disk_bytes",
             "_topics",
         },
         RuleChanges: {"_versions", "_version_of_all"},
