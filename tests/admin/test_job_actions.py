@@ -418,6 +418,7 @@ async def test_a_lite_group_s_retry_can_be_cancelled_and_its_queue_purged(shop):
 
 
 @pytest.mark.slow
+@pytest.mark.not_awkward("groups", reason="the fixture waits for reports, which need level 8")
 async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copies(monkeypatch):
     monkeypatch.setattr(feature_levels, "HIGHEST", 7)
     monkeypatch.setattr("dledger_py.embedded.group.HIGHEST", 7)

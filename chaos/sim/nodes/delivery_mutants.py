@@ -34,6 +34,8 @@ from dledger_py.broker.state.rule_changes import RuleChanges
 
 SEEDS = 100
 SCHEDULES = 10
+LATER_FEATURES = (Feature.UNFINISHED, Feature.IDEMPOTENCY, Feature.JOB_ACTIONS)
+"""The known seeds find their faults without these features."""
 
 original_plan, original_stretches = Archiver._plan, Deliveries._stretches
 original_put = MemoryStore.put
@@ -76,7 +78,7 @@ def _mutant(name: str, first_seed: int, *patches: Patch) -> Mutant:
         seeds=SEEDS,
         seconds=SECONDS,
         schedules=SCHEDULES,
-        mix=Mix(mix.workloads, mix.features.difference(SITES, SITUATIONS, [Feature.UNFINISHED])),
+        mix=Mix(mix.workloads, mix.features.difference(SITES, SITUATIONS, LATER_FEATURES)),
     )
 
 
