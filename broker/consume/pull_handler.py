@@ -224,11 +224,14 @@ class PullHandler:
             held_pull.access_context,
             held_pull.user,
         )
-        if (
-            broker.state.resets.count
-            and self._pending_reset(request) is not None
-            and broker.leadership.leads
-        ):
+        reset = self._pending_reset(request) if broker.state.resets.count else None
+        queue = (request.consumer_group, request.topic, request.queue_id)
+        announced, _client = connection.attributes.get(_ANNOUNCED_RESETS_KEY, {}).get(queue, (0, 0))
+        if reset is not None and reset != announced and reset[0] == request.queue_offset:
+            # The consumer has read up to the new offset, and must drop what it has not finished.
+            # Any member may say so, because the consumer continues where it is.
+            self._respond_empty(pull, MOVED, "OFFSET_RESET", request.queue_offset)
+        elif reset is not None and broker.leadership.leads:
             broker.ledger.read_barrier_nowait(
                 lambda outcome: self._run_reset(pull, connection, None, outcome)
             )
