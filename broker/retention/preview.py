@@ -53,9 +53,9 @@ class StorageHandler:
         excluded = {*rules, topic} if request.without_rule else rules.keys()
 
         async def deletion(name: str) -> Deletion:
-            keeps = self.broker.keeps_unfinished
-            cut = self.retention.unfinished.cut(name, excluded) if keeps else None
-            cut = cut or await self._cut(name, rules, positions)
+            unfinished, cut = self.retention.unfinished, await self._cut(name, rules, positions)
+            if self.broker.keeps_unfinished and (kept := unfinished.cut(name, excluded)):
+                cut = unfinished.within_size(name, kept, by_rule=cut)
             return await self._deletion(name, cut, readers)
 
         retries = {name: await deletion(name) for name in retry_topics}

@@ -66,6 +66,12 @@ class Unfinished:
             groups = self._readers(topic, with_rule)
         return self.rules.until_consumed(topic, groups) if groups else None
 
+    def within_size(self, topic: str, cut: TopicCut, *, by_rule: TopicCut) -> TopicCut:
+        """Restrict the result of `cut` to what the size limit allows, or a rule keeps."""
+        spare = list(filter(by_rule.releases, self.broker.state.archive.of_topic(topic)))
+        chunks = self._beyond_limits({topic: spare}, age_ms=0)[topic]
+        return evolve(cut, unneeded=highest(cut.unneeded, ends_of(chunks)))
+
     async def cuts_for_trim(self) -> Cuts:
         """Return what must be copied before it leaves the log."""
         cuts = await self.rules.cuts()
