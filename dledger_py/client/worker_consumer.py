@@ -17,11 +17,12 @@ from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.consume.pop_options import PopOptions, pop_options
 from dledger_py.client.consume.pop_settings import read_retries_max
 from dledger_py.client.consume.pop_suspects import deaths_of
-from dledger_py.client.messages import Message, checked_topic
+from dledger_py.client.messages import Message, Received, checked_topic
 from dledger_py.client.pop_consumer import PopConsumer
 from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
+from dledger_py.remoting.wire.properties import TIMER_DEQUEUE_MS, TIMER_OUT_MS
 
 HOLD_S_MAX: Final = 12 * 3600.0
 """The longest time for which brokers hold the leases of a silent consumer."""
@@ -175,6 +176,12 @@ def broker_time_s(message: Message) -> float:
     assert isinstance(consumer, WorkerConsumer)
     popped = consumer._in_progress[id(message)]
     return popped.since_ms / 1000 + anyio.current_time() - popped.since
+
+
+def was_run_early(message: Received) -> bool:
+    """Check whether an operator has delivered a delayed *message* before its time."""
+    times = message.properties
+    return int(times.get(TIMER_DEQUEUE_MS, 0)) < int(times.get(TIMER_OUT_MS, 0))
 
 
 def is_suspect(message: Message) -> bool:

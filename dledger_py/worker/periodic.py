@@ -25,7 +25,7 @@ import anyio
 from attrs import evolve, frozen
 
 from dledger_py.client import Client, ClientError, Message, open_tasks
-from dledger_py.client.worker_consumer import broker_time_s
+from dledger_py.client.worker_consumer import broker_time_s, was_run_early
 from dledger_py.worker.handlers import Handler
 from dledger_py.worker.options import checked_name
 from dledger_py.worker.periodic_schedules import Schedule
@@ -107,19 +107,21 @@ class Scheduler:
     async def _handle_timer(self, due_s: int | None, message: Message, mq: Client) -> None:
         """Enqueue the ticks since *due_s*, and send the timer for the next one."""
         broker_s, started_at = broker_time_s(message), anyio.current_time()
-        now_s = max(broker_s, due_s or 0)  # An operator can deliver a timer early.
+        if due_s is not None and was_run_early(message):
+            await self._run_by_hand(mq, message.message_id, int(broker_s), due_s)
+            return
+        now_s = max(broker_s, due_s or 0)  # The estimate of the broker's time lags a little.
         if due_s is not None and self.schedule.tick_after(due_s - 1) == due_s:
             for tick_s in self._ticks_to_enqueue(due_s, now_s):
-                await mq.send(
-                    self.topic,
-                    json=self._as_datetime(tick_s),
-                    tag=TICK,
-                    group=TICK,
-                    idempotency_key=f"{TICK}-{tick_s}",
-                )
+                await self._send_tick(mq, tick_s, key=f"{TICK}-{tick_s}")
         next_s = self.schedule.tick_after(now_s)
         delay_s = max(0.0, next_s - broker_s - (anyio.current_time() - started_at))
         await self._send_timer(mq, next_s, delay=delay_s, key=f"{TIMER}-{next_s}")
+
+    async def _run_by_hand(self, mq: Client, timer_id: str, now_s: int, due_s: int) -> None:
+        """Enqueue one additional run, and replace the timer that an operator has delivered."""
+        await self._send_tick(mq, now_s, key=f"{TICK}-{timer_id}")
+        await self._send_timer(mq, due_s, delay=max(0, due_s - now_s), key=f"{TIMER}-{timer_id}")
 
     async def keep_timer(self, mq: Client) -> AsyncIterator[None]:
         """Ask for a timer when the worker starts, and again for as long as it runs."""
@@ -146,6 +148,10 @@ class Scheduler:
             logger.warning("cannot schedule %s, and will keep trying: %s", self.topic, error)
             return False
         return True
+
+    async def _send_tick(self, mq: Client, tick_s: int, *, key: str) -> None:
+        tick = self._as_datetime(tick_s)
+        await mq.send(self.topic, json=tick, tag=TICK, group=TICK, idempotency_key=key)
 
     async def _send_timer(
         self, mq: Client, due_s: int | None, *, delay: float | None, key: str | None

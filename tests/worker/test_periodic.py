@@ -5,7 +5,9 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
 import pytest
+import trio
 
+from dledger_py.admin import Admin, job_actions, jobs
 from dledger_py.client.sync import Client
 from dledger_py.worker import Worker, periodic
 from dledger_py.worker.periodic_schedules import parse_schedule
@@ -222,3 +224,21 @@ def test_a_mistake_in_a_declaration_raises_immediately(arguments, complaint):
     app = job([], every=5)
     with pytest.raises((TypeError, ValueError), match=complaint):
         app.periodic(**{"name": "other", **arguments})(lambda: None)
+
+
+@pytest.mark.slow
+def test_running_the_timer_by_hand_adds_one_run_and_keeps_the_schedule(rocketmq, rocketmq_worker):
+    async def run_timer():
+        admin = Admin(rocketmq.address)
+        (timer,) = (await jobs.list_jobs(admin, "periodic-report", "scheduled")).jobs
+        await job_actions.run_now(admin, "periodic-report", timer.id)
+
+    ticks = []
+    set_clock(rocketmq, 1)
+    with rocketmq_worker(job(ticks, every="20m")):
+        rocketmq.clock.advance(minutes=5)
+        trio.run(run_timer)
+        block_until(lambda: ticks)
+        rocketmq.clock.advance(minutes=20)
+    assert ticks[0].minute < 20
+    assert [20] == minutes(ticks[1:])

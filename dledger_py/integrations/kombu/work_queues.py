@@ -32,7 +32,7 @@ from dledger_py.client.declared_topics import current_queues, keep_priority_topi
 from dledger_py.client.gaps import count_backlog
 from dledger_py.client.postponing import postpone
 from dledger_py.client.sync import Client, Message
-from dledger_py.client.worker_consumer import open_blocking_worker_consumer
+from dledger_py.client.worker_consumer import open_blocking_worker_consumer, was_run_early
 from dledger_py.integrations.kombu import formats
 from dledger_py.integrations.kombu.formats import Payload
 from dledger_py.integrations.kombu.settings import Settings
@@ -135,8 +135,8 @@ def _acknowledge(settings: Settings, topic: str, count_max: int) -> int:
 
 def _payload(message: Message) -> Payload:
     """Decode a message. A task that an operator has run early must not wait for its `eta`."""
-    payload, times = formats.decode(message.body), message.properties
-    if int(times.get("TIMER_DEQUEUE_MS", 0)) < int(times.get("TIMER_OUT_MS", 0)):
+    payload = formats.decode(message.body)
+    if was_run_early(message):
         payload["headers"]["eta"] = None
     return payload
 
