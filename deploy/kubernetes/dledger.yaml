@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 392d2c0aa869).
+# `make manifest` generates this file from deploy/helm/dledger (digest 1eb2f5a87eaf).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

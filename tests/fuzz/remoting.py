@@ -16,6 +16,7 @@ import attrs
 
 from dledger_py.remoting.commands.definitions import Definition, DefinitionPage
 from dledger_py.remoting.commands.heartbeats import decode_heartbeat
+from dledger_py.remoting.commands.job_ids import JobId
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.pop import (
     Handle,
@@ -40,7 +41,8 @@ WORDS += [400 * b"9", 600 * b"[", 200 * b'{"a":']
 # headers and bodies.
 JSON, BINARY, RAW, BODY, JSON_BODY, COMPRESSED, TEXT = range(7)
 
-NOT_BODY_TYPES = (Handle, PoppedQueue, Definition, DefinitionPage)  # These have other encodings.
+# These have other encodings.
+NOT_BODY_TYPES = (Handle, PoppedQueue, Definition, DefinitionPage, JobId)
 BODY_TYPES = [
     kind
     for name, module in sorted(sys.modules.items())
