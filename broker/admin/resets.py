@@ -28,6 +28,7 @@ from dledger_py.broker.admin.lite_resets import LiteReset, check_lite_reset
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
     GroupNotFound,
+    InvalidParameter,
     MessagesTrimmed,
     NoLeader,
     NotOnline,
@@ -44,7 +45,7 @@ from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands import offsets as commands
 from dledger_py.broker.state.commands.jobs import PurgeMessages
 from dledger_py.broker.state.feature_level import JOB_ACTIONS, LITE_TOPICS
-from dledger_py.broker.state.names import LITE_INDEX
+from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.topics import QUEUES_MAX, TopicConfig
 from dledger_py.broker.store.consume_queues import Boundary
 from dledger_py.broker.store.message_reader import RecordNotCached
@@ -144,6 +145,8 @@ class ResetHandler:
             return broker.leadership.relay(context)
         if not broker.state.feature_level.has(JOB_ACTIONS):
             raise UpgradeIncomplete("purging a queue", JOB_ACTIONS)
+        if is_retry_topic(topic):
+            raise InvalidParameter("a retry topic cannot be purged; purge the original topic")
         known_topic(broker.state, topic)
         check_not_unsubscribed(broker.state, group, topic)
         if group not in broker.state.groups:
@@ -307,7 +310,7 @@ class ResetHandler:
             topic=topic,
             queues=tuple(sorted(search.offsets.items())),
         )
-        is_skip = request.timestamp < 0 and request.queue_id < 0
+        is_skip = request.timestamp < 0 and request.queue_id < 0 and not is_retry_topic(topic)
         if is_skip and self.broker.state.feature_level.has(JOB_ACTIONS):
             command = PurgeMessages(
                 stamped_ms=now_ms, group=group, topic=topic, pull_retries=False, scheduled=False

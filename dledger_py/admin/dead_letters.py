@@ -193,8 +193,8 @@ async def resend_dead_letter(
     With *once*, the copy has an idempotency key if possible. This function neither checks nor sets
     the dead letter's mark, as `resend_dead_letters` does.
 
-    A copy in the original topic keeps its priority or lite topic. A lite group has no retry topic,
-    so for its dead letters, `to` must name a topic.
+    A copy in the original topic keeps its message group, priority or lite topic. A lite group has
+    no retry topic, so for its dead letters, `to` must name a topic.
 
     The durability guarantee and the errors are the same as for `Client.send`.
     """
@@ -205,6 +205,8 @@ async def resend_dead_letter(
     }
     if to is not None:  # The copy is a new message in the target topic, so drop its pop metadata.
         properties.pop(props.FIRST_POP_TIME, None)
+    elif dead_letter.priority is not None:  # It applies if the copy fails again.
+        properties[props.PRIORITY] = str(dead_letter.priority)
     without_traceback = {**dead_letter.properties, props.DEAD_LETTER_TRACEBACK: ""}
     size_bytes = len(props.encode(without_traceback).encode())
     if has_room := size_bytes <= props.PROPERTIES_SIZE_MAX - _RESEND_KEYS_ROOM_BYTES:
@@ -230,6 +232,7 @@ async def resend_dead_letter(
         dead_letter.body,
         tag=dead_letter.tag,
         keys=dead_letter.keys,
+        group=dead_letter.group if to is None or is_original_topic else None,
         properties=properties,
         compression=dead_letter.compression,
         queue=queue,

@@ -7,6 +7,7 @@ See also: `dead_letters` resends dead letters, and docs/operations/jobs.md descr
 """
 
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from attrs import evolve, frozen
 
@@ -15,8 +16,9 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.missing_groups import partial_results
 from dledger_py.admin.queue_browser import address_of
+from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import leader_of, map_concurrently, writable
-from dledger_py.client.errors import NoRoute, Refused, ResponseError
+from dledger_py.client.errors import AccessDenied, NoRoute, Refused, ResponseError
 from dledger_py.client.transport.connection import HeaderT, Reply
 from dledger_py.remoting.commands.job_actions import (
     DiscardDeadLetters,
@@ -99,7 +101,8 @@ async def _end_wait(
         return (await _ask(admin, await address_of(admin, job_id.broker), request)).header
     except ResponseError as error:
         if error.code == ResponseCode.NO_MESSAGE:
-            raise JobGone(error.remark or "") from None
+            advice = "" if group else "; if it is a retry, name its consumer group"
+            raise JobGone(f"{error.remark}{advice}") from None
         raise
 
 
@@ -111,13 +114,19 @@ async def purge(
     With *scheduled*, the topic's scheduled messages are dropped too, for all consumer groups. A
     purge that fails in some broker groups can be repeated.
 
-    **Raises** NoRoute if the topic does not exist, and ResponseError if a broker group rejects
-    the purge, for example because it does not know the consumer group.
+    **Raises** NoRoute if the topic does not exist, UnknownName if the group does not read it, and
+    ResponseError if a broker group rejects the purge.
     """
     brokers = writable(await admin.topic_hosts(topic))
     request = PurgeQueue(consumer_group=group, topic=topic, scheduled=scheduled, check_only=True)
     addresses = [leader_of(broker) for broker in brokers]
     await map_concurrently(addresses, lambda address: _ask(admin, address, request))
+    with suppress(AccessDenied), partial_results():  # The purge would subscribe the group.
+        if group not in await admin.topic_readers(topic):
+            raise UnknownName(
+                f"consumer group {group!r} does not read topic {topic!r}; to make it start at the "
+                "end of that topic, use skipAccumulatedMessage"
+            )
     result = Purge(group=group, topic=topic, includes_scheduled=scheduled, counts=None)
     with partial_results():  # The missing groups have been reported above.
         counts = await message_states.counts(admin, group, topic=topic)

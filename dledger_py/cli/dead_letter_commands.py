@@ -17,6 +17,7 @@ from dledger_py.cli.admin_group import (
 )
 from dledger_py.cli.confirmation import DRY_RUN
 from dledger_py.cli.connection import run_client
+from dledger_py.cli.job_ids import JobIdType
 from dledger_py.cli.message_commands import BODY_SHOWN_CHARACTERS, body_text
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
@@ -26,6 +27,7 @@ from dledger_py.cli.timestamps import format_timestamp
 if TYPE_CHECKING:
     from dledger_py.admin.dead_letters import Resend
     from dledger_py.client import Client, Message
+    from dledger_py.remoting.commands.job_ids import JobId
 
 REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start of an error.
 
@@ -99,6 +101,14 @@ def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> No
     multiple=True,
     help="Resend the dead letter at this offset; repeatable.",
 )
+@click.option(
+    "-i",
+    "--id",
+    "jobs",
+    type=JobIdType(is_dead=True),
+    multiple=True,
+    help="Resend the dead letter with this job id; repeatable.",
+)
 @click.option("--all", "resend_all", is_flag=True, help="Resend all current dead letters.")
 @click.option(
     "--to",
@@ -112,6 +122,7 @@ def resend_dead_letters(
     as_json: bool,
     group: str,
     offsets: tuple[int, ...],
+    jobs: "tuple[JobId, ...]",
     resend_all: bool,
     to: str | None,
     again: bool,
@@ -122,10 +133,9 @@ def resend_dead_letters(
     The originals remain in the dead-letter topic, and are not resent again without --again.
     """
     from dledger_py.admin import dead_letters as letters
-    from dledger_py.admin.missing_groups import qualified
 
-    if resend_all == bool(offsets):
-        raise click.UsageError("specify either --offset or --all")
+    if resend_all == bool(offsets or jobs):
+        raise click.UsageError("specify either --offset, --id or --all")
     requester = new_admin(name_servers)
 
     def report(result: "Resend") -> None:
@@ -138,12 +148,9 @@ def resend_dead_letters(
         messages = [
             message
             async for message in letters.dead_letters(client, group)
-            if resend_all or message.queue_offset in offsets
+            if resend_all or message.queue_offset in offsets or _job_id(message) in jobs
         ]
-        unknown_offsets = set(offsets) - {dead_letter.queue_offset for dead_letter in messages}
-        if unknown_offsets:
-            denial = f"consumer group {group} has no dead letter at offset {min(unknown_offsets)}"
-            raise click.UsageError(f"{qualified(denial)}; nothing was sent")
+        _check_selection(group, messages, offsets, jobs)
         progress.begin("sending", len(messages), "messages")
         return await letters.resend_dead_letters(
             requester,
@@ -168,6 +175,35 @@ def resend_dead_letters(
         hint(f"{count:,} skipped because they were resent before; --again sends them once more")
     if not as_json:
         say(f"{len(sent)} {'would be sent' if dry_run else 'sent'}")
+
+
+def _job_id(dead_letter: "Message") -> "JobId":
+    from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+
+    queue, offset = dead_letter.queue, dead_letter.queue_offset
+    return JobId(broker=queue.broker, place=JobPlace.DEAD, queue_id=queue.queue_id, offset=offset)
+
+
+def _check_selection(
+    group: str, found: "list[Message]", offsets: tuple[int, ...], jobs: "tuple[JobId, ...]"
+) -> None:
+    """Exit unless each offset and each id names exactly one of the dead letters."""
+    from dledger_py.admin.missing_groups import qualified
+
+    ids = [_job_id(letter) for letter in found] if offsets or jobs else []
+    matches = {
+        f"at offset {offset}": [job for job in ids if job.offset == offset]
+        for offset in sorted(offsets)
+    } | {str(job): [job] * (job in ids) for job in jobs}
+    for name, candidates in matches.items():
+        if not candidates:
+            denial = f"consumer group {group} has no dead letter {name}"
+            raise click.UsageError(f"{qualified(denial)}; nothing was sent")
+        if len(candidates) > 1:
+            raise click.UsageError(
+                f"several broker groups have a dead letter {name}; nothing was sent, so choose "
+                f"with --id from {', '.join(map(str, candidates))}"
+            )
 
 
 def _resend_as_json(result: "Resend") -> dict[str, object]:

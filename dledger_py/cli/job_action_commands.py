@@ -1,40 +1,17 @@
 """The `dledger admin` commands that run, cancel, purge and discard jobs."""
 
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import click
 
 from dledger_py.cli.admin_group import GROUP, TOPIC, admin, common_options, run_admin
 from dledger_py.cli.confirmation import DRY_RUN, confirm_deletion
+from dledger_py.cli.job_ids import JobIdType
 from dledger_py.cli.output import print_json, say
 
 if TYPE_CHECKING:
     from dledger_py.admin.job_actions import Discard, Purge
     from dledger_py.remoting.commands.job_ids import JobId
-
-
-class JobIdType(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
-    """The id of a waiting job, or that of a dead letter."""
-
-    name = "id"
-
-    def __init__(self, *, is_dead: bool) -> None:
-        self._is_dead = is_dead
-
-    def convert(
-        self, value: Any, param: click.Parameter | None, ctx: click.Context | None
-    ) -> "JobId":
-        from dledger_py.remoting.commands.job_ids import JobId, JobPlace
-
-        try:
-            job_id = JobId.parse(str(value).strip())
-        except ValueError as error:
-            self.fail(str(error), param, ctx)
-        if job_id.place is JobPlace.DEAD and not self._is_dead:
-            self.fail("this is a dead letter; use resendDeadLetters or discardDeadLetters", param)
-        if job_id.place is not JobPlace.DEAD and self._is_dead:
-            self.fail("this is a waiting job, not a dead letter; use runJob or cancelJob", param)
-        return job_id
 
 
 OPTIONAL_GROUP: Final = click.option(

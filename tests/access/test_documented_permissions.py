@@ -198,6 +198,8 @@ async def wait_for_policies(admin):
 async def test_the_permissions_in_a_table_are_sufficient(admin, page, title, text):
     (task,) = (task for start, task in TASKS[page].items() if title.startswith(start))
     scene = await new_scene(admin, is_lite="lite group" in title)
+    if title.startswith("Purging"):
+        await groups.reset(admin, scene.group, scene.topic, at_ms=0)
     text = text.replace("The usual permissions", "`Get` on `Topic:%DLQ%<group>`")
     await grant(scene, grants_in(text, scene))
     with trio.fail_after(30):

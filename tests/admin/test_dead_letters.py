@@ -23,6 +23,7 @@ async def test_a_committed_message_is_not_resent_as_a_half_message(to, monkeypat
     letter: Any = SimpleNamespace(topic="pay", properties=original, body=b"pay", tag=None, keys=())
     letter.queue, letter.queue_offset = Queue("%DLQ%shop", "broker-a", 0), 40
     letter.compression, letter.stored_at = None, datetime.fromtimestamp(1, UTC)
+    letter.group = letter.priority = None
     letter.message_id, letter.offset_message_id = "U1", "7F00000100002A9F00000000000000FF"
     client: Any = SimpleNamespace(send=send)
     await resend_dead_letter(client, letter, "shop", to)

@@ -11,6 +11,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin import (
     Admin,
+    UnknownName,
     dead_letters,
     groups,
     job_actions,
@@ -432,3 +433,43 @@ async def test_below_level_8_a_purge_is_refused_and_a_resend_finds_earlier_copie
             await job_actions.purge(shop.admin, shop.name, shop.name)
         assert ([""] * 3, ["resent"] * 3) == (await shop.resend(), await shop.resend())
         assert await groups.reset(shop.admin, shop.name, shop.name)
+
+
+@pytest.mark.slow
+async def test_a_push_consumer_drops_what_it_had_prefetched_before_a_purge(shop, caplog):
+    await shop.send(*"abcdef", queue=0)
+    async with shop.client.consumer(shop.name, shop.name, from_="first") as consumer:
+        (await anext(consumer)).ack()
+        await shop.wait_for(in_flight=5)
+        await job_actions.purge(shop.admin, shop.name, shop.name)
+        await wait_until(lambda: "to offset" in caplog.text)
+        await shop.send("later", queue=0)
+
+        assert b"later" == (await anext(consumer)).body
+
+
+@pytest.mark.slow
+async def test_only_a_topic_that_the_group_reads_can_be_purged(shop):
+    await in_level(shop, None)
+    await shop.client.create_topic(other := f"{shop.name}-other", queues=1)
+
+    with pytest.raises(UnknownName, match="does not read"):
+        await job_actions.purge(shop.admin, shop.name, other)
+    with pytest.raises(ResponseError, match="purge the original topic"):
+        await job_actions.purge(shop.admin, shop.name, f"%RETRY%{shop.name}")
+    assert () == await shop.admin.topic_readers(other)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("option", [{"group": "ada"}, {"priority": 2}])
+@pytest.mark.parametrize("is_to_topic", [True, False])
+async def test_a_resent_dead_letter_keeps_its_message_group_and_priority(shop, option, is_to_topic):
+    if "priority" in option:
+        await shop.client.ensure_topic(shop.name, queues=4, message_type="PRIORITY")
+    await shop.send("a", **option)
+    await shop.receive(1, lambda message: message.reject())
+    await shop.wait_for(dead=1)
+    await shop.resend(to=shop.name if is_to_topic else None)
+
+    await shop.receive(1, (copies := []).append)
+    assert option == {name: getattr(copies[0], name) for name in option}

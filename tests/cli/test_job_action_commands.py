@@ -3,10 +3,13 @@
 import json
 
 import pytest
+import trio
 
 from dledger_py.client.sync import connect
 from dledger_py.embedded import Options, ThreadedCluster
+from tests.broker.peers.cluster import open_cluster
 from tests.cli.output import counts
+from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -68,3 +71,27 @@ def test_dead_letters_are_resent_once_and_discarded_with_consent(run, client):
     assert "--force" in run("admin discardDeadLetters -g billing --all", 1).err
     run("admin discardDeadLetters -g billing --all --force")
     assert "has no dead letters" in run("admin deadLetters -g billing").out
+
+
+@pytest.mark.usefixtures("_no_log_lines")
+async def test_an_offset_that_two_broker_groups_have_must_be_replaced_by_an_id(dledger, tmp_path):
+    async with open_cluster(tmp_path) as two:
+        client = await two.client()
+        await client.create_topic("Orders", queues=1)
+        for key in "ab":
+            await client.send("Orders", key, group=key)
+        async with client.pop_consumer("shop", "Orders", from_="first") as consumer:
+            for _ in range(2):
+                (await anext(consumer)).reject("broken")
+        await wait_until(lambda: 2 == len(two.route("%DLQ%shop").queue_datas))
+
+        async def resend(options, exit_code=0):
+            command = f"admin resendDeadLetters -n {two.address} -g shop {options}"
+            result = await trio.to_thread.run_sync(dledger, *command.split())
+            assert exit_code == result.code, result.err
+            return result
+
+        assert "choose with --id from broker-" in (await resend("--offset 0", 2)).err
+        assert "no dead letter broker-b:d0.1" in (await resend("-i broker-b:d0.1", 2)).err
+        assert "1 sent" in (await resend("-i broker-b:d0.0")).out
+        assert "1 skipped" in (await resend("--all")).err

@@ -89,8 +89,7 @@ class PurgeMessages:
         keys = [(names.pop_retry_topic_name(group, topic), "")]
         if self.pull_retries:
             keys.append((names.retry_topic_name(group), topic))
-        is_retry_topic = names.is_retry_topic(topic)
-        if names.group_of_retry_topic(topic) == group if is_retry_topic else self.scheduled:
+        if self.scheduled:
             keys.append((topic, ""))
         return [key for key in keys if key[0] in tables.topics]
 
