@@ -18,10 +18,11 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from attrs import define, evolve, frozen
+from attrs import define, evolve, field, frozen
 from msgspec.json import decode as json_decode
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
+from dledger_py.broker.consume.repeated_send_backs import RepeatedSendBacks
 from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
@@ -75,6 +76,7 @@ class SendBackHandler:
 
     broker: BrokerContext
     topic_checks: TopicChecks
+    _repeated: RepeatedSendBacks = field(factory=RepeatedSendBacks, init=False)
 
     @handles(SendBack)
     def send_back(
@@ -125,6 +127,8 @@ class SendBackHandler:
         record = decode_record(encoded_record)
         broker.guard.require(context, on_consumed_topic(record.topic, group.name))
         require_original_topics(broker, context, record, SUB)
+        if self._repeated.is_repeated(request, deferred):
+            return
         if record.reconsume_times >= retries_max or request.delay_level < 0:
             topic, queue_id = self._dead_letter_topic(group), 0
             marked_record = self._mark_if_popped(record, group)
@@ -138,17 +142,20 @@ class SendBackHandler:
         if not broker.quotas.returns.exempt(user, group.name, [record.topic], len(encoded_record)):
             broker.quotas.charge_write(context, len(message[3]))
 
+        finish = partial(self._repeated.finish, request, deferred)
+
         def on_stored(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):
-                deferred.refuse(rejected_put_error(replies[0], topic, queue_id))
+                finish(rejected_put_error(replies[0], topic, queue_id))
             else:
                 original_topic = props.find(record.properties, props.RETRY_TOPIC) or record.topic
                 broker.rates.sent_back_by_group.of((original_topic, group.name)).total += 1
                 if names.is_dead_letter_topic(topic.name):
                     broker.rates.dead_letters_by_group.of((original_topic, group.name)).total += 1
-                deferred.respond(Response())
+                finish()
 
-        broker.put_batch.add((message,), on_stored, deferred.refuse)
+        self._repeated.start(request)
+        broker.put_batch.add((message,), on_stored, finish)
 
     def _mark_if_popped(self, record: Record, group: GroupConfig) -> Record:
         """Set `FIRST_POP_TIME` on a dead letter if the consumer group uses pop mode.

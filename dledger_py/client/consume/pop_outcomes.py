@@ -22,6 +22,7 @@ from attrs import define, field
 from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
 from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.consume.pop_settings import read_group
+from dledger_py.client.consume.send_back import new_request_id
 from dledger_py.client.errors import ClientError
 from dledger_py.client.failures import traceback_of
 from dledger_py.client.logs import escaping_logger
@@ -216,6 +217,7 @@ class OutcomeReporter:
             broker_name=message.queue.broker,
             reason=reason and str(reason),
             traceback=traceback_of(reason),
+            request_id=new_request_id(),
         )
         await self._repeat(
             popped, partial(self.requester.request, message.queue, request, REPORT_TIMEOUT_S)

@@ -10,6 +10,8 @@ Source: DefaultMQPushConsumerImpl.sendMessageBack, SendMessageProcessor.handleRe
 
 from typing import Final
 
+import anyio
+
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.errors import AccessDenied, NoRoute, ResponseError
 from dledger_py.client.failures import traceback_of
@@ -74,6 +76,7 @@ async def send_back(
         broker_name=message.queue.broker,
         reason=reason and str(reason),
         traceback=traceback_of(reason),
+        request_id=new_request_id(),
     )
     if not message.sys_flag & INNER_BATCH:
         try:
@@ -85,6 +88,11 @@ async def send_back(
             if not is_apache or not is_read_only or isinstance(error, AccessDenied):
                 raise
     await _send_copy(services, message, request, timeout_s)
+
+
+def new_request_id() -> int:
+    """Return a number that differs from that of an earlier failure of the same message."""
+    return int(anyio.current_time() * 1_000_000)
 
 
 async def _send_copy(

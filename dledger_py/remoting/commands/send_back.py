@@ -32,3 +32,5 @@ class SendBack(Request[None]):
     """
     traceback: str | None = None
     """This extension is stored in the property `DEAD_LETTER_TRACEBACK` of a dead letter."""
+    request_id: int | None = None
+    """This extension is the same in each repetition of a request, so that one copy is stored."""

@@ -441,3 +441,18 @@ def test_a_delayed_retry_cannot_be_recalled(harness) -> None:
 
     assert (604, True) == (answer.code, "retry" in answer.remark)
     assert 1 == len(stored(harness, RETRY, 0))
+
+
+def test_a_repeated_request_stores_one_copy_and_another_failure_stores_a_second(harness) -> None:
+    record = consumed(harness)
+    request = SendBack(offset=record.physical_offset, delay_level=-1, group="shop", request_id=1)
+    for _ in range(2):
+        harness.put(request)
+    harness.end_iteration()
+    assert [0, 0] == [answer.code for answer in harness.client.answers[-2:]]
+    assert 0 == send_back(harness, record, -1, request_id=1).code
+    assert 1 == harness.machine.queues.next_offset(DEAD, 0)
+
+    for request_id in (2, None, None):
+        send_back(harness, record, -1, request_id=request_id)
+    assert 4 == harness.machine.queues.next_offset(DEAD, 0)
