@@ -71,7 +71,8 @@ class UnreadLosses:
         """Check whether a topic keeps this group's dead letters as unfinished work."""
         state = self.broker.state
         is_own = topic == dead_letter_topic_name(group) and topic in state.topics
-        return is_own and self.broker.keeps_unfinished and state.retention_rule(topic) is None
+        is_kept = self.broker.keeps_unfinished or bool(state.archive.of_topic(topic))
+        return is_own and is_kept and state.retention_rule(topic) is None
 
     def count_trimmed(self, readers: Readers, queues: Iterable[QueueTrim]) -> Losses:
         """Count the unread messages that would leave the log without being archived."""

@@ -22,7 +22,7 @@ from dledger_py.broker.state.commands.log import RaiseFeatureLevel
 from dledger_py.broker.state.feature_level import UNFINISHED
 from dledger_py.broker.state.recorded_settings import RecordedSettings
 from dledger_py.broker.store.disk_monitor import DiskMonitor
-from dledger_py.client import connect
+from dledger_py.client import ResponseError, connect
 from dledger_py.embedded import open_cluster
 from dledger_py.ledger import snapshotter
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
@@ -144,6 +144,29 @@ async def test_a_size_limit_deletes_old_jobs_only_once_it_is_reached():
         assert list(state.archive.topics()) == ["Jobs"]
         await mq.send("Other", bytes(2 << 20))
         assert not await has_job_after_a_month("1MiB")
+
+
+async def test_an_age_limit_deletes_kept_dead_letters_only_on_request_and_reports_them():
+    async with open_cluster() as cluster, connect(cluster.address) as mq:
+        await mq.send("Jobs", b"job")
+        async with mq.pop_consumer("workers", "Jobs", from_="first") as messages:
+            (await anext(messages)).reject()
+        for _ in range(2):
+            await cluster.clock.advance(days=30)
+        admin = Admin(cluster.address)
+
+        async def change_all(**changes):
+            for group in await admin.broker_groups():
+                body = encode_settings(changes)
+                await admin.ask(group.broker_addrs[0], UpdateBrokerConfig(), body)
+
+        with pytest.raises(ResponseError, match="first set keepUnfinished"):
+            await change_all(fileReservedTime="168")
+        await change_all(fileReservedTime="168", keepUnfinished="false")
+        await cluster.clock.advance(hours=1)
+
+        texts = [event.text for event in await admin.events()]
+        assert any("of %DLQ%workers that workers" in text for text in texts)
 
 
 async def test_jobs_beyond_a_size_limit_are_not_copied(tmp_path):
