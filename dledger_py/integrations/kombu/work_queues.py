@@ -234,7 +234,7 @@ class WorkConsumer:
     def postpone(self, message: Message, reason: str) -> bool:
         """Return a message with a delay, or reject it and return False if it has waited enough."""
         self._unsettled.pop(id(message), None)
-        if not (is_postponed := postpone(message)):
+        if not (is_postponed := postpone(message, reason)):
             message.reject(reason)
         return is_postponed
 
