@@ -165,6 +165,11 @@ class Worker:
 
         def register(function: F) -> F:
             _check_runs_when_called(function)
+            if timeout_s is not None and not is_async(function):
+                raise ValueError(
+                    f"periodic job {name!r} can have timeout_s= only if its function is async; a "
+                    "thread cannot be interrupted, so the next run would overlap it"
+                )
             if any(handler.group == scheduler.topic for handler in self._handlers):
                 raise ValueError(f"the worker already has a periodic job named {name!r}")
             for handler in scheduler.handlers(function, _local_names(2), **options):

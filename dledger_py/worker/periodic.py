@@ -55,6 +55,9 @@ REPAIR_INTERVAL_S: Final = 60.0
 RETRY_PAUSE_S: Final = 2.0
 """The pause after a failed send."""
 
+TIMER_BACKOFF_S: Final = (RETRY_PAUSE_S, RETRY_PAUSE_S, 5.0, 15.0)
+"""The delays of a timer whose sends keep failing. Each failure is logged."""
+
 
 def topic_of(name: object) -> str:
     """Return the topic of the job *name*. **Raises** TypeError or ValueError."""
@@ -100,7 +103,7 @@ class Scheduler:
             name=f"{self.topic}.{TIMER}",
             tags=frozenset([TIMER]),
             attempts=None,
-            backoff_s=(RETRY_PAUSE_S,),
+            backoff_s=TIMER_BACKOFF_S,
             timeout_s=None,
         )
 

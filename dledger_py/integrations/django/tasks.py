@@ -168,7 +168,7 @@ def declare_topic(client: Client, topic: str) -> None:
         raise ImproperlyConfigured(
             f"topic {topic!r} has {count} queues, but tasks need one for each priority; run "
             f"`dledger admin updateTopic -t {topic} -r {LEVELS} -w {LEVELS} "
-            "-a +message.type=PRIORITY`"
+            f"-a +message.type=PRIORITY,+priority.lowest={TASK_MIN_PRIORITY}`"
         ) from error
 
 
