@@ -1,6 +1,6 @@
 """Tests that requests which waited in a member that was stopped with SIGSTOP undo nothing."""
 
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 import trio
@@ -18,6 +18,15 @@ pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 CONNECTIONS = 100
 COMMITS = 100
+
+
+async def response_codes(waiter):
+    """Read the responses. A member that is slow to find the new leader closes its connections."""
+    codes = []
+    with trio.fail_after(PATIENCE_S), suppress(trio.BrokenResourceError):
+        while len(codes) <= COMMITS and (data := await waiter.stream.receive_some()):
+            codes += [frame.code for frame in waiter.framer.feed(data)]
+    return codes
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])
@@ -50,6 +59,6 @@ async def test_a_resumed_member_refuses_the_requests_that_waited(tmp_path, role)
         await wait_until(lambda: trio.current_time() >= resume_at)
         cluster.resume(frozen)
 
-        codes = {f.code for waiter in clients for f in await waiter.receive_frames(COMMITS + 1)}
+        codes = {code for waiter in clients for code in await response_codes(waiter)}
         query = QueryConsumerOffset(consumer_group=GROUP, topic="orders", queue_id=0)
         assert ({14}, 1) == (codes, (await client.call(query, timeout_s=PATIENCE_S)).header.offset)
