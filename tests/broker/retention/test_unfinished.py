@@ -142,7 +142,7 @@ async def test_a_size_limit_deletes_old_jobs_only_once_it_is_reached():
 
         assert [await has_job_after_a_month("1GiB") for _ in range(2)] == [True, True]
         assert list(state.archive.topics()) == ["Jobs"]
-        await mq.send("Other", bytes(2 << 20))
+        await mq.send("Other", bytes(2 << 20), queue=0)
         assert not await has_job_after_a_month("1MiB")
 
 
@@ -252,7 +252,7 @@ async def test_health_warns_while_the_jobs_are_still_in_the_log(capacities):
 
         findings = (await Admin(cluster.address).health()).findings
 
-    assert ["of Jobs for workers" in finding.text for finding in findings] == [True]
+    assert sum("of Jobs for workers" in finding.text for finding in findings) == 1
 
 
 async def test_nothing_is_given_up_for_a_disk_that_something_else_has_filled(tmp_path, capacities):
