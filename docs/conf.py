@@ -32,10 +32,12 @@ SECTIONS = {
     "Migration": ["docs/from-rocketmq", "docs/migration/offline", "docs/migration/live"],
     "Writing applications": [
         "docs/worker",
+        "docs/periodic",
         "docs/client",
         "docs/grpc",
         "docs/integrations",
         "docs/celery",
+        "docs/from-celery",
         "docs/django",
         "docs/testing",
         "docs/embedded",

@@ -146,6 +146,7 @@ def test_a_countdown_waits_in_the_broker_and_retries_work(app):
     assert {"main@test": []} == app.control.inspect(["main@test"], timeout=WAIT_S).scheduled()
 
 
+@pytest.mark.slow
 def test_a_task_that_an_operator_runs_now_ignores_its_countdown(app, address):
     admin, group = Admin(address), formats.worker_group(formats.queue_topic("", "celery"))
     app.send_task("now").get(WAIT_S)  # The worker has subscribed.

@@ -28,6 +28,7 @@ MODULES = (
     "dledger_py.admin",
     "dledger_py.admin.retention",
     "dledger_py.admin.jobs",
+    "dledger_py.admin.job_actions",
     "dledger_py.admin.message_states",
     "dledger_py.client",
     "dledger_py.client.bridge",
