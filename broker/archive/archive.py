@@ -19,6 +19,7 @@ See also: `copying` transfers files, `repair` fetches missing ones, `garbage` de
 and `membership` keeps them on a majority when the voters change.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
@@ -90,6 +91,8 @@ class MemberArchive:
         """The names of the durable files in the folder. It is complete after `load`."""
         self.copying: list[Sequence[str]] = []
         """The names of the files of each copy that the leader has requested."""
+        self.reads_served = Counter[str]()
+        """For each other member, the number of responses with pieces of files."""
         self.unchecked: dict[ChunkId, None] = {}
         """The recorded chunks that have not been looked for in the folder."""
         self.suspects: dict[ChunkId, None] = {}

@@ -45,7 +45,7 @@ NAMES_MAX: Final = 1024
 """The number of files in one request, which limits the time that the event loop spends on it."""
 
 RESPONSE_TIMEOUT_S: Final = 10.0
-"""The timeout for a response that takes at most one disk operation."""
+"""How long a member may be silent if its response takes at most one disk operation."""
 
 REASON_CHARACTERS_MAX: Final = 200  # A frame's header is limited to 1 KiB.
 
@@ -132,6 +132,10 @@ def decode_pieces(body: bytes, request: PeerRequest) -> list[Piece]:
     return pieces
 
 
+class PeerSilent(FetchFailed):
+    """The member has sent nothing for too long. Its response may still arrive."""
+
+
 @define(eq=False)
 class PeerArchive:
     """A connection to another member's archive. Every method **raises** FetchFailed on failure."""
@@ -179,10 +183,10 @@ class PeerArchive:
     ) -> bytes:
         """Send the request, if there is one, and return the body of the next response."""
         try:
-            with trio.fail_after(timeout_s):
-                if request is not None:
+            if request is not None:
+                with trio.fail_after(timeout_s):
                     await self._stream.send(encode_request(request))
-                frame = await self._stream.receive()
+            frame = await self._stream.receive(timeout_s)
             if frame is None:
                 raise FetchFailed(f"{self.peer} closed the connection")
             match decode_array(frame[0]):
@@ -192,7 +196,7 @@ class PeerArchive:
                     raise FetchFailed(f"{self.peer}: {reason}")
             rejection = decode_fetch_response(*frame)
         except trio.TooSlowError as error:
-            raise FetchFailed(f"{self.peer} did not respond within {timeout_s:g} s") from error
+            raise PeerSilent(f"{self.peer} did not respond within {timeout_s:g} s") from error
         except (PeerFrameError, OSError) as error:
             raise FetchFailed(f"request to {self.peer} failed: {error}") from error
         reason = rejection.reason if isinstance(rejection, Unavailable) else "unexpected frame"

@@ -18,6 +18,7 @@ from dledger_py.broker.archive.channel import (
     RESPONSE_TIMEOUT_S,
     Kind,
     PeerRequest,
+    PeerSilent,
     open_peer,
 )
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
@@ -29,8 +30,8 @@ from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET, INDEX_SUFFIX, pa
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext
 
-COPY_BYTES_PER_S_MIN: Final = 2 << 20
-"""The slowest rate of copying that the leader waits for."""
+SYNC_BYTES_PER_S_MIN: Final = 2 << 20
+"""The slowest disk that the leader waits for, once a member has stopped reading."""
 
 FILE_TIME_S: Final = 0.1  # The time allowed for syncing each file.
 CLEANUP_TIMEOUT_S: Final = 1.0  # The next startup removes whatever is left.
@@ -58,7 +59,7 @@ async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: 
     """
     members = broker.ledger.members
     holders, failures = {broker.config.node}, list[str]()
-    timeout_s = RESPONSE_TIMEOUT_S + size_bytes / COPY_BYTES_PER_S_MIN + len(names) * FILE_TIME_S
+    timeout_s = RESPONSE_TIMEOUT_S + size_bytes / SYNC_BYTES_PER_S_MIN + len(names) * FILE_TIME_S
     peers, has_chunks = broker.other_members(), not all(n.endswith(INDEX_SUFFIX) for n in names)
     awaited = {peer for peer in peers if has_chunks and peer in members.standbys}
 
@@ -78,10 +79,8 @@ async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: 
 
     async def send_to(peer: str) -> None:
         try:
-            async with open_peer(broker.ledger, peer) as connection:
-                for start in range(0, len(names), NAMES_MAX):
-                    request = PeerRequest(Kind.HOLD, names[start : start + NAMES_MAX])
-                    await connection.call(request, timeout_s)
+            for start in range(0, len(names), NAMES_MAX):
+                await _request_copy(broker, peer, names[start : start + NAMES_MAX], timeout_s)
             holders.add(peer)
         except FetchFailed as error:
             failures.append(str(error))
@@ -97,6 +96,23 @@ async def distribute(broker: "BrokerContext", names: Sequence[str], size_bytes: 
     if is_majority(members, holders):
         return None
     return f"a majority of the voters could not copy it ({'; '.join(failures)})"
+
+
+async def _request_copy(
+    broker: "BrokerContext", peer: str, names: Sequence[str], timeout_s: float
+) -> None:
+    """Wait until a member has copied files, for as long as it keeps reading from this member."""
+    request: PeerRequest | None = PeerRequest(Kind.HOLD, names)
+    async with open_peer(broker.ledger, peer) as connection:
+        while True:
+            served = broker.archive.reads_served[peer]
+            try:
+                await connection.call(request, timeout_s)
+                return
+            except PeerSilent:
+                if broker.archive.reads_served[peer] == served:
+                    raise
+            request = None
 
 
 def is_majority(members: Members, holders: Collection[str]) -> bool:

@@ -63,6 +63,7 @@ class PeerServer:
             await self.broker.archive.load()
             if request.kind in (Kind.READ, Kind.STREAM):
                 pieces = await self._read(request.names, request.offset)
+                self.broker.archive.reads_served[sender] += 1
                 return encode_response(encode_pieces(pieces)), request.rest_after(pieces)
             return encode_response(await self._respond(sender, request)), None
         except (FetchFailed, OSError) as error:

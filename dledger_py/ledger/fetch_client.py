@@ -51,7 +51,7 @@ from dledger_py.terms import epoch_of
 
 DIAL_TIMEOUT_S = 5.0
 RESPONSE_TIMEOUT_S = 30.0
-"""The timeout for a response, which can take seconds if the server has a low rate limit."""
+"""How long the server may be silent. A response can wait for seconds under a low rate limit."""
 
 RESPONSE_LIMIT_BYTES = CHUNK_MAX_BYTES + (64 << 10)
 """The maximum size of a response: a header followed by a chunk or a configuration."""
@@ -123,7 +123,7 @@ class FetchConnection:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
                 for request in requests:
                     await self._stream.send(encode_request(request))
-                frame = await self._stream.receive()
+            frame = await self._stream.receive(RESPONSE_TIMEOUT_S)
             if frame is None:
                 raise FetchFailed(f"{self.peer} closed the connection")
             return decode_fetch_response(*frame)

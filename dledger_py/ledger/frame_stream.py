@@ -10,6 +10,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
+from math import inf
+
+import trio
 
 from dledger_py.ledger.peer_frames import FrameReader
 from dledger_py.runtime.host import Host, Socket
@@ -51,10 +54,11 @@ class FrameStream:
                 except BlockingIOError:
                     await self._host.wait_writable(self._socket)
 
-    async def receive(self) -> tuple[bytes, bytes] | None:
+    async def receive(self, silence_s: float = inf) -> tuple[bytes, bytes] | None:
         """Return the header and body of the next frame, or None if the peer has closed the stream.
 
-        **Raises** PeerFrameError if the frame is malformed, and OSError if the connection fails.
+        **Raises** PeerFrameError if the frame is malformed, OSError if the connection fails, and
+        TooSlowError if no data arrives for `silence_s`.
         """
         while not self._received:
             try:
@@ -62,7 +66,8 @@ class FrameStream:
                 # socket is not readable.
                 content = self._socket.recv(RECEIVE_BYTES)
             except BlockingIOError:
-                await self._host.wait_readable(self._socket)
+                with trio.fail_after(silence_s):
+                    await self._host.wait_readable(self._socket)
                 continue
             if not content:
                 return None
