@@ -58,6 +58,7 @@ from dledger_py.raft.types import (
     ReadEntries,
     ReadReady,
     Received,
+    Receiving,
     RoleChanged,
     RoleName,
     Send,
@@ -260,7 +261,12 @@ class World:
             if knobs.late and chance() < knobs.late:
                 self.count("messages late")
                 delay = knobs.late_us * chance()
+                self.at(int(delay / 2), self._deliver_part, self.nodes[send.to], sender)
             self.at(int(delay), self._deliver, self.nodes[send.to], sender, send.message)
+
+    def _deliver_part(self, node: Node, sender: NodeId) -> None:
+        if node.up and self.now >= node.stalled_until:
+            self.post(node, Receiving(sender=sender))
 
     def _deliver(self, node: Node, sender: NodeId, message: Message) -> None:
         if self.now < node.stalled_until:

@@ -374,6 +374,9 @@ class Driver:
             if self._joining:
                 self._check_joined()
 
+    def receiving(self, sender: raft.NodeId) -> None:
+        self.post(raft.Receiving(sender=sender))
+
     def is_superseded_by(self, term: int) -> bool:
         """Check whether `term` shows that the other site has taken over from this voter.
 

@@ -76,6 +76,10 @@ class Receiver(Protocol):
         """
         ...
 
+    def receiving(self, sender: NodeId) -> None:
+        """Handle data from `sender` that does not complete a frame."""
+        ...
+
     def found(self, hello: Hello) -> None:
         """Handle a new connection from a member that has sent a valid `hello`."""
         ...
@@ -324,6 +328,8 @@ class PeerListener:
                 return True
             if frames := feed(buffer[:count]):
                 receiver.receive(peer, frames)
+            elif count:
+                receiver.receiving(peer)
             return count > 0
 
         if identified.frames:

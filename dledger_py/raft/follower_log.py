@@ -19,6 +19,7 @@ from dledger_py.raft.types import (
     LossRisk,
     NodeId,
     ProtocolViolation,
+    Receiving,
     Round,
     Term,
     TooFarBehind,
@@ -53,6 +54,18 @@ def handle_append_entries(raft: "Raft", sender: NodeId, message: AppendEntries) 
     verified_index = message.prev_index + len(message.entries)
     raft.commit_up_to(min(message.commit, verified_index))
     acknowledge(raft, sender, verified_index, message.round, message.commit)
+
+
+def keep_contact(raft: "Raft", event: Receiving) -> None:
+    """Let an append that is still arriving stand in for the heartbeats that wait behind it.
+
+    The response proves to the leader that this member follows it, but acknowledges no entry and no
+    round. It therefore cannot commit anything, confirm a read or renew a lease.
+    """
+    if event.sender == raft.leader and raft.timer.elapsed >= raft.config.heartbeat_ticks:
+        raft.timer.last_message_tick = raft.now
+        raft.follow(event.sender)
+        _report_term(raft, event.sender)
 
 
 def is_consistent(raft: "Raft", index: Index, term: Term) -> bool:
@@ -163,6 +176,11 @@ def refuse_stale_append(
     response therefore does not echo any field of the old append. In particular, the old round
     number could wrongly confirm read barriers in the current term.
     """
+    _report_term(raft, sender)
+
+
+def _report_term(raft: "Raft", to: NodeId) -> None:
+    """Send a rejection that refers to no append, so that it carries only this member's term."""
     raft.send_once_durable(
-        sender, AppendRefused(term=raft.term, prev_index=0, hint_index=0, hint_term=0, round=0)
+        to, AppendRefused(term=raft.term, prev_index=0, hint_index=0, hint_term=0, round=0)
     )

@@ -27,7 +27,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from dledger_py.raft import changes, lease, promotion, reads, replication, transfer
+from dledger_py.raft import changes, follower_log, lease, promotion, reads, replication, transfer
 from dledger_py.raft.config import RaftConfig
 from dledger_py.raft.log_view import LogView, with_margin
 from dledger_py.raft.membership import Configuration
@@ -67,6 +67,7 @@ from dledger_py.raft.types import (
     ProtocolViolation,
     ReadBarrier,
     Received,
+    Receiving,
     RequestVote,
     RequestVoteNow,
     RoleChanged,
@@ -182,6 +183,7 @@ class Raft:
         self._handlers: dict[type[Event], Callable[[Any], None]] = {
             Tick: self._on_tick,
             Received: self._on_received,
+            Receiving: partial(follower_log.keep_contact, self),
             Propose: partial(propose, self),
             ProposeAll: partial(propose_all, self),
             Persisted: self._on_persisted,

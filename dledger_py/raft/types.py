@@ -332,6 +332,12 @@ class ReadBarrier(Struct, frozen=True, kw_only=True):
     ticket: Ticket
 
 
+class Receiving(Struct, frozen=True, kw_only=True):
+    """Part of a message from `sender` has arrived. Its heartbeats may be waiting for the rest."""
+
+    sender: NodeId
+
+
 class PeerUnreachable(Struct, frozen=True, kw_only=True):
     """The connection to or from `peer` broke.
 
@@ -478,6 +484,7 @@ class TakeOver(Struct, frozen=True, kw_only=True):
 Event: TypeAlias = (
     Tick
     | Received
+    | Receiving
     | Propose
     | ProposeAll
     | Persisted

@@ -41,6 +41,9 @@ class Inbox:
     def receive(self, peer, frames):
         self.frames += frames
 
+    def receiving(self, peer):
+        pass
+
     def found(self, hello):
         self.events.append(f"found {hello.sender}")
 

@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from dledger_py.raft.config import RaftConfig
+from dledger_py.raft.lease import holds
 from dledger_py.raft.log_view import LogView
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.roles import Leader
@@ -19,6 +20,7 @@ from dledger_py.raft.types import (
     PreVote,
     PreVoteGranted,
     Received,
+    Receiving,
     RequestVote,
     RequestVoteNow,
     Send,
@@ -270,3 +272,18 @@ def test_rounds_from_before_a_clock_stall_do_not_renew_the_lease(leased: Any) ->
 
     assert before == leader.lease.round_sent_tick
     assert len(leader.lease.rounds) <= 8
+
+
+def test_a_partly_received_append_keeps_the_leader_but_not_its_lease(leased: Any) -> None:
+    leader = leased.cores["n1"]
+    term = leader.term
+    for _ in range(30):
+        for name in leased.cores:
+            leased.tick(name, "2")
+        leased.wires.clear()  # The heartbeats wait behind the append.
+        for name in ("n2", "n3"):
+            leased.step(name, Receiving(sender=N1))
+        leased.run_until_idle()
+
+    assert {(term, N1)} == {(core.term, core.leader) for core in leased.cores.values()}
+    assert not holds(leader, leader.role)
