@@ -112,6 +112,9 @@ class RemoteConnection:
     def on_close(self, callback: Callable[[], None]) -> None:
         self._close_callbacks.append(callback)
 
+    def probe_peer(self) -> None:
+        """Do nothing, because the socket belongs to another member."""
+
     def watch_peer(self) -> None:
         """Do nothing, because the socket belongs to another member."""
 

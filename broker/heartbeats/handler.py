@@ -119,6 +119,8 @@ class HeartbeatHandler:
             behind_proxy=unpack_host(client_host(context)) if is_proxied else None,
         )
         self._register_close_callback(connection)
+        if data.consumer_data_set and not is_proxied:
+            connection.probe_peer()  # A vanished consumer's queues would otherwise wait for it.
         user = broker.guard.producer_user(context)
         if data.producer_data_set:
             broker.guard.record_producer(connection, data.client_id, user)

@@ -113,7 +113,7 @@ class ConnectionQuota:
 
 PROBE_INTERVAL_S: Final = 5
 PEER_TIMEOUT_S: Final = 20
-"""How long the machine of a watched client may fail to acknowledge data or keepalive probes."""
+"""How long the machine of a probed client may fail to acknowledge data or keepalive probes."""
 
 
 class ServerView(Protocol):
@@ -289,10 +289,11 @@ class InboundConnection:
             self._close_callbacks.append(callback)
 
     def watch_peer(self) -> None:
-        """Close the connection if the client's machine stops responding, but never when idle."""
-        if self.is_watched:
-            return
-        self.is_watched = True
+        if not self.is_watched:
+            self.is_watched = True
+            self.probe_peer()
+
+    def probe_peer(self) -> None:
         options = (
             (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
             (socket.IPPROTO_TCP, system.TCP_KEEPIDLE, PROBE_INTERVAL_S),

@@ -124,8 +124,11 @@ class Connection(Protocol):
     def on_close(self, callback: Callable[[], None]) -> None:
         """Call *callback* once when the connection closes, or immediately if it has closed."""
 
+    def probe_peer(self) -> None:
+        """Close the connection if the client's machine stops responding."""
+
     def watch_peer(self) -> None:
-        """Close the connection if the client's machine stops responding, but never when idle."""
+        """Like `probe_peer`, but also keep the connection open however long it is idle."""
 
     def mark_authenticated(self, user: str) -> None:
         """Count an unauthenticated connection as one of the user's connections.

@@ -108,6 +108,9 @@ class Connection:
     def mark_throttled(self, requests: int) -> None:
         self.throttled += requests
 
+    def probe_peer(self) -> None:
+        pass
+
     def watch_peer(self) -> None:
         self.attributes["watched"] = True
 

@@ -17,6 +17,10 @@ from chaos.sim.nodes.members import address_of as ip_of
 from chaos.sim.nodes.network import Network, NetworkConditions
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.client.transport.connection import open_connection
+from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds, Heartbeat
+from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
+from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.inbound import PEER_TIMEOUT_S
 from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
@@ -48,8 +52,8 @@ class Group:
             for destination in NAMES:
                 self.network.slow_down((ip_of(source), ip_of(destination)), (delay_s, delay_s))
 
-    def dial(self, member):
-        process = Machine("client", "10.0.2.1", self.network, "1").boot()
+    def dial(self, member, ip="10.0.2.1"):
+        process = Machine("client", ip, self.network, "1").boot()
         scheduling.TASKS.set(process.tasks)
         dial = client_environment(process).dial
         return open_connection(member.machine.address, CLIENT_PORT, dial=dial)
@@ -142,3 +146,25 @@ async def test_the_leader_waits_for_members_that_copy_a_chunk_slowly(group, size
         await archive.store(builder.finish(archive.next_id()), local=True)
 
     assert any(member.broker.context.archive.held for member in group.followers())
+
+
+@simulated
+async def test_a_consumer_whose_machine_has_vanished_soon_leaves_its_group(group):
+    leader = await group.wait_leader()
+
+    async def join(connection, client_id):
+        data = HeartbeatData(client_id=client_id, consumer_data_set=(ConsumerData(group_name="g"),))
+        await connection.call(Heartbeat(), encode_heartbeat(data))
+
+    async def consumers(connection):
+        reply = await connection.call(GetConsumerIds(consumer_group="g"))
+        return list(decode_body(ConsumerIds, reply.body).consumer_id_list)
+
+    async with group.dial(leader, "10.0.2.2") as vanished, group.dial(leader) as other:
+        await join(vanished, "vanished")
+        group.network.partition("10.0.2.2", leader.machine.address)
+        await join(other, "other")  # The simulated network has no keepalive, so cause some data.
+        assert 2 == len(await consumers(other))
+        await trio.sleep(PEER_TIMEOUT_S + 1)
+
+        assert ["other"] == await consumers(other)
