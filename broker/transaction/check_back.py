@@ -13,7 +13,8 @@ has been deleted.
 Invariants:
 
 - Each check is recorded in the log before it is sent, so a half message is checked at most
-  `checks_max` times, even across leader changes.
+  `transaction_check_max` times, even across leader changes. While a member's files may have a
+  higher limit, a half message that has had its checks waits instead of expiring.
 - Unlike in RocketMQ, a check does not store the half message again, so all checks refer to the same
   log position.
 - No checks are sent while the disk is nearly full, because the producer's response would be
@@ -156,7 +157,7 @@ class CheckBack(SupervisedTask):
 
     @property
     def times(self) -> CheckTimes:
-        """The current schedule, with the maximum age extended to allow for clock error."""
+        """The current schedule, with expiry postponed for unknown limits and for clock error."""
         settings = self.broker.settings
         age_max_ms = settings.limit("transaction_hours_max") * 3_600_000
         return evolve(
@@ -216,7 +217,7 @@ class CheckBack(SupervisedTask):
             position = self._turns.popleft()
             if (half := self.broker.state.transactions.get(position)) is None:
                 self._drop_metadata(position)
-            elif not (self.times.is_expired(half, now_ms) or self._has_producers(position)):
+            elif not (self.times.is_expired(half, now_ms) or self._can_check(position, half)):
                 self._due.add(position, now_ms + self.times.interval_ms)
             elif record := records.get(position) or await self._read(position, half):
                 read_bytes += half.size
@@ -250,7 +251,7 @@ class CheckBack(SupervisedTask):
                 self._roll_back(position)
             elif (due_ms := self._due_ms(half, metadata.immunity_ms)) > now_ms:
                 self._due.add(position, due_ms)
-            elif self.times.is_expired(half, now_ms) or self._has_producers(position):
+            elif self.times.is_expired(half, now_ms) or self._can_check(position, half):
                 self._turns.append(metadata.topic, position)
             else:
                 self._due.add(position, now_ms + self.times.interval_ms)
@@ -325,16 +326,19 @@ class CheckBack(SupervisedTask):
                 continue
             self._due.add(position, self._due_ms(half, metadata.immunity_ms))
             client = self._next_client(self._producers(metadata))
-            if client is not None:
+            # Another leader may have made the last check while this scan was reading.
+            if client is not None and half.checks <= broker.config.transaction_check_max:
                 broker.rates.transaction_checks.total += 1
                 client.connection.request(
                     self._check(position, half, record), check_body(record, position, half)
                 )
         broker.flush()
 
-    def _has_producers(self, position: int) -> bool:
+    def _can_check(self, position: int, half: PendingHalfMessage) -> bool:
+        """Return whether the half message has a check left, and a producer to receive it."""
         metadata = self._metadata.get(position)
-        return metadata is not None and bool(self._producers(metadata))
+        has_check_left = half.checks < self.broker.config.transaction_check_max
+        return has_check_left and metadata is not None and bool(self._producers(metadata))
 
     def _producers(self, metadata: _HalfMetadata) -> tuple[ConnectedClient, ...]:
         """Return the producer group's connected clients that have permission to publish.

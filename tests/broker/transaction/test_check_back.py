@@ -8,6 +8,8 @@ import trio
 import trio.testing
 
 from dledger_py.actors import Child, Supervisor
+from dledger_py.broker.state.codec import encode_command
+from dledger_py.broker.state.commands.transactions import CheckedTransactions
 from dledger_py.broker.state.names import CHECKS_EXHAUSTED_TOPIC, HALF_TOPIC
 from dledger_py.broker.state.transactions import PendingHalfMessage
 from dledger_py.broker.transaction import check_back
@@ -201,6 +203,34 @@ async def test_a_half_message_that_ends_while_its_check_is_counted_is_not_checke
 
     assert [] == connection.told
     assert {} == checker.actor._metadata
+
+
+@pytest.mark.parametrize(("limit", "further_checks"), [(2, 0), (3, 1)])
+async def test_an_unknown_limit_postpones_the_expiry_without_adding_checks(
+    checker, limit, further_checks
+) -> None:
+    harness, settings = checker.harness, checker.harness.context.settings
+    harness.change_settings(transaction_check_max=2)
+    settings.unknown_limits = frozenset({"transaction_check_max"})
+    prepared(harness)
+    checker.producer()
+
+    assert [1, 1, 0, 0] == [await checker.after(30) for _scan in range(4)]
+    assert 1 == len(harness.machine.transactions)
+    harness.change_settings(transaction_check_max=limit)
+    settings.unknown_limits = frozenset()
+    assert [further_checks, 0] == [await checker.after(30) for _scan in range(2)]
+    assert [b"pay"] == [record.body for record in stored(harness, CHECKS_EXHAUSTED_TOPIC, 0)]
+
+
+async def test_a_scan_sends_nothing_if_another_leader_has_made_the_last_check(checker) -> None:
+    harness = checker.harness
+    harness.change_settings(transaction_check_max=1)
+    check = CheckedTransactions(stamped_ms=harness.now_ms, halves=(position_of(prepared(harness)),))
+    checker.producer()
+    checker.meanwhile = lambda: harness.ledger.apply(encode_command(check))
+
+    assert 0 == await checker.after(6)
 
 
 async def test_a_verdict_in_flight_takes_precedence_over_expiry(checker) -> None:
