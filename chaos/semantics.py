@@ -246,7 +246,7 @@ async def feature_workloads(
         background.start_soon(transaction_workload.respond_to_checks)
         background.start_soon(retry_workload.consume)
         background.start_soon(pop_workload.consume)
-        background.start_soon(reader.follow)
+        background.start_soon(reader.follow, brokers, TOPICS)
         for number in range(ORDERED_CONSUMERS):
             hold_s = LOCK_HOLD_S if number else LONG_LOCK_HOLD_S
             background.start_soon(order_workload.consume, f"owner{number}", number, hold_s)

@@ -1,6 +1,7 @@
 """Reads topics from start to end, and records the position of each message."""
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from itertools import product
 
 import trio
 from attrs import define, field
@@ -63,30 +64,40 @@ class TopicReader:
     topics: Sequence[str]
     _next: dict[Location, int] = field(factory=dict)
 
-    async def follow(self) -> None:
-        """Read new messages until cancelled."""
-        while True:
-            await self.catch_up()
-            await trio.sleep(FOLLOW_PAUSE_S)
+    async def follow(self, brokers: Sequence[str], queue_counts: Mapping[str, int]) -> None:
+        """Read new messages until cancelled. A topic without a queue count has one queue.
+
+        The log may be trimmed within seconds, so no queue may wait for a broker group that is down,
+        or for a cached route to be refreshed.
+        """
+        async with trio.open_nursery() as nursery:
+            for topic, broker in product(self.topics, brokers):
+                for queue_id in range(queue_counts.get(topic, 1)):
+                    nursery.start_soon(self._follow_queue, (topic, broker, queue_id))
 
     async def catch_up(self) -> None:
         """Read the messages that have arrived since the last call, skipping unavailable queues."""
         for location in await self._all_queues():
-            topic, broker, queue_id = location
-            try:
-                async for message in read_to_end(
-                    self.client, topic, broker, queue_id, self._next.get(location)
-                ):
-                    self.recorder.add(found_event(message))
-                    self._next[location] = message.queue_offset + 1
-            except ClientError:
-                pass  # There is no leader at the moment. The next call will catch up.
+            await self._read_new(location)
 
     async def read_all(self) -> None:
         """Read all messages again at the end of the run. Raise ClientError if a read fails."""
         for topic, broker, queue_id in await self._all_queues():
             async for message in read_to_end(self.client, topic, broker, queue_id):
                 self.recorder.add(found_event(message, at_end=True))
+
+    async def _follow_queue(self, location: Location) -> None:
+        while True:
+            await self._read_new(location)
+            await trio.sleep(FOLLOW_PAUSE_S)
+
+    async def _read_new(self, location: Location) -> None:
+        try:
+            async for message in read_to_end(self.client, *location, self._next.get(location)):
+                self.recorder.add(found_event(message))
+                self._next[location] = message.queue_offset + 1
+        except ClientError:
+            pass  # The queue does not exist yet, or a server is down. The next call will catch up.
 
     async def _all_queues(self) -> Iterable[Location]:
         found_queues = []
