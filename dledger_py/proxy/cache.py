@@ -32,6 +32,7 @@ class _Load:
     owner: str
     done: trio.Event = field(factory=trio.Event)
     error: ProxyError | None = None
+    is_outdated: bool = False
 
 
 @define(eq=False)
@@ -76,6 +77,12 @@ class Cache(Generic[KeyT, ValueT]):
             if load.error:
                 raise ProxyError(load.error.code, str(load.error), load.error.broker_code)
 
+    def discard(self, key: KeyT) -> None:
+        """Forget a value that has changed, and ignore the result of a load that is in progress."""
+        self._entries.pop(key, None)
+        if load := self._loads.get(key):
+            load.is_outdated = True
+
     def _start(self, key: KeyT) -> _Load:
         if key not in self._loads:
             owner = CURRENT_OWNER.get()
@@ -96,7 +103,7 @@ class Cache(Generic[KeyT, ValueT]):
             load.error = error
             value = self.peek(key) if error.code == pb.PROXY_TIMEOUT else None
         self._entries.pop(key, None)
-        if value is not None:
+        if value is not None and not load.is_outdated:
             self._entries[key] = trio.current_time(), value
         if len(self._entries) > ENTRIES_MAX:
             del self._entries[next(iter(self._entries))]

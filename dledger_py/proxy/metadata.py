@@ -95,6 +95,12 @@ class Topic:
             )
 
 
+@frozen
+class _Group:
+    config: GroupConfig
+    exists: bool
+
+
 class Metadata:
     """Provides metadata from a `Cache`. The `current_*` methods query the servers first.
 
@@ -131,10 +137,10 @@ class Metadata:
 
         If `broker` is omitted, use the first broker group that has the consumer group.
         """
-        return await self._groups.get((name, broker))
+        return (await self._groups.get((name, broker))).config
 
     async def current_group(self, name: str, broker: str | None = None) -> GroupConfig:
-        return await self._groups.current((name, broker))
+        return (await self._groups.current((name, broker))).config
 
     async def ensure_consumer_group(self, name: str, topics: Collection[str]) -> GroupConfig:
         """Return the consumer group's settings when a consumer starts.
@@ -144,15 +150,34 @@ class Metadata:
         settings, because a push consumer chooses between sequential and concurrent processing only
         once.
         """
-        config = await self.current_group(name)
-        if config != GroupConfig(group_name=name) or await self._find_group(name, None) is not None:
-            return config
-        for broker in await self._brokers_of_fifo_topics(topics):
+        if not (await self._groups.current((name, None))).exists:
+            await self._create_if_ordered(name, topics)
+        return await self.group(name)
+
+    async def group_for_pop(self, name: str, broker: str, topics: Collection[str]) -> GroupConfig:
+        """Like `ensure_consumer_group`, for a consumer whose settings may have named no topics.
+
+        The pop itself would create the consumer group without ordered consumption.
+        """
+        group = await self._groups.get((name, broker))
+        if group.exists:
+            return group.config
+        await self._create_if_ordered(name, topics)
+        return await self.group(name, broker)
+
+    async def _create_if_ordered(self, name: str, topics: Collection[str]) -> None:
+        brokers = await self._brokers_of_fifo_topics(topics)
+        ordered = GroupConfig(group_name=name, consume_message_orderly=True)
+        # Another consumer may have created the group on only some of the broker groups so far.
+        if not brokers or await self._find_group(name, None) not in (None, ordered):
+            return
+        missing = [broker for broker in brokers if not await self._group_config(name, broker)]
+        for broker in missing:
             if (await self._settings.get(broker)).creates_groups:
-                body = encode_body(GroupConfig(group_name=name, consume_message_orderly=True))
-                await self._brokers.call(self._brokers.as_server(), broker, CreateGroup(), body)
-                await self.current_group(name, broker)
-        return await self.current_group(name)
+                sender = self._brokers.as_server()
+                await self._brokers.call(sender, broker, CreateGroup(), encode_body(ordered))
+        for broker_or_any in (*brokers, None):
+            self._groups.discard((name, broker_or_any))
 
     async def _brokers_of_fifo_topics(self, names: Collection[str]) -> list[str]:
         """Return the broker groups that host the topics, or [] unless all are FIFO topics."""
@@ -255,8 +280,9 @@ class Metadata:
         reply = await brokers.call(brokers.as_server(), broker, GetTopic(topic=name), accept=accept)
         return None if reply.code else decode_body(TopicConfig, reply.body)
 
-    async def _load_group(self, key: tuple[str, str | None]) -> GroupConfig:
-        return await self._find_group(*key) or GroupConfig(group_name=key[0])
+    async def _load_group(self, key: tuple[str, str | None]) -> _Group:
+        config = await self._find_group(*key)
+        return _Group(config or GroupConfig(group_name=key[0]), exists=config is not None)
 
     async def _find_group(self, name: str, broker: str | None) -> GroupConfig | None:
         brokers = (

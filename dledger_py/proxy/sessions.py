@@ -6,7 +6,7 @@ from typing import Final, Protocol
 
 import structlog
 import trio
-from attrs import define, field
+from attrs import define, evolve, field
 
 from dledger_py.grpc.calls import GrpcCall
 from dledger_py.limits import LimitRecorder, ReachedLimits, Usage
@@ -16,7 +16,7 @@ from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GroupConfig
-from dledger_py.remoting.commands.heartbeats import ConsumerData
+from dledger_py.remoting.commands.heartbeats import ConsumerData, SubscriptionData
 
 log = structlog.get_logger()
 
@@ -62,6 +62,11 @@ class Session:
     """The channels that are waiting for the client's responses to commands, keyed by nonce."""
     size_bytes: int = 0
     opened_s: float = field(factory=time.time)
+
+    @property
+    def subscribed_topics(self) -> set[str]:
+        subscriptions = self.consumer.subscription_data_set if self.consumer else ()
+        return {subscription.topic for subscription in subscriptions}
 
 
 @define(eq=False)
@@ -147,6 +152,25 @@ class Sessions:
             return
         if topic not in session.topics and len(session.topics) < TOPICS_MAX:
             session.topics.add(topic)
+            self._notify_changed()
+
+    def add_subscription(
+        self, caller: Caller, group: str, subscription: SubscriptionData, now_ms: int
+    ) -> None:
+        """Record a topic that a consumer reads. The Rust client's settings list no topics."""
+        session = self.get(caller)
+        if session is None or session.consumer is None or session.consumer.group_name != group:
+            return
+        topics = session.subscribed_topics
+        if subscription.topic in topics or len(topics) >= TOPICS_MAX:
+            return
+        growth = _SETTINGS_MEMORY_FACTOR * (len(subscription.topic) + len(subscription.sub_string))
+        if self._usage.has_room(SESSIONS_BYTES_MAX, session.caller.owner, growth):
+            self._usage.add(session.caller.owner, growth)
+            session.size_bytes += growth
+            subscription = evolve(subscription, sub_version=now_ms)
+            subscriptions = (*session.consumer.subscription_data_set, subscription)
+            session.consumer = evolve(session.consumer, subscription_data_set=subscriptions)
             self._notify_changed()
 
     def close(self, session: Session) -> None:

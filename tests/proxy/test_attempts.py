@@ -1,10 +1,14 @@
 """Tests for delivery attempts, ordering and dead letters, as gRPC consumers see them."""
 
+import json
+
 import pytest
+import trio
 
 from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.client import connect
 from dledger_py.proxy.proto import service_pb2 as rpc
+from dledger_py.remoting.commands.operations import GetConsumerConnections
 from tests.proxy.consumers import GROUP, TOPIC, ack, change, forward, handles, receive, seen, send
 from tests.proxy.harness import subscribing
 
@@ -72,6 +76,32 @@ async def test_new_consumer_group_for_fifo_topics_preserves_order(site):
         await send(client, body, message_group="order 1")
     assert [(b"created", 1)] == seen(await receive(client, batch_size=1))
     assert [] == await receive(site.client("second"))
+
+
+@pytest.mark.parametrize("has_stream", [True, False])
+async def test_the_first_receive_orders_a_group_whose_settings_name_no_topics(site, has_stream):
+    """The Rust client sends such settings, and may send its calls to another proxy."""
+    await site.create_topic(message_type="FIFO")
+    client, table, batches = site.client(), (await site.broker()).client_table, []
+    for body in (b"created", b"paid"):
+        await send(client, body, message_group="order 1")
+    if has_stream:
+        await client.telemetry(subscribing("shop"))
+        await site.client("later").telemetry(subscribing("later", "news"))
+        await site.group.wait_until(lambda: table.consumer_group("later"))
+
+    async def consume(consumer):
+        batches.append(seen(await receive(consumer, batch_size=1)))
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(consume, client)
+        nursery.start_soon(consume, site.client("second"))
+
+    assert [[], [(b"created", 1)]] == sorted(batches)
+    if has_stream:
+        await site.group.wait_until(lambda: table.consumer_group("shop"))
+        shown = await site.ask(GetConsumerConnections(consumer_group="shop"))
+        assert ["orders"] == list(json.loads(shown.body)["subscriptionTable"])
 
 
 @pytest.mark.slow

@@ -9,6 +9,8 @@ Invariants:
   broker.
 - Heartbeats and pops never share a connection. Otherwise, when one consumer left, the broker would
   release the popped messages of all consumers.
+- A consumer is registered only once it has a subscription. A heartbeat creates a missing consumer
+  group, and the topics decide whether that group must be ordered.
 - Owners take turns, so the many clients of one owner do not delay the registration of another's.
 """
 
@@ -111,7 +113,11 @@ class SessionRegistrar:
         memberships: _Memberships = {}
         for session in self._sessions:
             caller, consumer = session.caller, session.consumer
-            if consumer and caller.has_permission(on_group(consumer.group_name, SUB), broker):
+            if (
+                consumer
+                and consumer.subscription_data_set
+                and caller.has_permission(on_group(consumer.group_name, SUB), broker)
+            ):
                 memberships[_Membership(caller.client_id, None, consumer.group_name)] = (
                     caller,
                     consumer,

@@ -21,6 +21,7 @@ from dledger_py.proxy.consume.renewals import Renewals
 from dledger_py.proxy.context import ProxyContext
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
+from dledger_py.remoting.commands.groups import GroupConfig
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Malformed
 
@@ -118,7 +119,7 @@ class PopSender:
         """Attempt one pop and record its outcome. Return False if the pop should be retried."""
         poll, health = receive.poll, self._health[broker]
         try:
-            config = await self.proxy.metadata.group(poll.consumer_group, broker)
+            config = await self._prepare_group(poll, broker)
             await trio.lowlevel.checkpoint_if_cancelled()
             if receive.is_closed:
                 return True
@@ -134,6 +135,17 @@ class PopSender:
         if not receive.accept(broker, batch):
             self.release(poll, batch)
         return True
+
+    async def _prepare_group(self, poll: Poll, broker: str) -> GroupConfig:
+        """Return the group's settings, and allow for a topic that the client has not declared."""
+        proxy, group = self.proxy, poll.consumer_group
+        session = proxy.sessions.get(poll.caller)
+        topics = session.subscribed_topics if session else set()
+        config = await proxy.metadata.group_for_pop(group, broker, topics | {poll.topic})
+        if poll.topic not in topics:
+            now_ms = proxy.brokers.clocks.now_ms()
+            proxy.sessions.add_subscription(poll.caller, group, poll.subscription, now_ms)
+        return config
 
     async def _attempt(self, poll: Poll, broker: str, request: Pop) -> list[Delivery]:
         """Send one pop request and return its messages.

@@ -61,6 +61,8 @@ class PullMessageHandler:
         group = caller.group(request.group)
         broker, topic, queue_id = await self._resolve_queue(caller, request.message_queue)
         subscription = to_subscription(topic, request.filter_expression)
+        now_ms = self.proxy.brokers.clocks.now_ms()
+        self.proxy.sessions.add_subscription(caller, group, subscription, now_ms)
         pull = PullMessage(
             consumer_group=group,
             topic=topic,
