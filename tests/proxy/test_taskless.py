@@ -11,6 +11,7 @@ from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.commands.access import UpdateUser, UserInfo
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire.codes import RequestCode, ResponseCode
+from tests.awkward.situations import SWITCH, Situation
 from tests.proxy.consumers import ack, handles, in_flight, receive, send
 from tests.proxy.harness import MemoryCall, message, open_site, signed
 
@@ -52,7 +53,8 @@ async def test_sends_and_acknowledgements_need_no_task(site, is_local):
         response.entries[0].message_id,
         response.entries[0].offset,
     )
-    assert is_local == any(peer.is_local and peer.uses_bulk for peer in server.established())
+    is_direct = is_local and Situation.SLOW_LINK not in SWITCH  # The link relays the connection.
+    assert is_direct == any(peer.is_local and peer.uses_bulk for peer in server.established())
 
     handle, *others = handles(await receive(client))
     response = await ack(client, handle)
