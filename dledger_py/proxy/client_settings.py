@@ -4,7 +4,7 @@ from typing import Final
 
 from google.protobuf.duration_pb2 import Duration
 
-from dledger_py.proxy.lite_groups import client_quota
+from dledger_py.proxy.lite_groups import client_quota, lite_parent
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.groups import GroupConfig
@@ -49,6 +49,10 @@ def complete_for_consumer(settings: pb.Settings, group: GroupConfig) -> None:
         )
     settings.subscription.fifo = group.consume_message_orderly
     settings.subscription.receive_batch_size = RECEIVE_BATCH
+    is_ordered = group.consume_message_orderly or lite_parent(group)
+    if settings.user_agent.language == pb.GOLANG and is_ordered:
+        # Go's push consumer continues with its batch while a failed message waits for its retry.
+        settings.subscription.receive_batch_size = 1
     settings.subscription.long_polling_timeout.FromSeconds(LONG_POLLING_S)
     settings.subscription.lite_subscription_quota = client_quota(group)
     settings.subscription.max_lite_topic_size = NAME_LENGTH_MAX

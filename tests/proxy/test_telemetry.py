@@ -46,6 +46,21 @@ async def test_settings_are_checked_and_completed(site, monkeypatch):
         assert GrpcStatus.INVALID_ARGUMENT == raised.value.status
 
 
+async def test_only_ordered_go_consumers_are_offered_batches_of_one(site):
+    await site.create_topic(message_type="LITE")
+    await site.create_group("fifo", consume_message_orderly=True)
+    await site.create_group("lite", attributes={"+lite.bind.topic": "orders"})
+
+    async def batch_size(group, language, client_type=pb.PUSH_CONSUMER):
+        settings = subscribing(group)
+        settings.user_agent.language, settings.client_type = language, client_type
+        return (await settings_for(site.client(), settings)).subscription.receive_batch_size
+
+    assert 1 == await batch_size("fifo", pb.GOLANG)
+    assert 1 == await batch_size("lite", pb.GOLANG, pb.LITE_PUSH_CONSUMER)
+    assert 32 == await batch_size("fifo", pb.JAVA) == await batch_size("shop", pb.GOLANG)
+
+
 async def test_first_settings_response_to_the_nodejs_client_is_delayed(site):
     client = site.client()
     await settings_for(client, publishing())
