@@ -19,6 +19,7 @@ from tests.proxy.consumers import (
     seen,
     send,
 )
+from tests.proxy.harness import subscribing
 
 
 async def pushed(site, *bodies, client_id="client"):
@@ -61,6 +62,47 @@ async def test_leases_are_limited_and_expire_when_old_or_when_the_client_is_sile
     await pushed(site, b"b")
     assert (1, 0) == (await renew(site), await renew(site, limits.LEASE_S_MAX))
     assert 2 == await in_flight(site)
+
+
+@pytest.mark.parametrize("sign_of_life", ["heartbeat", "stream"])
+async def test_leases_outlive_the_telemetry_stream_of_a_live_client(
+    site, monkeypatch, sign_of_life
+):
+    """The C++ client reopens its stream every hour."""
+    monkeypatch.setattr(limits, "RENEW_AFTER_S", 20)
+    client, broker = site.client(), await site.broker()
+    stream = await client.telemetry(subscribing("shop", "orders"))
+    await pushed(site, b"a")
+    monkeypatch.setattr(limits, "INVISIBLE_MS", 3_600_000)
+
+    async def is_renewed():
+        await renew(site, 20)
+        return broker.state.pops.get(("shop", "orders", 0)).due_ms > broker.now_ms() + 3_000_000
+
+    stream.close()
+    await site.group.wait_until(lambda: not any(site.service.proxy.sessions))
+    assert not await is_renewed()
+    if sign_of_life == "heartbeat":
+        await client.call(rpc.HeartbeatRequest(group=GROUP))
+    else:
+        await client.telemetry(subscribing("shop", "orders"))
+    assert await is_renewed()
+
+
+async def test_leases_end_with_their_connection_although_the_client_has_reconnected(site):
+    """The messages may have been sent into a connection that a NAT had forgotten."""
+    await site.create_topic(one_group=True)
+    old, new = site.client(), site.client(host="127.0.0.2")
+    await old.telemetry(subscribing("shop", "orders"))
+    await send(new, b"lost")
+    await receive(old, 20, auto_renew=True)
+    await new.telemetry(subscribing("shop", "orders"))
+    await send(new, b"received")
+    await receive(new, 20, auto_renew=True)
+
+    old.disconnect()
+
+    assert 1 == await renew(site, 0)
 
 
 async def test_termination_releases_only_that_clients_messages(site, monkeypatch):

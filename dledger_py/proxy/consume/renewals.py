@@ -9,6 +9,8 @@ Invariants:
   renewals themselves use the broker's latest handle. If the client acknowledges the message or
   changes its invisible time through another proxy, this proxy's next renewal fails and the lease
   ends.
+- A lease ends with the client's connection, because the client may never have received the message.
+  It does not end with the Telemetry stream, which some clients reopen regularly.
 
 Source: RocketMQ's DefaultReceiptHandleManager.java.
 """
@@ -48,6 +50,10 @@ class _Lease:
     receipt: ReceiptHandle
     renew_at: float
     ends_at: float
+    addresses: set[str]
+    """The connections of the receive call and of the client's Telemetry stream. They differ behind
+    a load balancer that opens a connection per call. The lease ends when both have closed.
+    """
     renewed_receipt: ReceiptHandle | None = None
     """The handle from the latest renewal, if there has been one."""
 
@@ -56,6 +62,8 @@ class _Lease:
 class _Consumer:
     caller: Caller
     last_heartbeat_at: float = 0.0
+    may_have_died: bool = False
+    """Whether the client has shown no sign of life since its Telemetry stream ended."""
     leases: dict[_LeaseKey, _Lease] = field(factory=dict)
 
 
@@ -92,8 +100,11 @@ class Renewals:
         self.on_heartbeat(caller)
         now, count = trio.current_time(), len(leases)
         renew_at, ends_at = now + RENEW_AFTER_S, now + LEASE_S_MAX
+        session = self.proxy.sessions.get(caller)
+        addresses = {caller.address, (session.caller if session else caller).address}
         for receipt in receipts:
-            leases[group, receipt.topic, receipt.text] = _Lease(receipt, renew_at, ends_at)
+            lease = _Lease(receipt, renew_at, ends_at, addresses)
+            leases[group, receipt.topic, receipt.text] = lease
         self._usage.add(group, len(leases) - count)
 
     def has(self, caller: Caller, receipt: ReceiptHandle) -> bool:
@@ -142,17 +153,12 @@ class Renewals:
     def on_heartbeat(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
             consumer.caller, consumer.last_heartbeat_at = caller.detached(), trio.current_time()
+            consumer.may_have_died = False
 
     def disconnected(self, caller: Caller) -> None:
-        """Stop renewing a client's leases. The messages stay invisible until the leases expire.
-
-        The proxy cannot tell whether the client is still processing the messages or never received
-        them.
-        """
-        if consumer := self._consumers.pop(caller.key, None):
-            for lease in consumer.leases.values():
-                self._usage.add(lease.receipt.group, -1)
-            consumer.leases.clear()
+        """Postpone a client's renewals until it sends a heartbeat or opens another stream."""
+        if consumer := self._consumers.get(caller.key):
+            consumer.last_heartbeat_at, consumer.may_have_died = trio.current_time(), True
 
     def terminated(self, caller: Caller) -> None:
         if consumer := self._consumers.get(caller.key):
@@ -167,18 +173,22 @@ class Renewals:
 
     def start_due(self, nursery: trio.Nursery, now: float) -> None:
         """Start the renewals that are due, and drop the leases that have expired."""
-        for consumer in list(self._consumers.values()):
+        open_connections = self.proxy.connection_reporter
+        for key, consumer in list(self._consumers.items()):
             # A consumer with a session is still connected, and may only be too busy to send calls.
+            if self.proxy.sessions.get(consumer.caller):
+                consumer.last_heartbeat_at, consumer.may_have_died = now, False
             is_silent = now - consumer.last_heartbeat_at > HEARTBEAT_TIMEOUT_S
-            if not consumer.leases or (is_silent and not self.proxy.sessions.get(consumer.caller)):
-                self.disconnected(consumer.caller)
             due_receipts: dict[str, list[ReceiptHandle]] = {}
             for lease in list(consumer.leases.values()):
                 receipt = lease.receipt
-                if lease.ends_at <= now:
+                is_connected = any(address in open_connections for address in lease.addresses)
+                if is_silent or not is_connected or lease.ends_at <= now:
                     self.end(consumer.caller, receipt)
-                elif lease.renew_at <= now:
+                elif lease.renew_at <= now and not consumer.may_have_died:
                     due_receipts.setdefault(receipt.handle.broker_name, []).append(receipt)
+            if not consumer.leases:
+                del self._consumers[key]
             for broker, receipts in due_receipts.items():
                 if (consumer, broker) not in self._in_progress:
                     self._in_progress.add((consumer, broker))
