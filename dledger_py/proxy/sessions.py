@@ -23,6 +23,7 @@ log = structlog.get_logger()
 TOPICS_MAX: Final = 1_000  # per client, matching the brokers' limit
 SESSIONS_BYTES_MAX: Final = 256 << 20  # for all sessions, enough for about 40,000 typical ones
 REJECTED_CLIENTS_MAX: Final = 10_000  # the maximum number of rejected clients to remember
+TRANSACTION_TOPICS_MAX: Final = 10_000  # the number of pairs of a client and a topic to remember
 _SESSION_BYTES: Final = 2048
 _SETTINGS_MEMORY_FACTOR: Final = 30
 """The ratio of memory use to encoded size, for settings that consist of short tags."""
@@ -81,6 +82,9 @@ class Sessions:
     _usage: Usage[str] = field(factory=Usage)
     _rejected_clients: dict[tuple[str, str], tuple[pb.Code, str]] = field(factory=dict)
     """The status code and reason for each rejected client, least recently seen first."""
+    _transaction_topics: dict[tuple[str, str], set[str]] = field(factory=dict)
+    """The topics of each client's transactions, least recently active client first."""
+    _transaction_topic_count: int = 0
 
     def __iter__(self) -> Iterator[Session]:
         return iter(self._sessions.values())
@@ -145,14 +149,30 @@ class Sessions:
     def add_topic(self, caller: Caller, topic: str) -> None:
         """Register the client as a producer for the topic of a new transaction.
 
-        The client's settings may not list the topic until minutes later.
+        The client's settings may list the topic only minutes later, or never. The topic is
+        therefore also remembered for the client's next stream.
         """
+        topics = self._pop_transaction_topics(caller.key)
+        if len(topics) < TOPICS_MAX:
+            topics.add(topic)
+        self._transaction_topics[caller.key] = topics
+        self._transaction_topic_count += len(topics)
+        while self._transaction_topic_count > TRANSACTION_TOPICS_MAX:
+            self._pop_transaction_topics(next(iter(self._transaction_topics)))
         session = self.get(caller)
         if session is None or not session.settings.HasField("publishing"):
             return
         if topic not in session.topics and len(session.topics) < TOPICS_MAX:
             session.topics.add(topic)
             self._notify_changed()
+
+    def transaction_topics(self, caller: Caller) -> set[str]:
+        return self._transaction_topics.get(caller.key, set())
+
+    def _pop_transaction_topics(self, key: tuple[str, str]) -> set[str]:
+        topics = self._transaction_topics.pop(key, set())
+        self._transaction_topic_count -= len(topics)
+        return topics
 
     def add_subscription(
         self, caller: Caller, group: str, subscription: SubscriptionData, now_ms: int

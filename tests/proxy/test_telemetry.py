@@ -11,7 +11,7 @@ from dledger_py.grpc.calls import GrpcError, GrpcStatus
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import open_service
-from dledger_py.proxy.statuses import OK
+from dledger_py.proxy.statuses import OK, Transient
 from dledger_py.remoting.commands.operations import GetBrokerRuntime, GetConsumerConnections
 from dledger_py.remoting.commands.relays import ConsumeDirectly, GetConsumerRunningInfo
 from tests.proxy.harness import Client, message, publishing, subscribing
@@ -59,6 +59,22 @@ async def test_only_ordered_go_consumers_are_offered_batches_of_one(site):
     assert 1 == await batch_size("fifo", pb.GOLANG)
     assert 1 == await batch_size("lite", pb.GOLANG, pb.LITE_PUSH_CONSUMER)
     assert 32 == await batch_size("fifo", pb.JAVA) == await batch_size("shop", pb.GOLANG)
+
+
+async def test_a_stream_stays_open_if_settings_are_repeated_during_an_outage(site, monkeypatch):
+    stream = await site.client().telemetry(publishing())
+    outcomes = [Transient("no broker responded"), 1000]
+
+    async def body_bytes_max():
+        if isinstance(outcome := outcomes.pop(0), Transient):
+            raise outcome
+        return outcome
+
+    monkeypatch.setattr(site.service.proxy.metadata, "body_bytes_max", body_bytes_max)
+    for _ in range(2):
+        stream.write(rpc.TelemetryCommand(settings=publishing()))
+
+    assert 1000 == (await stream.read()).settings.publishing.max_body_size
 
 
 async def test_first_settings_response_to_the_nodejs_client_is_delayed(site):

@@ -1,10 +1,12 @@
 """Tests for transactions through the proxy."""
 
 import pytest
+import trio
 
 from dledger_py.proxy.messages import to_grpc_message
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.statuses import OK
+from tests.polling import PATIENCE_S
 from tests.proxy.harness import message, open_site, publishing, subscribing
 
 
@@ -47,6 +49,23 @@ async def test_an_orphaned_transaction_is_checked_back(tmp_path, monkeypatch, as
         assert pb.TRANSACTION == check.message.system_properties.message_type
         assert OK == await client.end(check.transaction_id)
         assert [b"orphan"] == [record.body for record in await site.stored()]
+
+
+async def test_a_check_waits_until_its_producer_reopens_the_stream(tmp_path, monkeypatch):
+    """Go reopens its stream after up to five minutes, and C++ lists only its initial topics."""
+    monkeypatch.setattr("dledger_py.broker.transaction.check_back.SCAN_INTERVAL_S", 0.01)
+    times = {"transaction_timeout_ms": 100, "transaction_check_interval_ms": 100}
+    async with open_site(tmp_path, transaction_check_max=1, **times) as site:
+        await site.create_topic(one_group=True)
+        client, broker = site.client(), await site.broker()
+        transaction_id = await begin(client)
+        await site.group.wait_until(lambda: broker.half_messages.overdue.total)
+
+        stream = await client.telemetry(publishing())
+
+        with trio.fail_after(PATIENCE_S):
+            check = (await stream.read()).recover_orphaned_transaction_command
+        assert transaction_id == check.transaction_id
 
 
 async def test_consumer_stream_receives_no_transaction_check_backs(site):

@@ -104,7 +104,13 @@ class Telemetry:
         if kind == "settings":
             if len(data) > SETTINGS_BYTES_MAX:
                 raise ProxyError(pb.BAD_REQUEST, f"the settings exceed {SETTINGS_BYTES_MAX} bytes")
-            await self._handle_settings(session, command.settings)
+            try:
+                await self._handle_settings(session, command.settings)
+            except ProxyError as error:
+                # Clients repeat their settings. Keep the stream if the brokers are unavailable at
+                # that moment, because some clients take minutes to open another.
+                if not (session.size_bytes and error.code == pb.PROXY_TIMEOUT):
+                    raise
         elif kind:  # Accept any kind, since Node.js puts verification results in the wrong field.
             nonce = getattr(getattr(command, kind), "nonce", "")
             if response_channel := session.pending_commands.pop(nonce, None):
@@ -120,7 +126,7 @@ class Telemetry:
         if settings.HasField("publishing"):
             topics = {caller.topic(topic, PUB) for topic in settings.publishing.topics}
             client_settings.complete_for_producer(settings, await metadata.body_bytes_max())
-            all_topics = session.topics | topics
+            all_topics = session.topics | self.proxy.sessions.transaction_topics(caller) | topics
             session.topics = all_topics if len(all_topics) <= TOPICS_MAX else topics
         elif settings.HasField("subscription"):
             consumer = _to_consumer_data(caller, settings)
