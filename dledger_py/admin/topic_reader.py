@@ -5,7 +5,7 @@ docs/decisions/reading-without-a-group.md explains the difference.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import aclosing, asynccontextmanager
+from contextlib import aclosing, asynccontextmanager, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -25,6 +25,12 @@ LONG_POLL_TIMEOUT_S: Final = 15.0
 RETRY_DELAY_S: Final = 1.0
 """The delay before retrying a failed read, for example after the queue's leader has failed."""
 
+BACKLOG_READS_MAX: Final = 2
+"""How many queues of a broker group a tail reads at once while they have a backlog.
+
+This limits the memory that it uses, and the responses that wait for each other on a slow link.
+"""
+
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _LATEST_MS = 253_370_764_800_000  # The year 9999, which is the last year that `datetime` supports.
 
@@ -37,31 +43,41 @@ async def read_range(
     *,
     tags: Selection = "*",
     on_failure: Callable[[ClientError], object] | None = None,
+    turns: anyio.Semaphore | None = None,
 ) -> AsyncGenerator[Message, None]:
     """Yield the messages of *queue* from *offset* up to, but not including, *end*.
 
     If *end* is None, wait for new messages indefinitely. With *on_failure*, an error that may be
     temporary is reported to that function instead of being raised, and the read is retried.
+    Except in a long poll, one of the *turns* is held until a response's messages have been yielded.
     """
-    wait_s = LONG_POLL_TIMEOUT_S if end is None else 0.0
+    wait_s = 0.0
     while end is None or offset < end:
         try:
-            result = await client.pull(
-                queue.topic, queue.queue_id, offset, broker=queue.broker, tags=tags, wait_s=wait_s
-            )
+            async with turns if turns is not None and not wait_s else nullcontext():
+                result = await client.pull(
+                    queue.topic,
+                    queue.queue_id,
+                    offset,
+                    broker=queue.broker,
+                    tags=tags,
+                    wait_s=wait_s,
+                )
+                for message in result.messages:
+                    if end is None or message.queue_offset < end:
+                        yield message
         except ClientError as error:
             if on_failure is None or _is_permanent(error):
                 raise
             on_failure(error)
             await anyio.sleep(RETRY_DELAY_S)
             continue
-        for message in result.messages:
-            if end is None or message.queue_offset < end:
-                yield message
         is_exhausted = result.next_offset <= offset or result.status is PullStatus.NOTHING_NEW
         if end is not None and is_exhausted:
             return
         offset = max(offset, result.next_offset)
+        is_at_end = is_exhausted or offset >= result.max_offset
+        wait_s = LONG_POLL_TIMEOUT_S if end is None and is_at_end else 0.0
 
 
 async def available_queues(client: Client, topic: str) -> list[Queue]:
@@ -116,10 +132,17 @@ async def open_tail(
     sender, receiver = anyio.create_memory_object_stream[Message]()
     rejections: list[ClientError] = []
     read_scope = anyio.CancelScope()
+    turns = {queue.broker: anyio.Semaphore(BACKLOG_READS_MAX) for queue in queues}
 
     async def forward(queue: Queue, stream: MemoryObjectSendStream[Message]) -> None:
         messages = read_range(
-            client, queue, starts[queue], ends.get(queue), tags=selection, on_failure=on_failure
+            client,
+            queue,
+            starts[queue],
+            ends.get(queue),
+            tags=selection,
+            on_failure=on_failure,
+            turns=turns[queue.broker],
         )
         async with stream, aclosing(messages):
             try:

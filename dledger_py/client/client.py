@@ -20,6 +20,7 @@ from dledger_py.client.bodies import BODY_BYTES_MAX, NO_JSON, compress_bodies, e
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.lite_subscriptions import checked_names
 from dledger_py.client.consume.pop_options import OrderBy, pop_options
+from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.consumer import Consumer, open_consumer
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
@@ -518,6 +519,7 @@ class Client:
         ordered: bool = False,
         broadcast: bool = False,
         max_reconsume_times: int | None = None,
+        prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> AbstractAsyncContextManager[Consumer]:
         """Return a context manager that joins a consumer group and yields a `Consumer`.
 
@@ -543,6 +545,8 @@ class Client:
           not commit offsets, and the broker does not redeliver messages.
         - *max_reconsume_times*: how many times a failed message is redelivered before it becomes a
           dead letter. The default is the broker's setting for the group, usually 16.
+        - *prefetch_bytes_max*: the limit on the size of the messages that the consumer has fetched
+          or requested and not yet delivered, across all its queues. A larger message still passes.
 
         **Raises** ValueError or TypeError if an argument is invalid, and ValueError on entry if
         this client already has a consumer in *group*.
@@ -565,6 +569,7 @@ class Client:
                 max_reconsume_times=max_reconsume_times,
                 ordered=ordered,
                 broadcast=broadcast,
+                prefetch_bytes_max=checked_limit(prefetch_bytes_max),
             ),
             version=int(self._now_s() * 1000),
             metrics=self._metrics,
@@ -581,6 +586,7 @@ class Client:
         invisible_s: float = 60.0,
         ordered: bool = False,
         order_by: OrderBy = "queue",
+        prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> AbstractAsyncContextManager[PopConsumer]:
         """Return a context manager that joins a consumer group and yields a `PopConsumer`.
 
@@ -588,7 +594,7 @@ class Client:
         exits. Queues are not assigned, so a group may have more consumers than queues, and a slow
         consumer does not delay the others.
 
-        - *group*, *subscriptions*, *concurrency*: the same as for `consumer`.
+        - *group*, *subscriptions*, *concurrency*, *prefetch_bytes_max*: the same as for `consumer`.
         - *from_*: where a new group starts: `"first"` or `"last"`.
         - *invisible_s*: how long a popped message is hidden from other consumers, from 1 to 300
           seconds. If the message is not acknowledged in that time, the broker redelivers it,
@@ -607,6 +613,7 @@ class Client:
             from_=from_,
             ordered=ordered,
             order_by=order_by,
+            prefetch_bytes_max=prefetch_bytes_max,
         )
         context = open_pop_consumer(
             self._services,
@@ -626,6 +633,7 @@ class Client:
         *,
         concurrency: int = 16,
         invisible_s: float = 60.0,
+        prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> AbstractAsyncContextManager[LiteConsumer]:
         """Return a context manager that subscribes to lite topics and yields a `LiteConsumer`.
 
@@ -635,12 +643,16 @@ class Client:
         - *group*: the consumer group. Its attribute `lite.bind.topic` must name *parent*.
         - *parent*: the parent topic, which has the type LITE.
         - *names*: the lite topics to subscribe to on entry. A single string counts as one name.
-        - *concurrency*, *invisible_s*: the same as for `pop_consumer`.
+        - *concurrency*, *invisible_s*, *prefetch_bytes_max*: the same as for `pop_consumer`.
 
         **Raises** the same errors as `consumer`, and on entry those of `LiteConsumer.subscribe`.
         """
         options = pop_options(
-            concurrency=concurrency, invisible_s=invisible_s, ordered=True, order_by="message_group"
+            concurrency=concurrency,
+            invisible_s=invisible_s,
+            ordered=True,
+            order_by="message_group",
+            prefetch_bytes_max=prefetch_bytes_max,
         )
         context = open_lite_consumer(
             self._services,

@@ -40,6 +40,7 @@ from dledger_py.client.consume.advice import StallDetector
 from dledger_py.client.consume.assignment import QueueAssignment, Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
 from dledger_py.client.consume.in_order import OrderedBuffer
+from dledger_py.client.consume.pull_budget import PullBudget
 from dledger_py.client.consume.queue_reader import QueueReader
 from dledger_py.client.consume.send_back import send_back
 from dledger_py.client.errors import ClientError, ConsumerFailed
@@ -112,6 +113,7 @@ class Consumer:
         self._assignment = QueueAssignment(services, tasks, group, subscriptions, options, self)
         self._stall = StallDetector(group, options.concurrency)
         self._ready: deque[tuple[Message, QueueReader]] = deque()
+        self._budget = PullBudget(options.prefetch_bytes_max, self._ready)
         self._in_progress: dict[int, tuple[Message, QueueReader]] = {}
         self._sending_back: dict[int, QueueReader] = {}
         self._by_queue: OrderedBuffer[QueueReader, Message] | None = (
@@ -167,13 +169,14 @@ class Consumer:
             if len(self._in_progress) + len(self._sending_back) < self._options.concurrency:
                 while self._ready:
                     message, reader = self._ready.popleft()
-                    if reader.can_deliver(message):
+                    if reader.take(message):
                         self._in_progress[id(message)] = (message, reader)
                         if self._tracer is not None:
                             self._tracer.record_delivery(message, self.group)
                         if self._metrics is not None:
                             self._metrics.record_delivery(message, self.group)
                         return message
+                self._budget.start_transfers()  # The last ready messages may have been dropped.
             if self._changed.is_set():
                 self._changed = anyio.Event()
             held_back = self._by_queue is not None and self._by_queue.has_waiting
@@ -393,6 +396,10 @@ class Consumer:
         """Stop delivering the messages that *reader* has fetched."""
         if self._by_queue is not None:
             self._by_queue.forget(reader)
+        others = [ready for ready in self._ready if ready[1] is not reader]
+        self._ready.clear()
+        self._ready.extend(others)
+        self._changed.set()
 
     async def wait_completed(self, reader: QueueReader) -> None:
         """Wait until no message from *reader* is being handled or sent back to the broker."""

@@ -129,7 +129,7 @@ class LiteConsumer(PopConsumer):
             consumer_group=self.group,
             topic=subscription.topic,
             max_msg_num=count,
-            invisible_time=self._invisible_ms,
+            invisible_time=self._prefetch.lease_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
             born_time=born_ms,
             attempt_id=attempt_id,

@@ -44,11 +44,12 @@ from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_outcomes import OutcomeReporter
-from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch
+from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
 from dledger_py.client.consume.pop_receivers import Receivers
 from dledger_py.client.consume.pop_routes import PopRoutes
 from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
+from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.errors import (
     ClientClosed,
     ClientError,
@@ -146,6 +147,7 @@ class PopConsumer:
         metrics: ClientMetrics | None = None,
         keyed: bool = False,
         hold_s: float = 0.0,
+        prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
     ) -> None:
         self.group = group
         self._probe: Probe | None = None
@@ -180,6 +182,7 @@ class PopConsumer:
             group=group,
             invisible_s=self._invisible_ms / 1000,
             waiting_max=concurrency,
+            bytes_max=prefetch_bytes_max,
             order=PopOrder() if ordered else None,
             keyed=keyed,
             on_renewed=self._notify,
@@ -528,9 +531,10 @@ class PopConsumer:
                 self._notify()
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
-            if self._hold_s and not self._services.requester.is_apache(queue):
-                for popped in popped_messages:
-                    popped.hold_s = self._hold_s
+            hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s
+            transit_s = longest_transit_s(len(reply.body), anyio.current_time() - pop.started_at)
+            for popped in popped_messages:
+                popped.hold_s, popped.transit_s = hold_s, transit_s
             if self._is_leaving:
                 await self._outcomes.release_now(popped_messages)
             else:
@@ -551,7 +555,7 @@ class PopConsumer:
             topic=subscription.topic,
             queue_id=ANY_QUEUE,
             max_msg_nums=count,
-            invisible_time=self._invisible_ms,
+            invisible_time=self._prefetch.lease_ms,
             poll_time=int(self._poll_s * 1000),
             born_time=born_ms,
             init_mode=self._init_mode,

@@ -8,6 +8,7 @@ from attrs import field, frozen
 
 from dledger_py.client.bodies import checked_text
 from dledger_py.client.consume.advice import check_tag_filter
+from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.messages import checked_name
 from dledger_py.remoting.commands.heartbeats import (
     SQL_EXPRESSION,
@@ -104,6 +105,8 @@ class ConsumeOptions:
 
     broadcast: bool = False
     """Whether every consumer reads all messages, without committing offsets."""
+
+    prefetch_bytes_max: int = PREFETCH_BYTES_MAX
 
 
 def checked_group(group: str) -> str:

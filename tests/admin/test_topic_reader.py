@@ -1,10 +1,12 @@
-"""Tests of the errors that stop reading a topic without a consumer group."""
+"""Tests of reading a topic without a consumer group."""
 
 from datetime import UTC, datetime
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
+import trio.testing
 
 from dledger_py.admin.topic_reader import open_tail
 from dledger_py.client import ClientError, PullStatus, Queue, ResponseError
@@ -35,7 +37,9 @@ class OneQueue:
         if self._refusal is not None:
             raise self._refusal
         message = SimpleNamespace(queue_offset=offset)
-        return SimpleNamespace(messages=[message], next_offset=offset + 1, status=PullStatus.FOUND)
+        return SimpleNamespace(
+            messages=[message], next_offset=offset + 1, max_offset=100, status=PullStatus.FOUND
+        )
 
 
 def _unexpected_error(error: ClientError) -> None:
@@ -47,6 +51,19 @@ async def read(client: Any, ending: type[BaseException] | None = None) -> None:
         async for _ in messages:
             if ending is not None:
                 raise ending
+
+
+async def test_a_tail_holds_the_backlog_of_few_queues_at_a_time() -> None:
+    client: Any = OneQueue()
+    client.queues = AsyncMock(return_value=[Queue("T", "broker-a", number) for number in range(16)])
+    client.pull = pull = AsyncMock(side_effect=client.pull)
+    async with open_tail(client, "T", start=START, on_failure=_unexpected_error) as messages:
+        await trio.testing.wait_all_tasks_blocked()
+        assert 2 == pull.call_count
+        for _ in range(20):
+            await anext(messages)
+
+    assert 16 == len({call.args[1] for call in pull.call_args_list})
 
 
 async def test_a_rejected_filter_expression_stops_the_reader() -> None:

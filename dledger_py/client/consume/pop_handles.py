@@ -55,6 +55,8 @@ class PoppedMessage:
     """The start time on the broker's clock. An embedded cluster can advance that clock."""
     until: float
     """The end of the current invisible time."""
+    transit_s: float = 0.0
+    """How much of the current invisible time may have passed before the message arrived."""
     renewals: int = 0
     is_renewing: bool = False
     """Whether a request that replaces the handle is in flight."""
@@ -122,6 +124,7 @@ class PoppedMessage:
             reply_header.pop_time, self.since_ms + int((requested_at - self.since) * 1000)
         )
         self.since, self.until = requested_at, anyio.current_time() + invisible_s
+        self.transit_s = 0.0
         return bool(reply_header.retries_exhausted)
 
 

@@ -4,6 +4,7 @@ from typing import Final, Literal, get_args
 
 from attrs import frozen
 
+from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.messages import checked_number
 from dledger_py.client.subscriptions import From, checked_position
 
@@ -24,6 +25,7 @@ class PopOptions:
     ordered: bool
     keyed: bool
     """Whether order is kept per message group or lite topic, rather than per queue."""
+    prefetch_bytes_max: int
 
 
 def pop_options(
@@ -33,6 +35,7 @@ def pop_options(
     from_: From = "first",
     ordered: bool = False,
     order_by: OrderBy = "queue",
+    prefetch_bytes_max: int = PREFETCH_BYTES_MAX,
 ) -> PopOptions:
     """Return the options, or raise ValueError or TypeError if an argument is invalid."""
     if checked_number("concurrency", concurrency) < 1:
@@ -56,4 +59,5 @@ def pop_options(
         from_first=from_ == "first",
         ordered=ordered,
         keyed=order_by == "message_group",
+        prefetch_bytes_max=checked_limit(prefetch_bytes_max),
     )

@@ -11,6 +11,9 @@ Invariants:
   window, which can shrink to zero. The window grows by one for each message that is delivered
   promptly.
 * The window is only an upper limit. See `Prefetch.demand` for the cases that prefetch less.
+* While the waiting messages reach `bytes_max`, messages are popped only for waiting receivers.
+* The time in transit counts as part of the invisible time. After a message has expired in transit,
+  every pop asks for that much more.
 * If the application does not ask for a message within the invisible time, the waiting
   messages are released to other consumers (see `overdue`). In ordered mode, if a handler exceeds
   the invisible time, the later messages of its queue are released too.
@@ -18,6 +21,7 @@ Invariants:
   broker may have held the lease while this process was frozen, a renewal decides.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Container, Sequence
 
@@ -27,6 +31,7 @@ from attrs import define, field
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage
 from dledger_py.client.consume.pop_order import PopOrder
 from dledger_py.client.consume.pop_settings import is_priority_topic, was_delayed
+from dledger_py.client.consume.pull_budget import size_of
 from dledger_py.client.errors import ClientError
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.queues import Queue
@@ -59,6 +64,14 @@ return several messages. Prefetching more would block message groups that idle c
 handle.
 """
 
+SLOW_LINK_BYTES_PER_S = 125_000
+"""The slowest transfer that the consumer allows for, which is 1 Mbit/s."""
+
+
+def longest_transit_s(response_bytes: int, waited_s: float) -> float:
+    """Return how long a response may have been in transit. A pop may also wait in the broker."""
+    return min(waited_s, response_bytes / SLOW_LINK_BYTES_PER_S)
+
 
 @define(eq=False, kw_only=True)
 class Prefetch:
@@ -69,6 +82,7 @@ class Prefetch:
     group: str
     invisible_s: float
     waiting_max: int
+    bytes_max: int
     order: PopOrder[PoppedMessage] | None
     keyed: bool
     on_renewed: Callable[[], None]
@@ -77,8 +91,11 @@ class Prefetch:
     _window: int = field(init=False)
     """The number of messages that may be prefetched."""
     _ready: deque[PoppedMessage] = field(factory=deque, init=False)
-    _waiting: dict[PoppedMessage, None] = field(factory=dict, init=False)
-    """All undelivered messages, including those that ordered mode is holding back."""
+    _waiting: dict[PoppedMessage, int] = field(factory=dict, init=False)
+    """The sizes of all undelivered messages, including those that ordered mode is holding back."""
+    _may_be_full: bool = field(default=False, init=False)
+    _expired_transit_s: float = field(default=0.0, init=False)
+    """The longest time in transit of a message that had expired before its first renewal."""
     _delivered_by_key: dict[OrderKey, PoppedMessage] = field(factory=dict, init=False)
     _renewed_for_delivery: PoppedMessage | None = field(default=None, init=False)
     """The most recent message that had to be renewed just before delivery."""
@@ -108,17 +125,28 @@ class Prefetch:
     @property
     def is_limited(self) -> bool:
         """Whether messages are popped on demand, so that a new receiver may require a pop."""
-        return self._window < self.waiting_max or self.keyed or self._has_priorities
+        is_reduced = self._window < self.waiting_max or self._may_be_full
+        return is_reduced or self.keyed or self._has_priorities
+
+    @property
+    def lease_ms(self) -> int:
+        """The invisible time that a pop asks for."""
+        return round((self.invisible_s + self._expired_transit_s) * 1000)
 
     def demand(self, topic: str, receivers: int) -> int:
         """Return how many messages to pop from *topic*, given the number of waiting *receivers*."""
         unserved = max(0, receivers - len(self._ready))
         if self._has_priorities:  # A prefetched message would delay a more urgent one.
             return unserved
+        self._may_be_full = self._may_be_full and sum(self._waiting.values()) >= self.bytes_max
         if topic not in self._received_topics and (self.order is None or self.keyed):
             # The first message shows whether the topic has priorities. This pop does not wait for a
             # receiver, because it also sets the position at which a new consumer group starts.
             return max(1, unserved)
+        if self._ready and self._ready[0].transit_s > self.invisible_s * FRESH_FRACTION:
+            return 0  # The response to that message's renewal would wait behind this pop's.
+        if self._may_be_full:
+            return unserved
         if self.keyed:  # Messages that wait for their predecessor cannot keep a handler busy.
             window = min(self._window, max(0, self._count_recent_deliveries() - 1))
             spare = len(self._ready) - receivers
@@ -141,12 +169,16 @@ class Prefetch:
             self._ready.extend(popped)
         else:
             if key in self.order:  # The earlier messages became visible, so this pop replaces them.
-                self._waiting = {old: None for old in self._waiting if old.order_key != key}
+                self._waiting = {
+                    old: size for old, size in self._waiting.items() if old.order_key != key
+                }
                 self._ready = deque(old for old in self._ready if old.order_key != key)
                 self._delivered_by_key.pop(key, None)
             self.order.put(key, popped)
             self._ready.append(popped[0])
-        self._waiting.update(dict.fromkeys(popped))
+        for added in popped:
+            self._waiting[added] = size_of(added.message)
+        self._may_be_full = True  # `demand` adds up the sizes, once for all the keys of a pop.
 
     async def detect_priorities(self, queue: Queue, popped: Sequence[PoppedMessage]) -> None:
         """Ask for the topic's type if its first message was delayed, and so has no priority."""
@@ -298,6 +330,8 @@ class Prefetch:
             popped.since_ms = max(popped.since_ms, advanced_to_ms)
         except ClientError as error:
             popped.is_renewable, popped.hold_s = False, 0.0
+            if popped.until == -math.inf:
+                self._expired_transit_s = max(self._expired_transit_s, popped.transit_s)
             logger.warning(
                 "consumer group %s could not renew the invisible time of prefetched message %s, "
                 "so it may be redelivered: %s",
@@ -314,4 +348,4 @@ class Prefetch:
 
 def _age_s(popped: PoppedMessage, now: float, advanced_to_ms: int) -> float:
     """Return how many seconds of its invisible time a message has used."""
-    return max(now - popped.since, (advanced_to_ms - popped.since_ms) / 1000)
+    return max(now - popped.since + popped.transit_s, (advanced_to_ms - popped.since_ms) / 1000)

@@ -4,9 +4,9 @@ Invariants:
 
 * Reading starts at the group's committed offset, or at `from_` if there is none. The offset is
   fetched once per assignment.
-* The reader holds at most `UNFINISHED_MAX` unfinished messages, totalling at most
-  `UNFINISHED_BYTES_MAX` bytes. It reads at most `SPAN_MAX` messages beyond the oldest
-  unfinished message, which limits the number of duplicates after a crash.
+* The reader holds at most `UNFINISHED_MAX` unfinished messages, and `pull_budget` limits their
+  size. It reads at most `SPAN_MAX` messages beyond the oldest unfinished message, which limits the
+  number of duplicates after a crash.
 * Reading starts only after the previous reader has released the queue (see `handover`). A reader's
   commits are sequential, so an older offset never overwrites a newer one.
 * The reader checks tags again, because the broker compares only their hashes, which may collide.
@@ -23,7 +23,7 @@ Invariants:
 import logging
 import random
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import datetime
 from typing import Protocol
 
@@ -33,6 +33,7 @@ from dledger_py.client.consume.advice import FilterMonitor
 from dledger_py.client.consume.handover import Handover
 from dledger_py.client.consume.offset_tracker import OffsetTracker
 from dledger_py.client.consume.offsets_by_pull import find_by_pulls
+from dledger_py.client.consume.pull_budget import PullBudget, ReaderBudget
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -72,9 +73,6 @@ logger = logging.getLogger(__name__)
 
 UNFINISHED_MAX = 1000
 """The maximum number of unfinished messages per queue. The Java client has the same limit."""
-
-UNFINISHED_BYTES_MAX = 32 * 1024 * 1024
-"""The maximum total size of a queue's unfinished messages. The Java client allows 100 MiB."""
 
 SPAN_MAX = 2000
 """The number of messages to read ahead of the oldest unfinished one.
@@ -120,6 +118,8 @@ _UNREGISTERED_CODES = frozenset(
 class MessageSink(MessageSource, Protocol):
     """The interface through which a reader passes messages to its consumer."""
 
+    _budget: PullBudget
+
     def deliver(self, reader: "QueueReader", messages: Sequence[Message]) -> None: ...
     def forget(self, reader: "QueueReader") -> None: ...
     async def wait_completed(self, reader: "QueueReader") -> None: ...
@@ -160,7 +160,9 @@ class QueueReader:
         self._filter_monitor = filter_monitor
         self._progress: OffsetTracker | None = None
         self._unfinished: dict[int, Message] = {}
-        self._unfinished_bytes = 0
+        self._budget = ReaderBudget(consumer._budget, queue.broker)
+        self._has_backlog = False
+        """Whether the next pull is expected to return messages immediately."""
         self._last_commit: int | None = None
         self._has_committed = False
         self._commit_lock = anyio.Lock()
@@ -185,6 +187,7 @@ class QueueReader:
         if self.retiring or not self.holds(message):
             return False
         self._unfinished[message.queue_offset] = redelivery
+        self._budget.put_back(redelivery)
         return True
 
     def holds(self, message: Message) -> bool:
@@ -192,17 +195,24 @@ class QueueReader:
         return (
             not self.stopped
             and self._unfinished.get(message.queue_offset) is message
-            and (self._locks is None or self._locks.owns(self.queue))
+            and self._check_ownership()
         )
 
-    def can_deliver(self, message: Message) -> bool:
-        """Check whether *message* may be delivered to the application."""
-        return (
-            not self.retiring
-            and not self.stopped
-            and self._unfinished.get(message.queue_offset) is message
-            and (self._locks is None or self._locks.owns(self.queue))
-        )
+    def take(self, message: Message) -> bool:
+        """Remove *message* from the buffer, and return whether it may be delivered."""
+        if self._unfinished.get(message.queue_offset) is not message:
+            return False
+        if self._budget.has_its_share:
+            self._capacity_freed.set()
+        self._budget.remove(message)
+        return not self.retiring and not self.stopped and self._check_ownership()
+
+    def _check_ownership(self) -> bool:
+        """Return whether this consumer owns the queue. If not, stop waiting for buffer space."""
+        if self._locks is None or self._locks.owns(self.queue):
+            return True
+        self._pull_scope.cancel()
+        return False
 
     def stragglers(self) -> list[Message]:
         """Return the unfinished messages that precede a completed one."""
@@ -215,13 +225,11 @@ class QueueReader:
         if not self.holds(message):
             return False
         del self._unfinished[message.queue_offset]
-        self._unfinished_bytes -= len(message.stored_body)
         return True
 
     def seek(self, offset: int) -> None:
         """Continue at *offset*, and drop all unfinished messages."""
         self._unfinished.clear()
-        self._unfinished_bytes = 0
         self._progress = None
         self._seek_to = offset
         self._pull_scope.cancel()
@@ -230,7 +238,7 @@ class QueueReader:
 
     async def run(self) -> None:
         """Read the queue until `stop` or `retire` is called."""
-        with self._scope:
+        with self._scope, closing(self._budget):
             if self._handover is not None:
                 try:
                     await self._handover.wait_released(self.queue)
@@ -250,9 +258,11 @@ class QueueReader:
                             start,
                         )
                         self._progress = OffsetTracker(start)
+                        await self._detect_backlog(start)
                     if self._seek_to is not None:
                         await self._drop_unfinished()
                         self._progress, self._seek_to = OffsetTracker(self._seek_to), None
+                        self._has_backlog = True
                     with anyio.CancelScope() as self._pull_scope:
                         await self._read()
                     failures = 0
@@ -283,10 +293,17 @@ class QueueReader:
     async def _drop_unfinished(self) -> None:
         """Drop all unfinished messages."""
         self._unfinished.clear()
-        self._unfinished_bytes = 0
+        self._budget.clear()
         if self._locks is not None:  # An ordered queue has at most one message in progress.
             await self._consumer.wait_completed(self)
-            self._consumer.forget(self)
+        self._consumer.forget(self)
+
+    async def _detect_backlog(self, offset: int) -> None:
+        """Find out whether the first pull must wait for its turn, without receiving a message."""
+        request = GetMaxOffset(topic=self.queue.topic, queue_id=self.queue.queue_id)
+        with suppress(ResponseError):
+            reply = await self._requester.request_once(self.queue, request, retry.ATTEMPT_TIMEOUT_S)
+            self._has_backlog = reply.header.offset > offset
 
     async def _after_failure(self, error: ClientError, failures: int) -> None:
         if isinstance(error, ResponseError) and error.code in _UNREGISTERED_CODES:
@@ -299,13 +316,18 @@ class QueueReader:
         progress = self._progress
         assert progress is not None
         await self._wait_capacity(progress)
-        await self._pull(progress)
+        try:
+            if self._has_backlog:
+                await self._budget.start_transfer()
+            await self._pull(progress)
+        finally:
+            self._budget.end_transfer()
 
     async def _wait_capacity(self, progress: OffsetTracker) -> None:
         while (
             progress.unfinished >= UNFINISHED_MAX
             or progress.span >= SPAN_MAX
-            or self._unfinished_bytes >= UNFINISHED_BYTES_MAX
+            or self._budget.has_its_share
         ):
             self._capacity_freed = anyio.Event()
             await self._capacity_freed.wait()
@@ -317,25 +339,29 @@ class QueueReader:
             group=self._group,
             max_messages=min(PULL_BATCH_SIZE, UNFINISHED_MAX - progress.unfinished),
             selection=self._subscription.selection,
-            wait_s=PULL_WAIT_S,
+            wait_s=0 if self._has_backlog else PULL_WAIT_S,  # Other queues wait for a transfer.
         )
         requested_at = anyio.current_time()
         try:
             timeout_s = PULL_WAIT_S + LONG_POLL_MARGIN_S
             reply = await self._requester.request_once(self.queue, request, timeout_s, PULL_CODES)
         except ResponseError as error:
+            self._has_backlog = False  # A queue that keeps failing must not delay the others.
             if error.code == ResponseCode.SUBSCRIPTION_PARSE_FAILED:
                 raise subscription_refused(self._subscription.expression, error) from error
             raise
-        match reply.code:
-            case ResponseCode.SUCCESS:
-                self._accept(progress, reply)
-            case ResponseCode.PULL_OFFSET_MOVED:
-                await self._move(progress, reply.header)
-            case _:
-                self._skip_to(progress, reply.header.next_begin_offset)
-                if anyio.current_time() - requested_at < EMPTY_RESPONSE_PAUSE_S:
-                    await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
+        self._has_backlog = reply.header.next_begin_offset < reply.header.max_offset
+        if reply.code == ResponseCode.SUCCESS:
+            self._accept(progress, reply)
+            return
+        self._budget.end_transfer()
+        if reply.code == ResponseCode.PULL_OFFSET_MOVED:
+            await self._move(progress, reply.header)
+            return
+        self._skip_to(progress, reply.header.next_begin_offset)
+        self._has_backlog &= reply.code != ResponseCode.PULL_NOT_FOUND
+        if anyio.current_time() - requested_at < EMPTY_RESPONSE_PAUSE_S:
+            await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
 
     def _accept(self, progress: OffsetTracker, reply: Reply[PullReply]) -> None:
         pulled_messages = [
@@ -347,9 +373,11 @@ class QueueReader:
         matching_messages = [
             message for message in pulled_messages if self._subscription.matches_tag(message.tag)
         ]
+        if matching_messages and not self._budget.admit(matching_messages):
+            self._has_backlog = True  # The messages are pulled again when there is room.
+            return
         for message in matching_messages:
             self._unfinished[message.queue_offset] = message
-            self._unfinished_bytes += len(message.stored_body)
         next_offset = max(reply.header.next_begin_offset, progress.next_offset)
         progress.record_read([message.queue_offset for message in matching_messages], next_offset)
         if matching_messages:

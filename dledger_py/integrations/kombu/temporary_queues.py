@@ -41,7 +41,8 @@ logger = logging.getLogger(__name__)
 QUEUE_ID: Final = 0
 
 BUFFERED_MAX: Final = 256
-"""Reading pauses at this many undelivered messages. The others wait in the broker."""
+BUFFERED_BYTES_MAX: Final = 32 * 1024 * 1024
+"""Reading pauses at this many undelivered messages or bytes. The others wait in the broker."""
 
 POLL_TIMEOUT_S: Final = 5.0
 """The duration of a long poll, and so the time for which a reader outlives its last consumer."""
@@ -179,7 +180,7 @@ class TemporaryQueue:
         for binding in list(self._bound_at):
             self._add_new_brokers(binding)
         for position in list(self._positions.values()):
-            while len(self._buffer) < BUFFERED_MAX and self._pull(position, wait_s=0):
+            while not self._is_full() and self._pull(position, wait_s=0):
                 pass
         return len(self._buffer)
 
@@ -190,6 +191,10 @@ class TemporaryQueue:
             count += size
             self._buffer.clear()
         return count
+
+    def _is_full(self) -> bool:
+        sizes = [len(payload["body"]) for payload in self._buffer.copy()]
+        return len(sizes) >= BUFFERED_MAX or sum(sizes) >= BUFFERED_BYTES_MAX
 
     def _brokers(self, topic: str) -> set[str]:
         return {queue.broker for queue in self.client.queues(topic)}
@@ -241,7 +246,7 @@ class TemporaryQueue:
     def _read(self, position: _Position) -> None:
         is_failing = False
         while self._keeps_reader(position):
-            if len(self._buffer) >= BUFFERED_MAX:
+            if self._is_full():
                 time.sleep(PAUSE_S)
                 continue
             try:

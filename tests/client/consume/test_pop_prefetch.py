@@ -51,6 +51,7 @@ class Broker:
         self.down_until = {}
         self.refuses_changes = 0
         self.takes_zero_for_now = True
+        self.body, self.transit_s = b"job", 0
         self._stamps = count(1)
 
     def software(self, _queue):
@@ -78,7 +79,10 @@ class Broker:
             keys = [key for key in self.visible_at if key[0] == queue.topic]
             visible = [key for key in keys if self.visible_at[key] <= trio.current_time()]
             if visible and not (pop.order and visible != keys):
-                return self._give(visible[: pop.max_msg_nums], pop)
+                reply = self._give(visible[: pop.max_msg_nums if self.body == b"job" else 1], pop)
+                if self.transit_s:
+                    await trio.sleep(self.transit_s)
+                return reply
             await trio.sleep(0.25)
         return SimpleNamespace(code=210)
 
@@ -94,7 +98,8 @@ class Broker:
             start_offset_info=f"0 0 {keys[0][1]}",
             msg_offset_info=f"0 0 {','.join(str(offset) for _topic, offset in keys)}",
         )
-        return SimpleNamespace(code=0, header=header, body=b"".join(map(record_of, keys)))
+        body = b"".join(record_of(key, self.body) for key in keys)
+        return SimpleNamespace(code=0, header=header, body=body)
 
     async def request(self, queue, request, timeout_s, body=b""):
         if (down_s := self.down_until.get(queue.topic, 0) - trio.current_time()) > 0:
@@ -126,7 +131,7 @@ class Broker:
         return [key[1] for key, at in self.visible_at.items() if at > trio.current_time()]
 
 
-def record_of(key: tuple[str, int]) -> bytes:
+def record_of(key: tuple[str, int], body: bytes) -> bytes:
     return encode_record(
         topic=key[0],
         queue_id=0,
@@ -137,7 +142,7 @@ def record_of(key: tuple[str, int]) -> bytes:
         born_host=bytes(8),
         store_timestamp_ms=0,
         store_host=bytes(8),
-        body=b"job",
+        body=body,
     )
 
 
@@ -200,6 +205,39 @@ async def test_fast_handlers_need_no_renewals(autojump_clock) -> None:
         await handle(messages, 50, [0.001])
 
     assert ({}, 0) == (broker.visible_at, broker.renewals)
+
+
+async def test_large_messages_are_prefetched_up_to_the_byte_limit(autojump_clock) -> None:
+    broker = Broker(a=20)
+    broker.body = bytes(10_000)
+    async with client(broker) as consumer, consumer(prefetch_bytes_max=30_000) as messages:
+        await trio.sleep(0.1)
+        assert [0, 1, 2] == broker.invisible
+        await handle(messages, 20, [0])
+
+    assert {} == broker.visible_at
+
+
+@pytest.mark.parametrize(("transit_s", "attempts"), [(3, 1), (7, 2)])
+async def test_the_time_in_transit_is_not_taken_from_the_handler(
+    autojump_clock, transit_s, attempts
+) -> None:
+    broker = Broker(a=1)
+    broker.body, broker.transit_s = bytes(1_000_000), transit_s
+    async with client(broker) as consumer, consumer(concurrency=1) as messages:
+        with trio.fail_after(60):
+            await handle(messages, 1, [INVISIBLE_S - 1])
+
+    assert ({}, attempts) == (broker.visible_at, broker.attempts["a", 0])
+
+
+async def test_a_renewal_after_a_long_transit_precedes_the_next_pop(autojump_clock) -> None:
+    broker = Broker(a=2)
+    broker.body, broker.transit_s = bytes(1_000_000), 3
+    async with client(broker) as consumer, consumer() as messages:
+        await trio.sleep(3.1)
+        assert [0] == broker.invisible
+        await handle(messages, 2, [0])
 
 
 async def test_a_slow_consumer_stops_prefetching_until_it_is_fast_again(autojump_clock) -> None:
