@@ -50,16 +50,12 @@ from dledger_py.client.consume.pop_routes import PopRoutes
 from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
-from dledger_py.client.errors import (
-    ClientClosed,
-    ClientError,
-    ConsumerFailed,
-)
+from dledger_py.client.errors import ClientClosed, ClientError, ConsumerFailed
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
-from dledger_py.client.subscriptions import Subscription
+from dledger_py.client.subscriptions import Subscription, pop_consumer_data
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.telemetry.probes import Activity, Probe, watched
 from dledger_py.client.transport import retry
@@ -67,7 +63,6 @@ from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.pending_call import running_backend
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.client.usage import reject_sync_iteration
-from dledger_py.remoting.commands.heartbeats import ConsumerData, ConsumeType
 from dledger_py.remoting.commands.pop import (
     ANY_QUEUE,
     FROM_FIRST,
@@ -596,14 +591,8 @@ class PopConsumer:
         self, on_eviction: Callable[[str], None] | None = None
     ) -> AsyncIterator[None]:
         """Join the consumer group, and close the consumer when the block exits."""
-        version, subscriptions = int(self._now_s() * 1000), self._subscriptions
-        data = ConsumerData(
-            group_name=self.group,
-            consume_type=ConsumeType.CONSUME_POP,
-            subscription_data_set=tuple(
-                subscription.data(version) for subscription in subscriptions.values()
-            ),
-        )
+        subscriptions = self._subscriptions
+        data = pop_consumer_data(self.group, subscriptions, int(self._now_s() * 1000))
         self._services.membership.join(data, lambda: None, on_eviction=on_eviction)
         try:
             with watched(self._services.pool.watch, self, self.group, subscriptions) as self._probe:

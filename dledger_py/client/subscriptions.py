@@ -15,6 +15,7 @@ from dledger_py.remoting.commands.heartbeats import (
     TAG_EXPRESSION,
     ConsumeFromWhere,
     ConsumerData,
+    ConsumeType,
     MessageModel,
     SubscriptionData,
     tag_subscription,
@@ -198,6 +199,19 @@ def consumer_data(
             if isinstance(from_, str)
             else ConsumeFromWhere.CONSUME_FROM_TIMESTAMP
         ),
+        subscription_data_set=tuple(
+            subscription.data(version) for subscription in subscriptions.values()
+        ),
+    )
+
+
+def pop_consumer_data(
+    group: str, subscriptions: Mapping[str, Subscription], version: int
+) -> ConsumerData:
+    """Return a pop consumer's registration in its heartbeat format."""
+    return ConsumerData(
+        group_name=group,
+        consume_type=ConsumeType.CONSUME_POP,
         subscription_data_set=tuple(
             subscription.data(version) for subscription in subscriptions.values()
         ),
