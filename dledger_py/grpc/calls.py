@@ -45,6 +45,12 @@ class GrpcCall(Protocol):
         **Raises** GrpcError if the user has too many. The connection then stays unauthenticated.
         """
 
+    def probe_peer(self) -> None:
+        """Close this call's connection from now on if the client's machine stops responding.
+
+        The probes are answered by the client's kernel, so a client that is only busy is unaffected.
+        """
+
     def on_disconnect(self, callback: Callable[[], None]) -> None:
         """Call `callback` when this call's connection closes, or immediately if it has closed.
 

@@ -34,6 +34,7 @@ from dledger_py.grpc.limits import GrpcLimits
 from dledger_py.grpc.stream import TIMEOUT_TRAILERS, Stream
 from dledger_py.grpc.tls import TlsAcceptor
 from dledger_py.limits import LimitRecorder, ReachedLimits, capacity
+from dledger_py.remoting.inbound import enable_probes
 from dledger_py.remoting.log_limit import LogRateLimiter
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.remoting.pending import PendingConnections
@@ -75,6 +76,7 @@ class _Transport:
     events: int = 0  # the events that epoll monitors, or 0 during the handshake
     unsent: memoryview = _EMPTY_BUFFER
     on_closed: Callable[[], None] | None = None
+    is_probed: bool = False
 
 
 class GrpcServer:
@@ -182,6 +184,11 @@ class GrpcServer:
             transport.on_closed = callback
         elif not self._is_stopping:
             callback()
+
+    def probe_peer(self, connection: Http2Connection) -> None:
+        if (transport := self._transports.get(connection)) and not transport.is_probed:
+            transport.is_probed = True
+            enable_probes(transport.socket)
 
     def flush_soon(self, connection: Http2Connection) -> None:
         """Schedule a flush, which sends the connection's output and updates its memory use."""

@@ -172,6 +172,9 @@ class Stream:
         if self._connection.unauthenticated:
             self._connection.server.mark_authenticated(self._connection, user)
 
+    def probe_peer(self) -> None:
+        self._connection.server.probe_peer(self._connection)
+
     def on_disconnect(self, callback: Callable[[], None]) -> None:
         self._connection.server.on_disconnect(self._connection, callback)
 

@@ -116,6 +116,20 @@ PEER_TIMEOUT_S: Final = 20
 """How long the machine of a probed client may fail to acknowledge data or keepalive probes."""
 
 
+def enable_probes(sock: Socket) -> None:
+    """Make the socket fail if the peer's machine does not respond for `PEER_TIMEOUT_S`."""
+    options = (
+        (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+        (socket.IPPROTO_TCP, system.TCP_KEEPIDLE, PROBE_INTERVAL_S),
+        (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S),
+        (socket.IPPROTO_TCP, system.TCP_USER_TIMEOUT, PEER_TIMEOUT_S * 1000),
+    )
+    for level, option, value in options:
+        if option is not None:
+            with suppress(OSError):  # The connection has closed.
+                sock.setsockopt(level, option, value)
+
+
 class ServerView(Protocol):
     """The part of the server's interface that a connection uses."""
 
@@ -294,16 +308,8 @@ class InboundConnection:
             self.probe_peer()
 
     def probe_peer(self) -> None:
-        options = (
-            (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
-            (socket.IPPROTO_TCP, system.TCP_KEEPIDLE, PROBE_INTERVAL_S),
-            (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S),
-            (socket.IPPROTO_TCP, system.TCP_USER_TIMEOUT, PEER_TIMEOUT_S * 1000),
-        )
-        for level, option, value in options:
-            if option is not None and not self.is_local:
-                with suppress(OSError):  # The connection has closed.
-                    self.socket.setsockopt(level, option, value)
+        if not self.is_local:
+            enable_probes(self.socket)
 
     def mark_authenticated(self, user: str) -> None:
         if self.unauthenticated:

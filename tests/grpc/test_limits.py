@@ -1,5 +1,6 @@
 """Malformed frames, floods and exceeded limits close only the offending connection."""
 
+import socket
 from random import Random
 
 import pytest
@@ -272,6 +273,17 @@ async def test_authentication_has_a_deadline(mock_clock):
             b"the client did not authenticate in time" == (await unknown.closed()).additional_data
         )
         await user.check()
+
+
+async def test_the_kernel_probes_a_connection_once_the_service_asks_for_it():
+    async with serving() as running:
+        await (await running.connect(HELLO + opening(1))).check()
+        (transport,) = running.server._transports.values()
+        assert not transport.socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+
+        running.service.calls[0].probe_peer()
+
+        assert transport.socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
 
 
 async def test_idle_and_dead_connections_are_closed_unless_they_respond_to_pings(mock_clock):

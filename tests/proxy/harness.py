@@ -67,7 +67,7 @@ class MemoryCall:
     def __init__(self, client, name, timeout_s=inf):
         self.method, self.metadata, self.remote = PATH + name, client.metadata, client.remote
         self.deadline = trio.current_time() + timeout_s
-        self.authenticated = False
+        self.authenticated = self.is_probed = False
         self._client = client
         self.answers = []
         self.started = trio.Event()  # set once the part without a task is over
@@ -87,6 +87,9 @@ class MemoryCall:
 
     def mark_authenticated(self, user):
         self.authenticated = True
+
+    def probe_peer(self):
+        self.is_probed = True
 
     def on_disconnect(self, callback):
         self._client.disconnect = callback

@@ -66,6 +66,15 @@ async def test_a_silent_push_consumer_keeps_its_lease_while_it_is_connected(site
     assert 1 == await renew(site, renewals.HEARTBEAT_TIMEOUT_S + 1)
 
 
+async def test_only_the_machines_of_consumers_are_probed(site):
+    await site.create_topic(one_group=True)
+    client = site.client()
+    await send(client, b"a")
+    assert not client.last_call.is_probed
+    await receive(client)
+    assert client.last_call.is_probed
+
+
 async def test_a_consumer_that_shuts_down_has_not_died(site):
     await site.create_topic(one_group=True)
     client, owners = site.client(), (await site.group.wait_leader()).broker.pop_owners

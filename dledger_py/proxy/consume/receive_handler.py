@@ -51,6 +51,8 @@ class ReceiveMessageHandler:
         self, caller: Caller, request: rpc.ReceiveMessageRequest, call: GrpcCall
     ) -> None:
         """Wait until messages are available or the polling time elapses, and send the result."""
+        # Only consumers are probed, because some producers never reopen their Telemetry stream.
+        call.probe_peer()
         deliveries: list[Delivery] = []
         try:
             await self._pop_into(caller, request, deliveries)

@@ -51,6 +51,9 @@ class _Call:
     def mark_authenticated(self, user: str) -> None:
         pass
 
+    def probe_peer(self) -> None:
+        pass
+
     def on_disconnect(self, callback: Callable[[], None]) -> None:
         pass
 
