@@ -1,8 +1,9 @@
 """The server side of an HTTP/2 connection. It converts between bytes and calls, and does no I/O.
 
 Invariants:
-- Streams with data to send take turns, one frame at a time. A stream whose window is exhausted does
-  not block the others.
+- The stream with the least data left sends first. If streams took turns on a slow link, several
+  large responses would all miss their deadlines. A stream whose window is exhausted does not block
+  the others.
 - The connection's receive window is replenished without waiting for the service, because the stream
   windows already bound memory use.
 - A GOAWAY from the client is ignored, because grpc-js keeps using its open streams after sending
@@ -13,7 +14,6 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
@@ -87,7 +87,7 @@ class Http2Connection:
         self._unacknowledged_bytes = 0
         self._send_window = self._initial_send_window = frames.INITIAL_WINDOW_BYTES
         self._opened: list[Stream] = []  # the streams whose calls have not been started yet
-        self._senders: OrderedDict[Stream, None] = OrderedDict()
+        self._senders: set[Stream] = set()
         self._large_messages: dict[Stream, int] = {}
         self._waiting_large_messages: dict[Stream, int] = {}
 
@@ -110,7 +110,7 @@ class Http2Connection:
         """Remove a stream that has been closed."""
         del self.streams[stream.id]
         if self._senders:
-            self._senders.pop(stream, None)
+            self._senders.discard(stream)
         if self._large_messages:
             self.release_large(stream)
 
@@ -211,7 +211,7 @@ class Http2Connection:
     def _on_window_changed(self, stream: Stream) -> None:
         frames.check_window(self._initial_send_window + stream.window_offset)
         if stream.unsent:
-            self._senders[stream] = None
+            self._senders.add(stream)
 
     def _find(self, stream_id: int) -> Stream | None:
         """Return the stream, or None if the server has closed it (the client may not know yet)."""
@@ -322,7 +322,7 @@ class Http2Connection:
     def send_message(self, stream: Stream) -> None:
         """Send the stream's `unsent` data, and wake the stream once all the data is written."""
         self.call_bytes += len(stream.unsent)
-        self._senders[stream] = None
+        self._senders.add(stream)
         self._write_data()
         if stream.unsent:
             self.server.flush_soon(self)  # This also charges the memory to the budget.
@@ -335,23 +335,35 @@ class Http2Connection:
         return out
 
     def _write_data(self) -> None:
-        while self._senders and self._send_window and self.out_bytes < OUTPUT_BUFFER_BYTES:
-            stream, _ = self._senders.popitem(last=False)
-            window = self._initial_send_window + stream.window_offset
-            size = min(len(stream.unsent), window, self._send_window, frames.PAYLOAD_BYTES_MAX)
-            if size <= 0:
-                continue
-            self._send_window -= size
-            stream.window_offset -= size
-            self.call_bytes -= size
-            self.write(frames.DATA, 0, stream.id, stream.unsent[:size])
-            if size < len(stream.unsent):
-                stream.unsent = memoryview(stream.unsent)[size:]
-                self._senders[stream] = None
-                # The allowance is replenished in proportion to the frame size, so a client with a
-                # tiny window eventually exhausts it.
-                self._allowance += CONTROL_FRAMES_PER_RESPONSE * min(1, size / 1024)
-            else:
-                stream.unsent = b""
-                stream.wake()
-                self._allowance += CONTROL_FRAMES_PER_RESPONSE
+        if not self._has_room():
+            return
+        # Among equals, the newest call has the most time left.
+        for stream in sorted(self._senders, key=lambda sender: (len(sender.unsent), -sender.id)):
+            while stream in self._senders:
+                if not self._has_room():
+                    return
+                self._write_frame(stream)
+
+    def _has_room(self) -> bool:
+        return self._send_window > 0 and self.out_bytes < OUTPUT_BUFFER_BYTES
+
+    def _write_frame(self, stream: Stream) -> None:
+        window = self._initial_send_window + stream.window_offset
+        size = min(len(stream.unsent), window, self._send_window, frames.PAYLOAD_BYTES_MAX)
+        if size <= 0:
+            self._senders.remove(stream)
+            return
+        self._send_window -= size
+        stream.window_offset -= size
+        self.call_bytes -= size
+        self.write(frames.DATA, 0, stream.id, stream.unsent[:size])
+        if size < len(stream.unsent):
+            stream.unsent = memoryview(stream.unsent)[size:]
+            # The allowance is replenished in proportion to the frame size, so a client with a tiny
+            # window eventually exhausts it.
+            self._allowance += CONTROL_FRAMES_PER_RESPONSE * min(1, size / 1024)
+        else:
+            self._senders.remove(stream)
+            stream.unsent = b""
+            stream.wake()
+            self._allowance += CONTROL_FRAMES_PER_RESPONSE

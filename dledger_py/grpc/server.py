@@ -56,6 +56,7 @@ RECEIVE_BYTES: Final = 96 << 10  # per read from one connection
 READ_SLICE_S: Final = 0.005
 # Reading pauses while the unsent output exceeds this size.
 UNREAD_BYTES_MAX: Final = 4 * OUTPUT_BUFFER_BYTES
+UNSENT_BYTES_MAX: Final = OUTPUT_BUFFER_BYTES  # in the kernel, excluding the data in flight
 ACCEPTS_MAX: Final = 64  # per event-loop iteration
 ACCEPT_PAUSE_S: Final = 0.1  # the pause when the process is out of file descriptors
 SWEEP_INTERVAL_S: Final = 1.0
@@ -284,6 +285,10 @@ class GrpcServer:
             try:
                 sock.setblocking(False)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                # On a slow link, the kernel would otherwise queue seconds of data before the next
+                # response, and a call could end long before its client has the response.
+                with suppress(OSError):  # Some sandboxes lack this option.
+                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
                 early_data = await self._read_proxy_header(connection, sock)
                 transport.socket = await self._tls.accept(sock) or sock
                 if not self._authenticates and connection in self._transports:

@@ -238,6 +238,20 @@ async def test_streams_share_the_connection_window():
         assert GrpcStatus.OK == await client.status(3)
 
 
+async def test_large_responses_complete_one_after_another_on_a_slow_link():
+    async with serving() as running:
+        client = await running.connect(HELLO + settings(INITIAL_WINDOW_SIZE=1 << 30))
+        for stream in (1, 3, 5):
+            await client.send(request(stream, "/zeros", b"200000"))
+            await client.wait_for(f.HEADERS, stream)
+
+        await client.send(window(0, 350_000))
+        while sum(map(len, client.data.values())) < f.INITIAL_WINDOW_BYTES + 350_000:
+            assert await client.read()
+
+        assert 2 == [len(content) for content in client.data.values()].count(200_005)
+
+
 async def test_shutdown_lets_open_calls_finish_and_rejects_new_calls(mock_clock):
     async with serving() as running:
         client = await running.connect(HELLO + opening(1) + opening(3) + request(5))

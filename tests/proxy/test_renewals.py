@@ -7,6 +7,7 @@ import pytest
 from dledger_py.proxy.consume import renewals as limits
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
+from tests.polling import PATIENCE_S
 from tests.proxy.consumers import (
     GROUP,
     ack,
@@ -103,6 +104,15 @@ async def test_leases_end_with_their_connection_although_the_client_has_reconnec
     old.disconnect()
 
     assert 1 == await renew(site, 0)
+
+
+async def test_a_response_that_may_miss_its_deadline_is_not_renewed(site, monkeypatch):
+    await site.create_topic(one_group=True)
+    await send(site.client(), b"a")
+    monkeypatch.setattr("dledger_py.proxy.consume.receive_handler.TRANSIT_S", PATIENCE_S)
+
+    assert [(b"a", 1)] == seen(await receive(site.client(), auto_renew=True))
+    assert (0, 1) == (await renew(site, 0), await in_flight(site))
 
 
 async def test_termination_releases_only_that_clients_messages(site, monkeypatch):

@@ -35,6 +35,7 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import properties_of
 
 INVISIBLE_MS_MIN: Final = 10_000  # the same as in Apache's proxy
+TRANSIT_S: Final = 1.0  # how long a response may spend in buffers and on a slow link
 
 _OK_RESPONSE: Final = rpc.ReceiveMessageResponse(status=OK).SerializeToString()
 
@@ -62,6 +63,11 @@ class ReceiveMessageHandler:
             await call.send(_OK_RESPONSE, *[delivery.response for delivery in deliveries])
             # This waits until flow control has accepted all the messages.
             await call.send(self._delivery_time())
+            if trio.current_time() > caller.deadline - TRANSIT_S:
+                # The client may give up before the response arrives. Renewals would then hide the
+                # messages for hours.
+                for delivery in deliveries:
+                    self.renewals.end(caller, delivery.receipt)
             deliveries.clear()
         except ProxyError as error:
             await call.send(rpc.ReceiveMessageResponse(status=error.status).SerializeToString())
