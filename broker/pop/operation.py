@@ -40,6 +40,7 @@ from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
 from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
+from dledger_py.broker.pop.sequences import PopSequences
 from dledger_py.broker.pop.suspects import SuspectGate
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import GroupQueue
@@ -81,6 +82,7 @@ class PopOperation:
     broker: BrokerContext
     queues: PopQueues
     owners: PopOwners
+    sequences: PopSequences
     consumer: Connection
     """The consumer's own connection, or its stand-in if the request was relayed."""
     gate: SuspectGate
@@ -107,6 +109,7 @@ class PopOperation:
     """Whether the pop has found a suspect that must be alone."""
     _stamped_ms: int = field(default=0, init=False)
     _results: Sequence[PopResponse] = field(default=(), init=False)
+    _pops: Sequence[PopHandle] = field(default=(), init=False)
 
     # --- SEARCHING, SUBSCRIBING, PAUSED and LOADING ----------------------------------------------
 
@@ -420,7 +423,7 @@ class PopOperation:
 
     def _read(self) -> None:
         self.state = PopState.READING
-        pops = [
+        self._pops = pops = [
             PopHandle(*result.part.group_queue, result.part.claim.runs[0][0], self._stamped_ms)
             for result in self._results
         ]
@@ -466,6 +469,11 @@ class PopOperation:
         if broker.guard.checks:
             for result, body in zip(results, bodies, strict=True):
                 check_popped_access(broker, self.context, result.part.group_queue[1], body)
+        if self.sequences.is_abandoned(request):
+            self.owners.release_undelivered(self._pops)
+            self._respond_empty("the consumer has left")
+            return
+        self.sequences.record_delivery(request, self._pops)
         remaining_count = self.queues.count_left(request, self.message_filter)
         response = build_response(
             request,
@@ -522,4 +530,5 @@ class PopOperation:
 
     def _consumer_has_left(self) -> bool:
         consumer, held_pops = self.consumer, self.broker.held_pops
-        return consumer.closed or held_pops.has_left(consumer, self.request, self.departures)
+        has_left = consumer.closed or held_pops.has_left(consumer, self.request, self.departures)
+        return has_left or self.sequences.is_abandoned(self.request)

@@ -3,7 +3,8 @@
 The lease lasts for the invisible time that the consumer requests (see `invisible_time`). Only the
 leader hands out messages. It selects the messages (see `selection`) and responds once the claim is
 committed to the log. No later leader can therefore give the same messages to another consumer. If
-the response is lost, the messages are redelivered when their invisible time expires.
+the response is lost, the messages are redelivered when their invisible time expires, or as soon as
+the consumer reports the loss (see `sequences`).
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
 Followers also suspend pops. A follower forwards a pop to the leader once a message seems to be
@@ -18,7 +19,7 @@ PopLongPollingService.java.
 from math import inf
 from typing import Final
 
-from attrs import define
+from attrs import define, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
 from dledger_py.broker.context import BrokerContext
@@ -29,6 +30,7 @@ from dledger_py.broker.pop.operation import PopOperation
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.relayed_connections import RelayedConnections
+from dledger_py.broker.pop.sequences import PopSequences
 from dledger_py.broker.pop.suspects import gate_of
 from dledger_py.remoting.commands.lite import PopLiteMessage
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
@@ -50,6 +52,7 @@ class PopHandler:
     lite_queues: LiteQueues
     owners: PopOwners
     relayed: RelayedConnections
+    _sequences: PopSequences = field(factory=PopSequences, init=False)
 
     @handles(PopMessage)
     def pop(
@@ -76,8 +79,8 @@ class PopHandler:
         is_leader = broker.leadership.leads
         if not is_leader:
             self.relayed.offer(context, request)
-            if not queues.knows(request):
-                return broker.leadership.relay(context)  # The leader's state may be more recent.
+            if request.unanswered or not queues.knows(request):
+                return broker.leadership.relay(context)  # The leader may know more.
         consumer = self.relayed.of(context)
         if is_forwarded := FORWARDED_BY in context.frame.fields:
             wait_ms = min(wait_ms, FORWARDED_WAIT_MS)
@@ -85,6 +88,7 @@ class PopHandler:
             broker=broker,
             queues=queues,
             owners=self.owners,
+            sequences=self._sequences,
             consumer=consumer,
             gate=gate_of(self.owners, consumer),
             request=request,
@@ -96,6 +100,8 @@ class PopHandler:
             departures=broker.held_pops.departures,
         )
         if is_leader:
+            if lost := self._sequences.begin(request):
+                self.owners.release_undelivered(lost)
             if request.hold_time:
                 self.owners.heard_from(consumer, request)
             operation.search()

@@ -207,7 +207,7 @@ class Requester:
     name_servers: tuple[str, ...] = field(converter=parse_name_servers)
     """The addresses of the name servers."""
     timeout_s: float = TIMEOUT_S
-    """The timeout for each request, in seconds."""
+    """The timeout for each request, in seconds. A transfer that makes progress may take longer."""
     access_key: str | None = field(default=None, kw_only=True)
     """The access key that was passed as an argument. See `user` for the key that is in use."""
     _secret_key: str | None = field(default=None, kw_only=True, repr=False)

@@ -29,6 +29,7 @@ from dledger_py.client.consume.lite_subscriptions import (
 )
 from dledger_py.client.consume.pop_handles import PoppedMessage, parse_lite_messages
 from dledger_py.client.consume.pop_options import PopOptions
+from dledger_py.client.consume.pop_sequence import SequenceFields
 from dledger_py.client.errors import ClientError, ConsumerFailed
 from dledger_py.client.pop_consumer import CLOSE_TIMEOUT_S, POLL_TIMEOUT_S, PopConsumer
 from dledger_py.client.queues import Queue
@@ -122,7 +123,7 @@ class LiteConsumer(PopConsumer):
         super()._start_polling(queue, subscription)
 
     def _request(
-        self, subscription: Subscription, count: int, attempt_id: str | None, born_ms: int
+        self, subscription: Subscription, count: int, identity: SequenceFields, born_ms: int
     ) -> Request[PopReply]:
         return PopLiteMessage(
             client_id=self._services.membership.client_id,
@@ -132,7 +133,7 @@ class LiteConsumer(PopConsumer):
             invisible_time=self._prefetch.lease_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
             born_time=born_ms,
-            attempt_id=attempt_id,
+            attempt_id=identity["attempt_id"],
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:

@@ -26,7 +26,6 @@ See docs/features/pop.md for the broker's guarantees.
 
 import logging
 import random
-import uuid
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -47,6 +46,7 @@ from dledger_py.client.consume.pop_outcomes import OutcomeReporter
 from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
 from dledger_py.client.consume.pop_receivers import Receivers
 from dledger_py.client.consume.pop_routes import PopRoutes
+from dledger_py.client.consume.pop_sequence import PopSequence, SequenceFields
 from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
@@ -460,7 +460,7 @@ class PopConsumer:
 
     async def _pop_until_stopped(self, queue: Queue, subscription: Subscription) -> None:
         failures = 0
-        attempt_id = None
+        sequence = PopSequence(ordered=self._ordered)
         while True:
             while not self._stopping and not (count := self._pop_size(queue)):
                 await self._wait()
@@ -469,10 +469,8 @@ class PopConsumer:
             if self._suspects.is_paused:
                 await anyio.sleep(CHECK_S)
                 continue
-            if self._ordered and not failures:
-                attempt_id = uuid.uuid4().hex
             try:
-                await self._pop(queue, subscription, count, attempt_id)
+                await self._pop(queue, subscription, count, sequence)
                 failures = 0
             except ClientClosed:
                 return
@@ -508,12 +506,12 @@ class PopConsumer:
         return min(POP_BATCH_SIZE, demand)
 
     async def _pop(
-        self, queue: Queue, subscription: Subscription, count: int, attempt_id: str | None
+        self, queue: Queue, subscription: Subscription, count: int, sequence: PopSequence
     ) -> None:
         # A timestamp of 0 makes the broker use its own clock. Early RocketMQ 5 brokers interpret 0
         # as 1970 and respond immediately. In that case, the next pop carries this machine's time.
         born_ms = int(self._now_s() * 1000) if queue in self._needs_client_time else 0
-        request = self._request(subscription, count, attempt_id, born_ms)
+        request = self._request(subscription, count, sequence.next_fields(), born_ms)
         pop = _PendingPop(queue, count, anyio.current_time())
         self._pending_pops.append(pop)
         try:
@@ -524,6 +522,7 @@ class PopConsumer:
             self._pending_pops.remove(pop)
             if self._stopping:
                 self._notify()
+        sequence.record_response()
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s
@@ -543,7 +542,7 @@ class PopConsumer:
             await anyio.sleep(EMPTY_RESPONSE_PAUSE_S)
 
     def _request(
-        self, subscription: Subscription, count: int, attempt_id: str | None, born_ms: int
+        self, subscription: Subscription, count: int, identity: SequenceFields, born_ms: int
     ) -> Request[PopReply]:
         return PopMessage(
             consumer_group=self.group,
@@ -557,10 +556,10 @@ class PopConsumer:
             exp_type=subscription.expression_type,
             exp=subscription.expression,
             order=self._ordered,
-            attempt_id=attempt_id,
             by_message_group=self._keyed if self._ordered else None,
             hold_time=int(self._hold_s * 1000) or None,
             confirms_suspects=True,
+            **identity,
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:

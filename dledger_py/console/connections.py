@@ -6,6 +6,7 @@ server responds to a background probe.
 """
 
 from collections.abc import Collection, Iterable, Sequence
+from math import inf
 from typing import Final
 
 import trio
@@ -80,8 +81,10 @@ class ConsoleConnections:
         accept: Collection[int],
     ) -> Reply[HeaderT] | None:
         """Send a request, and return None if it times out."""
-        with trio.move_on_after(timeout_s):
+        with trio.move_on_after(timeout_s) as connecting:
             connection = await self._pool.get(address)
+            timeout_s = connecting.deadline - trio.current_time()
+            connecting.deadline = inf  # A large response may take longer on a slow link.
             try:
                 return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
             except CallTimedOut:

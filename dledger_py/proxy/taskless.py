@@ -33,12 +33,14 @@ class TasklessRequest:
         "_pool",
         "_sent",
         "_translation",
+        "deadline",
         "due",
         "sent_at",
     )
 
     sent_at: float
     due: float
+    deadline: float
 
     def __init__(
         self,

@@ -14,6 +14,7 @@ import socket
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from math import inf
 from typing import Any, Final, Protocol
 
 import structlog
@@ -22,6 +23,7 @@ from attrs import define, frozen
 from dledger_py.remoting.accepted_tls import AcceptedTls
 from dledger_py.remoting.memory_budget import COUNTED_MIN_BYTES, REQUEST_BYTES
 from dledger_py.remoting.rests import Rests
+from dledger_py.remoting.wire import progress
 from dledger_py.remoting.wire.frame import JSON, Frame, Framer, encode_request
 from dledger_py.remoting.wire.message import pack_host, unpack_host
 from dledger_py.remoting.wire.proxy_header import Endpoints
@@ -168,6 +170,7 @@ class InboundConnection:
         "is_watched",
         "last_active_tick",
         "local",
+        "notice_due_s",
         "out",
         "out_bytes",
         "outstanding_bytes",
@@ -208,6 +211,7 @@ class InboundConnection:
         self.uses_bulk = False  # See `BulkHandler.bulk_codes`.
         self.serialization = JSON  # the header format that the peer uses
         self.last_active_tick = 0
+        self.notice_due_s = inf  # See `wire.progress`. It is finite once the client has asked.
         # The frames that have been received but not yet served, and whether reading is paused.
         self.backlog: deque[Frame] = deque()
         self.backlog_bytes = 0
@@ -323,6 +327,12 @@ class InboundConnection:
         self.packed_remote = pack_host(*self.remote)
         self.slot.peer = self.peer
 
+    def report_progress(self, now_s: float) -> None:
+        """Tell the client that part of a request has arrived, if a notice is due."""
+        if now_s >= self.notice_due_s and not self.closed:
+            self.notice_due_s = now_s + progress.INTERVAL_S
+            self._put(progress.NOTICE, b"")
+
     def is_full(self) -> bool:
         return self.exceeds(self._server.quota) and self.exceeds(self._server.quota_for(self))
 
@@ -399,6 +409,8 @@ class InboundConnection:
         callback = self._reply_callbacks.pop(frame.opaque, None)
         if callback is not None:
             callback(frame)
+        elif frame.code == progress.CODE and self.notice_due_s == inf:
+            self.notice_due_s = -inf
 
     def end(self) -> list[Callable[[], None]]:
         """Mark the connection as closed, and return the callbacks that the caller must run."""

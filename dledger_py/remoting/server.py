@@ -412,6 +412,8 @@ class Server(ConnectionTable):
             self._serve_in_parts(connection, self._buffer[:size], is_over)
         else:
             self._frame_and_dispatch(connection, self._buffer[:size], is_over)
+        if connection.framer.pending_bytes:
+            connection.report_progress(self._host.monotonic_s())
         if connection.rests.is_due(self._requests - requests_before, size, self._clock):
             assert self._nursery is not None
             self._nursery.start_soon(rest, self, connection)

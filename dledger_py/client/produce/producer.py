@@ -258,7 +258,7 @@ class Producer:
             else:
                 opaque = connection.next_opaque()
                 data = self._head(encoded, queue, opaque) + encoded.body
-                frame = await connection.exchange(opaque, data, budget_s)
+                frame = await connection.exchange(opaque, data, budget_s, deadline)
         except (ClientClosed, SendUncertain):
             raise
         except UnsupportedFeature as error:
@@ -333,15 +333,10 @@ class Producer:
         software = self._pool.software(group.addresses)
         if software is None:
             return await masters.first_exchange(
-                self._pool,
-                group,
-                connection,
-                (opaque, data),
-                timeout_s=budget_s,
-                apache_timeout_s=remaining_s,
+                self._pool, group, connection, (opaque, data), timeout_s=budget_s, deadline=deadline
             )
         return await connection.exchange(
-            opaque, data, remaining_s if software.is_apache else budget_s
+            opaque, data, remaining_s if software.is_apache else budget_s, deadline
         )
 
     def _handle_failure(

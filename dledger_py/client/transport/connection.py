@@ -11,6 +11,8 @@ Invariants:
   would cost several times as much as all the other work in this module.
 * One task checks all deadlines every `SWEEP_INTERVAL_S`, because a cancel scope per call would cost
   as much as the call itself. A call may therefore time out up to `SWEEP_INTERVAL_S` late.
+* A timeout measures silence. It is postponed while a transfer makes progress (see `transfers`), so
+  a caller that must end by a certain time needs a cancel scope or the *deadline* of `exchange`.
 * After the event loop was frozen, calls get `THAW_S` more, because their responses may be waiting
   in the socket. Aborting the connection would tell the broker that its consumers have died.
 * A cancelled call leaves the connection usable, and its response is dropped on arrival.
@@ -24,7 +26,8 @@ Invariants:
   unknown. `Unreachable` and `ClientClosed` mean that the request was not sent.
 * If the server violates the protocol, the connection closes immediately with `GarbageReceived`.
 
-See also: `pool` reopens connections, and `retry` decides which requests to repeat.
+See also: `pool` reopens connections, `dead_connections` probes them, and `retry` decides which
+requests to repeat.
 """
 
 import logging
@@ -70,7 +73,9 @@ from dledger_py.client.transport.tls import (
     handshake_failure,
     is_client_certificate_alert,
 )
-from dledger_py.remoting.wire import schema
+from dledger_py.client.transport.transfers import Transfers
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.wire import progress, schema
 from dledger_py.remoting.wire.codes import CLOSING, ResponseCode
 from dledger_py.remoting.wire.frame import (
     ONE_WAY,
@@ -146,11 +151,18 @@ exception that it raises propagates out of the `open_connection` block. Use
 """
 
 
-class ResponseHandler(Protocol):
+class ResponseHandler(pending_call.Timed, Protocol):
     """Receives the outcome of a request. It must not block, raise or use the connection."""
 
-    sent_at: float
-    due: float
+    def set_response(self, frame: Frame) -> None: ...
+
+    def fail(self, error: Exception) -> None: ...
+
+
+class _Probe:
+    """The handler of a request whose only purpose is to time out if the server is silent."""
+
+    sent_at = due = deadline = 0.0
 
     def set_response(self, frame: Frame) -> None: ...
 
@@ -198,6 +210,8 @@ class Connection:
         """Called just before queued requests are written to the socket. It may call `abort`."""
         self.was_silent = False
         """Whether the connection was aborted because the server did not respond."""
+        self.expects_requests = False
+        """Whether the server's requests can reach the client only through this connection."""
         self._apache_deadlines: dict[int, float] = {}
         self._stream = stream
         self._on_request = on_request
@@ -217,6 +231,9 @@ class Connection:
         self._ended = anyio.Event()
         self._reason: Callable[[], ClientError] | None = None
         self._received_at = self._now()
+        self._requests_at_receive = 0
+        self._transfers = Transfers()
+        self._bytes_until_asking: float = progress.ASK_AFTER_BYTES
         self._sends = 0
         self._requests = 0
 
@@ -229,6 +246,12 @@ class Connection:
     def is_congested(self) -> bool:
         """Whether a new call would have to wait before its request is queued."""
         return self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether data is expected, or nothing has arrived since the last request."""
+        is_unanswered = self._requests > self._requests_at_receive
+        return is_unanswered or bool(self._pending) or self.expects_requests
 
     async def wait_closed(self) -> None:
         """Wait until the connection has closed."""
@@ -298,12 +321,18 @@ class Connection:
         data = encode_frame(msgspec.structs.replace(frame, opaque=opaque))
         return await self.exchange(opaque, data, timeout_s)
 
-    async def exchange(self, opaque: int, data: bytes, timeout_s: float) -> Frame:
-        """Send the encoded request *data*, whose id is *opaque*, and return the response frame."""
+    async def exchange(
+        self, opaque: int, data: bytes, timeout_s: float, deadline: float = math.inf
+    ) -> Frame:
+        """Send the encoded request *data*, whose id is *opaque*, and return the response frame.
+
+        The call times out at *deadline* even if a transfer is making progress.
+        """
         if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX:
-            await self.wait_capacity(timeout_s)
+            await self.wait_capacity(timeout_s, deadline)
         now = self._now()
-        call = self._make_call(now, now + timeout_s)
+        due = now + timeout_s
+        call = self._make_call(now, due if due < deadline else deadline, deadline)
         self._send_request(opaque, data, call)
         try:
             return await call.wait()
@@ -321,9 +350,17 @@ class Connection:
         if self._out_bytes > OUT_BYTES_MAX or len(self._pending) >= PENDING_MAX or self._reason:
             return False
         handler.sent_at = now = self._now()
-        handler.due = now + timeout_s
+        handler.due, handler.deadline = now + timeout_s, math.inf
         self._send_request(opaque, data, handler)
         return True
+
+    def probe(self) -> None:
+        """Send a harmless request, unless a pending call will reveal a silent server as soon."""
+        due = self._now() + SILENCE_TIMEOUT_S
+        if all(call.due > due for call in self._pending.values()):
+            request, opaque = GetFeatureLevel(), self.next_opaque()
+            data = encode_request(request.code, opaque, self._fields(request, b""))
+            self.try_start(opaque, data, SILENCE_TIMEOUT_S, _Probe())
 
     def extend_if_apache(self, opaque: int, timeout_s: float) -> None:
         """Allow the call *timeout_s* from now if the server turns out to be one of Apache's."""
@@ -418,21 +455,26 @@ class Connection:
         self._out_bytes += len(data)
         self._requests += 1
 
-    async def wait_capacity(self, timeout_s: float) -> None:
-        """Wait until the connection is not congested. **Raises** CallTimedOut after the timeout."""
-        with anyio.move_on_after(timeout_s):
-            while self.is_congested:
-                if self._reason is not None:
-                    raise self._reason()
-                # Replace the event only if it is set, as other callers may be waiting on it.
-                if self._capacity_freed.is_set():
-                    self._capacity_freed = anyio.Event()
+    async def wait_capacity(self, timeout_s: float, deadline: float = math.inf) -> None:
+        """Wait until the connection is not congested.
+
+        **Raises** CallTimedOut after *timeout_s* without progress, or at *deadline*.
+        """
+        started_at = self._now()
+        while self.is_congested:
+            if self._reason is not None:
+                raise self._reason()
+            due = min(max(started_at, self._transfers.progress_at) + timeout_s, deadline)
+            if (remaining_s := due - self._now()) < SWEEP_INTERVAL_S / 10:
+                raise CallTimedOut(
+                    f"cannot send the request within {due - started_at:.3g} s: the connection to "
+                    f"{self.address} is congested"
+                )
+            # Replace the event only if it is set, as other callers may be waiting on it.
+            if self._capacity_freed.is_set():
+                self._capacity_freed = anyio.Event()
+            with anyio.move_on_after(remaining_s):
                 await self._capacity_freed.wait()
-            return
-        raise CallTimedOut(
-            f"cannot send the request within {timeout_s:g} s: the connection to {self.address} "
-            "is congested"
-        )
 
     # --- for a server in the same event loop -----------------------------------------------------
 
@@ -514,6 +556,8 @@ class Connection:
                 data = await self._stream.receive(READ_BYTES)
                 self._received_at = self._now()
                 frames = framer.feed(data)
+                if framer.pending_bytes:
+                    self._transfers.progress_at = self._received_at
             except FrameError as error:
                 self._dispatch(error.frames)
                 self._close_on_invalid_frame(error.reason, detect_protocol(data))
@@ -538,14 +582,19 @@ class Connection:
         self.end(lambda: GarbageReceived(message, protocol=protocol))
 
     def _dispatch(self, frames: list[Frame]) -> None:
-        pending_calls = self._pending
+        pending_calls, transfers = self._pending, self._transfers
+        self._requests_at_receive = self._requests
         for frame in frames:
             if frame.flag & 1:
                 if self.software is None:
                     self._identify(Software.of(frame))
                 call = pending_calls.pop(frame.opaque, None)
                 if call is not None:  # The call may have been cancelled or timed out.
+                    if call.sent_at > transfers.answered_until:
+                        transfers.answered_until = call.sent_at
                     call.set_response(frame)
+                elif frame.code == progress.CODE:
+                    transfers.progress_at = self._received_at
             else:
                 self._serve(frame)
         if not self._capacity_freed.is_set():
@@ -577,6 +626,11 @@ class Connection:
                 self.before_write()
             data = self.take_unsent()
             self._sends += 1
+            self._bytes_until_asking -= len(data)
+            if self._bytes_until_asking < 0:
+                self._bytes_until_asking = math.inf
+                if self.software is None or not self.software.is_apache:
+                    data = progress.NOTICE + data
             try:
                 await self._stream.send(data)
             except (*_STREAM_ENDED, ssl.SSLError) as error:
@@ -599,13 +653,17 @@ class Connection:
             if now - max(started_at, first_due) > SWEEP_INTERVAL_S + LATE_S_MAX:
                 for call in self._pending.values():
                     call.due = max(call.due, now + THAW_S)
-            expired_ids = [opaque for opaque, call in self._pending.items() if call.due <= now]
+            overdue = [item for item in self._pending.items() if item[1].due <= now]
             is_silent = False
-            for opaque in expired_ids:
-                call = self._pending.pop(opaque)
+            for opaque, call in overdue:
+                self._transfers.extend(opaque, call)
+                if call.due > now:
+                    continue
+                del self._pending[opaque]
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
                 is_quiet = self._received_at < max(call.sent_at, now - LIVENESS_WINDOW_S)
                 is_silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
+            self._transfers.keep_only(self._pending)
             silent_s = now - self._received_at
             if self.software is not None and self.software.is_apache:
                 is_silent &= silent_s >= APACHE_SILENCE_TIMEOUT_S

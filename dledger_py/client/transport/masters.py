@@ -57,19 +57,20 @@ async def first_exchange(
     request: tuple[int, bytes],
     *,
     timeout_s: float,
-    apache_timeout_s: float,
+    deadline: float,
 ) -> Frame:
     """Send a request id and its frame to a group of unknown kind, and return the response.
 
-    *apache_timeout_s* applies if the group turns out to be Apache's. It also applies to a group
-    with one member in a cluster that has Apache's servers, since no other member could take over.
+    Only *deadline* applies if the group turns out to be Apache's. The same holds for a group with
+    one member in a cluster that has Apache's servers, since no other member could take over.
     """
     opaque, data = request
+    apache_timeout_s = deadline - anyio.current_time()
     if len(group.addresses) == 1:
         if pool.has_met_apache:
             timeout_s = apache_timeout_s
         connection.extend_if_apache(opaque, apache_timeout_s)
-        return await connection.exchange(opaque, data, timeout_s)
+        return await connection.exchange(opaque, data, timeout_s, deadline)
 
     async def probe_peers() -> None:
         await anyio.sleep(FIRST_RESPONSE_WAIT_S)
@@ -81,7 +82,7 @@ async def first_exchange(
     async with open_tasks() as tasks:
         tasks.start_soon(probe_peers, name=f"identify {group.name}")
         connection.extend_if_apache(opaque, apache_timeout_s)
-        return await connection.exchange(opaque, data, timeout_s)
+        return await connection.exchange(opaque, data, timeout_s, deadline)
 
 
 async def identify(connection: Connection, timeout_s: float) -> None:

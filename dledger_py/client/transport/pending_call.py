@@ -6,18 +6,26 @@ the cost of a send. With this module, a connection looks up the loop only once.
 
 import sys
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any, Protocol
 
 from dledger_py.remoting.wire.frame import Frame
 
 
-class PendingCall(Protocol):
-    """A request in flight. One task waits for it, and another task sets the response or error."""
+class Timed(Protocol):
+    """The times of a request in flight."""
 
     sent_at: float
     due: float
+    """When the request times out, unless a slow transfer postpones that."""
+    deadline: float
+    """The limit for postponing `due`."""
 
-    def __init__(self, sent_at: float, due: float) -> None: ...
+
+class PendingCall(Timed, Protocol):
+    """A request in flight. One task waits for it, and another task sets the response or error."""
+
+    def __init__(self, sent_at: float, due: float, deadline: float = inf) -> None: ...
 
     def wait(self) -> Awaitable[Frame]:
         """Return an awaitable for the response or error. It must be awaited immediately."""

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from math import inf
 
 import anyio
 
@@ -25,11 +26,12 @@ def scheduler() -> Callable[[Callable[[], object]], object]:
 class Call:
     """A `PendingCall` that is based on an asyncio future."""
 
-    __slots__ = ("_future", "due", "sent_at")
+    __slots__ = ("_future", "deadline", "due", "sent_at")
 
-    def __init__(self, sent_at: float, due: float) -> None:
+    def __init__(self, sent_at: float, due: float, deadline: float = inf) -> None:
         self.sent_at = sent_at
         self.due = due
+        self.deadline = deadline
         self._future: asyncio.Future[Frame] = asyncio.get_running_loop().create_future()
 
     def wait(self) -> Awaitable[Frame]:

@@ -1,6 +1,7 @@
 """The Trio implementation of `pending_call`. No other client module imports Trio."""
 
 from collections.abc import Awaitable, Callable
+from math import inf
 from typing import Any
 
 import outcome
@@ -27,11 +28,12 @@ def scheduler() -> Callable[[Callable[[], object]], object]:
 class Call:
     """A `PendingCall` that is based on Trio's low-level task scheduling."""
 
-    __slots__ = ("_task", "due", "sent_at")
+    __slots__ = ("_task", "deadline", "due", "sent_at")
 
-    def __init__(self, sent_at: float, due: float) -> None:
+    def __init__(self, sent_at: float, due: float, deadline: float = inf) -> None:
         self.sent_at = sent_at
         self.due = due
+        self.deadline = deadline
         self._task: trio.lowlevel.Task | None = None
 
     def wait(self) -> Awaitable[Frame]:

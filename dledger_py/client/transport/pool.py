@@ -23,6 +23,7 @@ from dledger_py.client.transport.connection import (
     open_connection,
     parse_address,
 )
+from dledger_py.client.transport.dead_connections import probe_silent
 from dledger_py.client.transport.software import Software
 from dledger_py.client.transport.streams import open_stream
 from dledger_py.client.transport.tasks import Starter
@@ -63,7 +64,7 @@ class Pool:
         self._dial = environment.dial
         self._connections: dict[str, Connection] = {}
         self._dials: dict[str, _Dial] = {}
-        self._closing = False
+        self._closing = self._is_probing = False
         self._on_opened: list[Callable[[str], None]] = []
 
     def get_if_open(self, address: str) -> Connection | None:
@@ -156,6 +157,9 @@ class Pool:
                 self._dials.pop(address, None)
                 self._connections[address] = dial.connection = connection
                 dial.done.set()
+                if not self._is_probing:
+                    self._is_probing = True
+                    self._tasks.start_soon(self._probe, name="probes")
                 for callback in self._on_opened:
                     callback(address)
                 await connection.wait_closed()
@@ -167,6 +171,14 @@ class Pool:
             if self._dials.get(address) is dial:
                 del self._dials[address]
             dial.done.set()
+
+    async def _probe(self) -> None:
+        await probe_silent(self._connections.values(), self._may_be_apache)
+        self._is_probing = False
+
+    def _may_be_apache(self, connection: Connection) -> bool:
+        software = self._software.get(connection.address)
+        return self.has_met_apache if software is None else software.is_apache
 
     async def close(self) -> None:
         """Flush and close all connections. Calls in progress raise ClientClosed."""

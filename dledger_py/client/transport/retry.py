@@ -28,7 +28,7 @@ FIRST_PAUSE_S = 0.02
 LONGEST_PAUSE_S = 0.2
 
 ATTEMPT_TIMEOUT_S = 2.0
-"""The timeout for one attempt.
+"""The timeout for one attempt, which counts from the last progress of a slow transfer.
 
 It is long enough for a broker group to replace a hung leader. The Java and Go clients allow 3 s for
 the whole call, including all attempts.

@@ -3,7 +3,7 @@
 Without a stable address, a client is connected to every member, so a new leader can immediately
 send it replies and transaction checks. With a stable address (one load-balanced address for the
 whole broker group), the client has only one connection. This module reopens that connection when it
-closes, and aborts it if the member at the other end stops responding.
+closes, and has the pool probe it even if no call is pending.
 
 If a route lists only one address for a broker group, the route does not say whether that address is
 stable. The client queries a name server once to find out. No query is needed for groups with
@@ -19,26 +19,17 @@ from typing import Final
 
 import anyio
 
-from dledger_py.client.errors import ClientClosed, ClientError
+from dledger_py.client.errors import ClientClosed, ClientError, ConnectionLost
 from dledger_py.client.transport import retry
-from dledger_py.client.transport.connection import SILENCE_TIMEOUT_S, Connection
 from dledger_py.client.transport.heartbeats import Heartbeats
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.routes import REFRESH_INTERVAL_S, RouteCache
 from dledger_py.client.transport.tasks import Starter
-from dledger_py.remoting.commands.operations import GetFeatureLevel
 
 logger = logging.getLogger(__name__)
 
-PROBE_INTERVAL_S: Final = 2.0
-"""The idle time after which a connection is probed with a small request.
-
-A silent member is detected within this interval plus `SILENCE_TIMEOUT_S`. An idle client sends one
-request per interval.
-"""
-
-TIMER_TOLERANCE_S: Final = 0.001
-"""A timer may fire a rounding error early, and a virtual clock would never cover the remainder."""
+CHECK_INTERVAL_S: Final = 2.0
+"""How often to check whether a connection is still needed. One that lasts this long has worked."""
 
 
 class StableConnections:
@@ -66,6 +57,8 @@ class StableConnections:
             if await self._is_stable(address):
                 await self._reconnect_while_needed(address)
                 self._checked_addresses.discard(address)
+                if (connection := self._pool.get_if_open(address)) is not None:
+                    connection.expects_requests = False
 
     async def _is_stable(self, address: str) -> bool:
         while True:
@@ -81,7 +74,11 @@ class StableConnections:
         failures = 0
         while self._membership.expects_requests_from(address):
             try:
-                await _probe_when_idle(await self._pool.get(address))
+                connection = await self._pool.get(address)
+                connection.expects_requests = True
+                with anyio.move_on_after(CHECK_INTERVAL_S):
+                    await connection.wait_closed()
+                    raise ConnectionLost(f"the connection to {address} has closed")
                 failures = 0
             except ClientClosed:
                 raise
@@ -90,16 +87,3 @@ class StableConnections:
                 logger.debug("reconnecting to %s: %s", address, error)
                 if failures > 1:  # The first retry is immediate, as a reply may be waiting.
                     await anyio.sleep(retry.consumer_pause_s(error, failures, random.random()))
-
-
-async def _probe_when_idle(connection: Connection) -> None:
-    """Wait up to `PROBE_INTERVAL_S`, and then probe the connection if it is idle.
-
-    **Raises** ClientError if the connection has closed or the probe fails.
-    """
-    with anyio.move_on_after(max(0.0, PROBE_INTERVAL_S - connection.silent_s())):
-        await connection.wait_closed()
-    if connection.closed or connection.silent_s() >= PROBE_INTERVAL_S - TIMER_TOLERANCE_S:
-        await connection.call(
-            GetFeatureLevel(), timeout_s=SILENCE_TIMEOUT_S
-        )  # A timeout aborts the connection.

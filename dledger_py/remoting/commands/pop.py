@@ -324,6 +324,12 @@ class PopMessage(Request[PopReply]):
     The response then identifies a suspect that must be alone, and a death before that renewal is
     not held against it.
     """
+    sequence_id: int | None = None
+    """A random id for a series of pops, each of which starts after the previous one has ended.
+    This field and the next two are extensions, with which the broker recovers lost responses.
+    """
+    sequence_number: int | None = None  # It counts from 1.
+    unanswered: int | None = None  # How many pops have failed since the last response.
 
 
 @define(kw_only=True)

@@ -109,7 +109,7 @@ async def test_callers_block_while_the_send_buffer_is_full() -> None:
     finally:
         connection_module.OUT_BYTES_MAX = before
 
-    assert len(server.requests) == 80
+    assert len(server.requests_of(ECHO)) == 80
     assert most < 1_200_000
 
 

@@ -2,7 +2,6 @@
 
 import json
 from contextlib import asynccontextmanager
-from unittest.mock import AsyncMock, Mock
 
 import anyio
 import pytest
@@ -11,7 +10,7 @@ from msgspec.structs import replace
 from dledger_py.client import TransactionState, connect
 from dledger_py.client.errors import CallTimedOut, ConnectionLost, ResponseError, Unreachable
 from dledger_py.client.transport import connection as connection_module
-from dledger_py.client.transport import retry, stable_addresses
+from dledger_py.client.transport import dead_connections, retry
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.wire.codes import CLOSING, RequestCode
@@ -57,8 +56,7 @@ async def test_an_idle_producer_reconnects_even_if_its_heartbeat_was_pending():
 
 
 async def test_an_idle_producer_disconnects_from_an_unresponsive_member(monkeypatch):
-    monkeypatch.setattr(stable_addresses, "PROBE_INTERVAL_S", 0.02)
-    monkeypatch.setattr(stable_addresses, "SILENCE_TIMEOUT_S", 0.02)
+    monkeypatch.setattr(dead_connections, "CHECK_INTERVAL_S", 0.02)
     monkeypatch.setattr(connection_module, "SILENCE_TIMEOUT_S", 0.02)
     async with open_cluster() as cluster:
         cluster.broker.handlers[PROBE] = lambda peer, frame: None
@@ -105,16 +103,6 @@ async def test_a_server_that_hangs_just_after_a_response_is_abandoned(monkeypatc
             await connection.call(GetBrokerRuntime(), timeout_s=0.1)
 
         assert connection.closed
-
-
-async def test_an_idle_connection_is_probed_although_the_timer_fired_a_rounding_error_early():
-    connection = Mock(closed=False, call=AsyncMock(), wait_closed=anyio.sleep_forever)
-    connection.silent_s.return_value = (30.3 + stable_addresses.PROBE_INTERVAL_S) - 30.3
-
-    await stable_addresses._probe_when_idle(connection)
-
-    assert connection.silent_s() < stable_addresses.PROBE_INTERVAL_S
-    assert 1 == connection.call.await_count
 
 
 def test_the_backoff_stays_short_while_a_load_balancer_looks_for_the_leader():

@@ -1,0 +1,40 @@
+"""Identifies a loop's pops, so that the broker can recover the messages of a lost response."""
+
+import secrets
+import uuid
+from typing import TypedDict
+
+
+class SequenceFields(TypedDict, total=False):
+    """The fields of a pop that identify it."""
+
+    attempt_id: str
+    sequence_id: int
+    sequence_number: int
+    unanswered: int | None
+
+
+class PopSequence:
+    """The pops of one loop, each of which starts after the previous one has ended."""
+
+    def __init__(self, *, ordered: bool) -> None:
+        self._ordered = ordered
+        self._id = secrets.randbits(63)
+        self._number = self._answered_number = 0
+        self._attempt_id = ""
+
+    def next_fields(self) -> SequenceFields:
+        """Start the next pop. An ordered pop repeats the id of an unanswered one."""
+        unanswered = self._number - self._answered_number
+        self._number += 1
+        if not self._ordered:
+            return SequenceFields(
+                sequence_id=self._id, sequence_number=self._number, unanswered=unanswered or None
+            )
+        if not unanswered:
+            self._attempt_id = uuid.uuid4().hex
+        return SequenceFields(attempt_id=self._attempt_id)
+
+    def record_response(self) -> None:
+        """Record that the consumer has received the result of the latest pop."""
+        self._answered_number = self._number
