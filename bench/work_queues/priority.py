@@ -9,7 +9,8 @@ from attrs import evolve
 from bench.cluster import Bench
 from bench.load import Template, send_request
 from bench.runner import Run
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.remoting.commands.pop import ANY_QUEUE, PopMessage
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import BatchItem, decode_records, encode_batch_body

@@ -14,7 +14,8 @@ from chaos.sites.cluster import BROKER_NAME, TwoSites
 from chaos.sites.fork import STRANDED
 from chaos.sites.network import MAIN
 from dledger_py.client import ClientError, connect
-from dledger_py.client.transport.connection import Connection, open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props

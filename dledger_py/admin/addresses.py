@@ -6,7 +6,7 @@ from ipaddress import ip_address
 
 import anyio
 
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 
 RESOLVE_TIMEOUT_S = 2.0
 """The timeout for resolving a name.

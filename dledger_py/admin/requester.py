@@ -42,13 +42,8 @@ from dledger_py.client.errors import (
     ResponseError,
     Unreachable,
 )
-from dledger_py.client.transport.connection import (
-    Connection,
-    HeaderT,
-    Reply,
-    open_connection,
-    parse_address,
-)
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Connection, HeaderT, Reply, open_connection
 from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls, find_context

@@ -91,7 +91,7 @@ class BrokerAddress(click.ParamType):  # type: ignore[type-arg]  # generic only 
     name = "host:port"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        from dledger_py.client.transport.connection import parse_address
+        from dledger_py.client.transport.addresses import parse_address
 
         try:
             parse_address(str(value))

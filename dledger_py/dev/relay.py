@@ -12,7 +12,7 @@ from typing import Final, Self
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.dev.mapped_addresses import MappedAddresses
 from dledger_py.embedded import Cluster
 from dledger_py.remoting.commands import routing

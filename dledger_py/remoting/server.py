@@ -119,8 +119,8 @@ class Server(ConnectionTable):
         self.quota.update(self.limits, self._share_bytes)
         self._routes = routes
         self._bulk_codes = routes.bulk.bulk_codes if routes.bulk else frozenset()
-        self._on_iteration_start = on_iteration_start or _do_nothing
-        self._on_iteration_end = on_iteration_end or _do_nothing
+        self._on_iteration_start = on_iteration_start or (lambda: None)
+        self._on_iteration_end = on_iteration_end or (lambda: None)
         self._buffer = memoryview(mmap(-1, RECEIVE_SIZE, MAP_PRIVATE))  # Pages are mapped lazily.
         self._dirty: list[InboundConnection] = []
         self._large_senders: deque[InboundConnection] = deque()  # connections with large responses
@@ -650,7 +650,3 @@ class Server(ConnectionTable):
         for connection in list(self._connections.values()):
             self.close(connection, STOPPED)
         self.close_listeners()
-
-
-def _do_nothing() -> None:
-    """Do nothing. This is the default for `on_iteration_start` and `on_iteration_end`."""

@@ -17,7 +17,8 @@ import dledger_py
 from dledger_py.admin import Admin
 from dledger_py.client import connect
 from dledger_py.client.transport import heartbeats
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import DeleteGroup

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 import trio
 
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.errors import (
     AlreadyRunning,
     ClusterError,

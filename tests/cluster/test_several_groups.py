@@ -11,7 +11,8 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.attached import AttachedCluster
 from dledger_py.cluster.errors import ClusterError, NoLeader
 from dledger_py.cluster.layout import group_names, reserve_fixed

@@ -4,7 +4,7 @@ import socket
 import threading
 from contextlib import ExitStack, contextmanager, suppress
 
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from dledger_py.admin import Admin, groups
 from dledger_py.broker.consume.long_polls import HeldPull
 from dledger_py.cli.dev_command import dev as dev_command
 from dledger_py.client import connect
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.dev.app import serve
 from dledger_py.dev.control_port import ControlPort
 from dledger_py.embedded import Options, open_cluster

@@ -9,7 +9,7 @@ from attrs import evolve
 
 from dledger_py.actors import FailStop
 from dledger_py.client import connect
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.dev.app import serve
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.runtime.settings import SettingsError

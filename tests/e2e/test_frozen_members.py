@@ -5,7 +5,8 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 import trio
 
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.remoting.commands.offsets import QueryConsumerOffset
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic

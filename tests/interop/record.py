@@ -26,7 +26,7 @@ from programs import BUILD, HERE, PROGRAMS, Program
 from scenario import Result, Scenario
 from shapes import shape
 
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.cluster.local import LocalCluster
 
 CHECKS = ("sends", "orderly", "tags")

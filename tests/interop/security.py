@@ -19,7 +19,8 @@ from programs import Program, Transport
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin import Admin
 from dledger_py.client.credentials import Credentials
-from dledger_py.client.transport.connection import Connection, open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.security import shared_settings
 from dledger_py.remoting.commands.access import (

@@ -12,7 +12,8 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.node import Node, live
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.errors import ClientError
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig

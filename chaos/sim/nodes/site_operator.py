@@ -21,7 +21,8 @@ from dledger_py.admin import Admin
 from dledger_py.admin.sites import GroupSites
 from dledger_py.client import ClientError
 from dledger_py.client.credentials import Credentials
-from dledger_py.client.transport.connection import HeaderT, Reply, open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import HeaderT, Reply, open_connection
 from dledger_py.remoting.commands.sites import SiteStatus
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request

@@ -32,7 +32,6 @@ requests to repeat.
 
 import logging
 import math
-import re
 import socket
 import ssl
 import struct
@@ -57,7 +56,6 @@ from dledger_py.client.errors import (
     ClientError,
     ConnectionLost,
     GarbageReceived,
-    InvalidAddress,
     MalformedAnswer,
     ResponseError,
     TlsFailed,
@@ -153,16 +151,6 @@ exception that it raises propagates out of the `open_connection` block. Use
 
 class ResponseHandler(pending_call.Timed, Protocol):
     """Receives the outcome of a request. It must not block, raise or use the connection."""
-
-    def set_response(self, frame: Frame) -> None: ...
-
-    def fail(self, error: Exception) -> None: ...
-
-
-class _Probe:
-    """The handler of a request whose only purpose is to time out if the server is silent."""
-
-    sent_at = due = deadline = 0.0
 
     def set_response(self, frame: Frame) -> None: ...
 
@@ -360,7 +348,7 @@ class Connection:
         if all(call.due > due for call in self._pending.values()):
             request, opaque = GetFeatureLevel(), self.next_opaque()
             data = encode_request(request.code, opaque, self._fields(request, b""))
-            self.try_start(opaque, data, SILENCE_TIMEOUT_S, _Probe())
+            self.try_start(opaque, data, SILENCE_TIMEOUT_S, pending_call.Unawaited())
 
     def extend_if_apache(self, opaque: int, timeout_s: float) -> None:
         """Allow the call *timeout_s* from now if the server turns out to be one of Apache's."""
@@ -708,36 +696,3 @@ async def open_connection(
                 connection.end(ClientClosed)
     finally:
         await anyio.aclose_forcefully(stream)
-
-
-_HOST = re.compile(r"[^/\s]+(/[0-9a-f]*[.:][0-9a-f.:]+)?")
-
-
-def parse_address(address: str) -> tuple[str, int]:
-    """Split "host:port" into the host and the port. An IPv6 host may be in brackets.
-
-    If the host has the form "name/ip", the client connects to the IP address and checks the
-    certificate against the name.
-
-    **Raises** InvalidAddress if *address* is malformed.
-    """
-    text = address.strip()
-    host, colon, port = text.rpartition(":")
-    is_port = port.isascii() and port.isdecimal() and 0 < int(port) < 65536
-    if not colon or not is_port or not _HOST.fullmatch(host):
-        raise InvalidAddress(
-            f"address {address!r} is not in the form host:port", hint=_advice(text)
-        )
-    return host.strip("[]"), int(port)
-
-
-def _advice(text: str) -> str:
-    """Return a hint on how to correct the invalid address *text*."""
-    scheme, separator, rest = text.partition("://")
-    if separator:
-        return f"remove {scheme + separator!r}, as in {rest.partition('/')[0]!r}"
-    if len(text.split()) > 1:
-        return "separate several addresses with ';'"
-    if text and ":" not in text:
-        return f"add a port, as in '{text}:9876'"
-    return "for example, 'localhost:9876'"

@@ -37,6 +37,16 @@ class PendingCall(Timed, Protocol):
         """Raise *error* in the waiting task, unless the task was cancelled or already woken."""
 
 
+class Unawaited:
+    """A request in flight whose only purpose is to time out if the server is silent."""
+
+    sent_at = due = deadline = 0.0
+
+    def set_response(self, frame: Frame) -> None: ...
+
+    def fail(self, error: Exception) -> None: ...
+
+
 class Event(Protocol):
     """The event loop's own event. Waiting for one that is set need not be a checkpoint."""
 

@@ -17,12 +17,8 @@ from dledger_py.client.credentials import Credentials
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.client.errors import ClientClosed, ClientError, Unreachable
 from dledger_py.client.telemetry.probes import WATCHES, Watch
-from dledger_py.client.transport.connection import (
-    Connection,
-    OnRequest,
-    open_connection,
-    parse_address,
-)
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Connection, OnRequest, open_connection
 from dledger_py.client.transport.dead_connections import probe_silent
 from dledger_py.client.transport.software import Software
 from dledger_py.client.transport.streams import open_stream

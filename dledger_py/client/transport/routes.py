@@ -26,7 +26,8 @@ from dledger_py.client.errors import (
     NoRoute,
     ResponseError,
 )
-from dledger_py.client.transport.connection import Reply, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Reply
 from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.retry import FIRST_PAUSE_S

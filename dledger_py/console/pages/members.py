@@ -10,7 +10,7 @@ from starlette.responses import Response
 from dledger_py.admin import RaftState, Severity
 from dledger_py.admin.health import LAG_ENTRIES_MAX
 from dledger_py.client.errors import ClientError
-from dledger_py.client.transport.connection import parse_address
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.console.cluster_status import BrokerGroupStatus
 from dledger_py.console.formats import counted, link, reason
 from dledger_py.console.page_request import PageRequest

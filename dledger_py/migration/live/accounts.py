@@ -20,7 +20,8 @@ from dledger_py.admin.requester import decode_response
 from dledger_py.admin.settings import read_settings
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Indefinite, ResponseError, Unreachable
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.client.transport.tls import find_context
 from dledger_py.migration.errors import MigrationRefused, without_java_names
 from dledger_py.migration.live.broker_group import BrokerGroup

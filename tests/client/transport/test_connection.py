@@ -15,12 +15,8 @@ from dledger_py.client.errors import (
     Unreachable,
 )
 from dledger_py.client.transport import connection as connection_module
-from dledger_py.client.transport.connection import (
-    Connection,
-    ConnectionStatistics,
-    open_connection,
-    parse_address,
-)
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Connection, ConnectionStatistics, open_connection
 from dledger_py.remoting.wire.frame import Frame, encode_request, encode_response
 from tests.client.fake_servers import FakeServer, Peer, on_both_loops, running
 from tests.polling import wait_until

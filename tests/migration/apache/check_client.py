@@ -34,7 +34,8 @@ from dledger_py.client import (
     connect,
 )
 from dledger_py.client.pull import pull_request
-from dledger_py.client.transport.connection import open_connection, parse_address
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import open_connection
 from dledger_py.client.transport.route_tables import parse_route
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
