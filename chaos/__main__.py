@@ -9,6 +9,7 @@ import random
 import shutil
 import sys
 import tempfile
+import traceback
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -56,6 +57,9 @@ def main() -> int:
         verdict = trio.run(run, directory, _print_progress)
         passed = verdict.passed
         print(f"\n{title}\n{verdict.text if isinstance(verdict, Report) else report(verdict)}")
+    except ExceptionGroup as failure:
+        # By default, Python omits the errors inside more than ten nurseries.
+        traceback.TracebackException.from_exception(failure, max_group_depth=100).print()
     finally:
         if not passed:
             print(f"the brokers' data and logs are in {directory}")
