@@ -287,8 +287,9 @@ class GrpcServer:
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 # On a slow link, the kernel would otherwise queue seconds of data before the next
                 # response, and a call could end long before its client has the response.
-                with suppress(OSError):  # Some sandboxes lack this option.
-                    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+                if (option := system.TCP_NOTSENT_LOWAT) is not None:
+                    with suppress(OSError):  # Some sandboxes lack this option.
+                        sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES_MAX)
                 early_data = await self._read_proxy_header(connection, sock)
                 transport.socket = await self._tls.accept(sock) or sock
                 if not self._authenticates and connection in self._transports:
