@@ -123,7 +123,7 @@ PARTS: Final = (
         "java",
         7,
         f"interop CLIENTS=java55 SCENARIOS='{_FEATURES}'",
-        "interop CLIENTS='java java49' SCENARIOS='steady failover transactions-failover'",
+        "interop CLIENTS='java java551 java49' SCENARIOS='steady failover transactions-failover'",
     ),
     _interop("others", 6, f"interop CLIENTS='go node python' SCENARIOS='{_FEATURES}'"),
     _interop(

@@ -79,6 +79,7 @@ _GO: Final = Behaviour(pull_retry_s=3.0, fails_fast=False, restarts_pulls=True)
 BEHAVIOURS: Final[Mapping[str, Behaviour]] = {
     "java": _JAVA,
     "java55": _JAVA,
+    "java551": _JAVA,
     "java49": evolve(_JAVA, heartbeat_delay_s=HEARTBEAT_INTERVAL_S),
     "go": _GO,
     "go213": _GO,

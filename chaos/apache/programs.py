@@ -107,6 +107,7 @@ def _java_with(version: str) -> Launcher:
 LAUNCHERS: Final[Mapping[str, Launcher]] = {
     "java": Launcher(tools=("java", "mvn"), build=_build_java, command=_java_command),
     "java55": _java_with("5.5.0"),
+    "java551": _java_with("5.5.1"),
     "java49": _java_with("4.9.8"),
     "go": Launcher(
         tools=("go",), build=_build_go, command=lambda folder: [str(BUILD / "go" / "interop")]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from attrs import field, frozen
+from attrs import evolve, field, frozen
 
 STEADY, SQL, REQUEST, TRANSACTIONS = "steady", "sql", "request", "transactions"
 SCENARIOS = frozenset({STEADY, SQL, REQUEST, TRANSACTIONS})
@@ -85,6 +85,7 @@ JAVA_55 = Client(
     proven=_JAVA_4 | {"recall", "pop", "pop-calls"},
     remarks={"sends": _ONE_WAY},
 )
+JAVA_551 = evolve(JAVA_55, name="java551", title="Java 5.5.1")
 JAVA_49 = Client(
     name="java49",
     title="Java 4.9.8",
@@ -137,7 +138,7 @@ PYTHON = Client(
         "retry": "Only the first retry is tested, because the number of retries cannot be set.",
     },
 )
-CLIENTS = (JAVA, JAVA_55, JAVA_49, GO, NODE, PYTHON)
+CLIENTS = (JAVA, JAVA_55, JAVA_551, JAVA_49, GO, NODE, PYTHON)
 
 
 def table(clients: Sequence[Client]) -> str:

@@ -1,4 +1,4 @@
-"""The client programs and their capabilities. chaos/apache/programs.py builds the main six."""
+"""The client programs and their capabilities. chaos/apache/programs.py builds the main ones."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from matrix import (
     JAVA,
     JAVA_49,
     JAVA_55,
+    JAVA_551,
     NODE,
     PYTHON,
     SCENARIOS,
@@ -116,6 +117,7 @@ def _program(client: Client, **traits: object) -> Program:
 PROGRAMS = (
     _program(JAVA, transport=Transport.VERIFIED),
     _program(JAVA_55, transport=Transport.VERIFIED),
+    _program(JAVA_551, transport=Transport.VERIFIED),
     _program(JAVA_49, transport=Transport.VERIFIED),
     _program(GO, unsigned_checks=("topics",)),
     # ali-ons refuses to send to a topic without a route.
