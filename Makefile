@@ -285,10 +285,10 @@ INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(
 test-stable-clients: $(READY)  ## Test the Python client and mqadmin through a stable address (needs haproxy; run `make interop` first)
 	$(BIN)/python -m pytest -n0 -o "pythonpath=. tests/interop" tests/e2e/check_stable_address_client.py tests/interop/mqadmin_round_robin.py
 
-interop: $(READY)  ## Test unmodified Apache clients against a cluster (needs go, node, mvn). Options: GROUPS, CLIENTS, SCENARIOS, CHECKS, SECURE=1, STABLE=0, JOBS, BUILD=0
+interop: $(READY)  ## Test unmodified Apache clients against a cluster (needs go, node, mvn, cargo). Options: GROUPS, CLIENTS, SCENARIOS, CHECKS, SECURE=1, STABLE=0, JOBS, BUILD=0
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) $(INTEROP)
 
-interop-grpc: $(READY)  ## Test only Apache's gRPC clients, and compare our proxy with Apache's. Options: CLIENTS, CHECKS, SECURE=1
+interop-grpc: $(READY)  ## Test only Apache's gRPC clients, and compare our proxy with Apache's (needs go, node, mvn, cargo). Options: CLIENTS, CHECKS, SECURE=1
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) --scenarios grpc $(INTEROP)
 
 clean:           ## Remove caches, build output and the virtual environment, but keep data/

@@ -84,6 +84,7 @@ LOOP_DEVICES: Final = Need(name="a free loop device", probe="losetup --find")
 
 JAVA: Final = _debian("default-jdk-headless maven", "javac mvn")
 GO: Final = _conda("go", "go", "go")
+RUST: Final = _conda("rust", "rust", "cargo")
 NODE: Final = _debian("nodejs npm", "node npm")
 GCC: Final = _debian("gcc libc6-dev", "gcc")
 CLANG: Final = _debian(

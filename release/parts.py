@@ -41,7 +41,7 @@ class Part:
 
 
 ALONE, SHARED, BACKGROUND = Lane.ALONE, Lane.SHARED, Lane.BACKGROUND
-_CLIENTS: Final = (needs.JAVA, needs.GO, needs.NODE, needs.CLIENT_PROGRAMS)
+_CLIENTS: Final = (needs.JAVA, needs.GO, needs.NODE, needs.RUST, needs.GCC, needs.CLIENT_PROGRAMS)
 _NETWORKS: Final = (needs.ROOT, needs.NETWORK_TOOLS)
 _DISKS: Final = (needs.ROOT, needs.EXT4, needs.LOOP_DEVICES)
 _FEATURES: Final = (

@@ -514,7 +514,7 @@ def _verdict(result: Result) -> str:
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
-    names = [program.name for program in PROGRAMS]
+    names = [*(program.name for program in PROGRAMS), "rust"]  # Rust has only a gRPC client.
     parser = argparse.ArgumentParser(prog="run.py", description=__doc__.splitlines()[0])
     parser.add_argument("--clients", nargs="+", choices=[*names, GO_SNAPSHOT.name])
     parser.add_argument("--scenarios", nargs="+", choices=(*SCENARIOS, GRPC), default=SCENARIOS)

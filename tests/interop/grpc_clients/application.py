@@ -62,7 +62,7 @@ class Application:
     message is sent to a lite topic instead of a message group.
     """
     broker_groups: int
-    deliveries: Deliveries = Factory(Deliveries)
+    deliveries: Deliveries
     problems: list[str] = Factory(list)
     failed_calls: list[str] = Factory(list)
     sent_at_s: list[float] = Factory(list)

@@ -40,6 +40,7 @@ def _ordered_checks(prefix: str, resources: Resources) -> dict[str, Check]:
         f"{prefix}-simple": Check(partial(checks.simple, groups=3), resources, streams=True),
         f"{prefix}-push": Check(partial(checks.push, groups=3), resources, streams=True),
         f"{prefix}-retry": Check(partial(checks.push, groups=3, fails=True), resources),
+        f"{prefix}-backlog": Check(checks.backlog, resources),
         f"{prefix}-dead-letters": Check(
             partial(checks.dead_letters, group="g0"), evolve(resources, retries=RETRIES)
         ),
@@ -50,6 +51,9 @@ BASICS = {
     "simple": Check(checks.simple, streams=True),
     "push": Check(checks.push, streams=True),
     **_ordered_checks("fifo", FIFO),
+    "fifo-new-group": Check(checks.new_group, evolve(FIFO, has_group=False)),
+    "batch": Check(checks.batch, FIFO),
+    "sql": Check(checks.sql),
     "large": Check(checks.large),
     "invisible": Check(checks.invisible),
     "delay": Check(checks.delay, DELAY),
@@ -70,6 +74,7 @@ WORK_QUEUES = {
     "lite-unordered-dead-letters": Check(
         checks.dead_letters, evolve(LITE, ordered=False, retries=RETRIES)
     ),
+    "lite-suspend": Check(partial(checks.backlog, result="SUSPEND"), LITE),
     "lite-blocked": Check(work_queue_checks.blocked, LITE),
     **{
         f"lite-{run.__name__}-{kind}": Check(partial(run, kind=kind), resources)

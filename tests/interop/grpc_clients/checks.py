@@ -18,20 +18,27 @@ STREAM_COUNT = 20
 
 STREAM_INTERVAL_S = 0.2
 RETRIES = 2
+TAGS = "a || b"
 OVER_THE_KILLS_S = 25
 """A time longer than a check's wait at the halfway point for the other checks and a new leader."""
 
-UNAUTHORIZED = re.compile(r"40100\W+access denied")
+HELD_S = 600
+"""An invisible time that does not expire during a check."""
+
+UNAUTHORIZED = re.compile(r"(40100|UNAUTHORIZED)\W+((?i:message)\W+)?access denied")
 
 
 async def simple(app: Application, groups: int = 0) -> None:
     async def consume() -> None:
         while not sent.is_set():
             await app.receive_and_ack()
-        await app.drain(time.time() + INVISIBLE_S + 1)  # A lost ack shows by then.
+        await app.drain()
+        last_s = app.deliveries.consumed[-1]["at_s"]
+        await app.drain(last_s + INVISIBLE_S + 1)  # A lost ack shows by then.
 
     sent = trio.Event()
-    await start_with_simple_consumer(app)
+    await start_with_simple_consumer(app, tags=TAGS)
+    await _send_unwanted(app, groups)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(consume)
         await send_stream(app, groups)
@@ -52,14 +59,18 @@ async def push(app: Application, groups: int = 0, *, fails: bool = False) -> Non
 
     to_fail = {"m4"} if fails else set()
     await app.open("producer")
-    await app.open("push", listener, tags="a || b")
+    await app.open("push", listener, tags=TAGS)
     await app.start()
+    await _send_unwanted(app, groups)
+    await send_stream(app, groups)
+    await app.wait_consumed()
+
+
+async def _send_unwanted(app: Application, groups: int) -> None:
     if app.is_lite:  # Lite consumers have no filters.
         await app.send("other-lite-topic", expected=False, group="other")
     else:
         await app.send("other-tag", expected=False, tag="c", group="g0" if groups else "")
-    await send_stream(app, groups)
-    await app.wait_consumed()
 
 
 async def send_stream(app: Application, groups: int) -> None:
@@ -71,6 +82,66 @@ async def send_stream(app: Application, groups: int) -> None:
             app.schedule.halfway.arrived.add(app.name)  # Sending continues during the kill.
             remaining -= app.schedule.kills_done.is_set()
         await trio.sleep(STREAM_INTERVAL_S)
+
+
+async def backlog(app: Application, result: str = "FAILURE") -> None:
+    """Check that a message that fails or is suspended once is not overtaken by a backlog."""
+
+    def listener(message: Json) -> str:
+        calls.append(message["key"])
+        return result if calls == ["m0", "m1"] else app.consume(message)
+
+    calls = []
+    await app.open("producer")
+    for number in range(4):
+        await app.send(f"m{number}", group="g0")
+    await app.open("push", listener)
+    await app.start()
+    await app.halfway()
+    await app.wait_consumed()
+    if not app.schedule.killed:
+        app.expect("listener calls", calls, ["m0", "m1", "m1", "m2", "m3"])
+
+
+async def new_group(app: Application) -> None:
+    """Check that a group that its consumers create for a FIFO topic is ordered."""
+    await app.open("producer")
+    for client in ("simple", "second"):
+        await app.open(client, kind="simple")
+    await app.start()
+    await app.send("held", group="g0")
+    held = []
+    while not held:
+        held = await app.receive(HELD_S)
+    await app.send("successor", group="g0")
+    await app.halfway()
+    await app.receive_and_ack(client="second")
+    app.consume(held[0], "simple")
+    await app.call("ack", "simple", message_id=held[0]["message_id"])
+    await app.drain()
+
+
+async def sql(app: Application) -> None:
+    await start_with_simple_consumer(app, sql="TAGS = 'a' AND note IN ('yes', 'also')")
+    await app.send("other-note", expected=False, note="no")
+    await app.send("before", note="yes")
+    await app.halfway()
+    await app.send("other-tag", expected=False, note="yes", tag="b")
+    await app.send("after", note="also")
+    await app.drain(time.time() + 1)
+
+
+async def batch(app: Application) -> None:
+    """Check that each message of a request gets its own receipt, and that their order is kept."""
+    await start_with_simple_consumer(app)
+    for prefix in ("before", "after"):
+        messages = [app.message(f"{prefix}-{number}", group="g0") for number in range(5)]
+        receipts = await app.call("send_batch", "producer", messages=messages)
+        app.expect("receipts", len(receipts), len(messages))
+        for message, receipt in zip(messages, receipts, strict=False):
+            app.deliveries.expected[message["key"]] = message | receipt
+        await app.halfway()
+    await app.drain()
 
 
 async def first_send(app: Application) -> None:
@@ -207,7 +278,7 @@ async def refused(app: Application) -> None:
     }
     for title, login in logins.items():
         message = app.message("refused", topic=login.get("topic", app.name))
-        uses = (("producer", "send", message), ("simple", "receive", {"invisible_s": 600}))
+        uses = (("producer", "send", message), ("simple", "receive", {"invisible_s": HELD_S}))
         for kind, op, arguments in uses:
             logged = len(app.driver.logs())
             try:
@@ -220,7 +291,7 @@ async def refused(app: Application) -> None:
     await app.drain(time.time() + 1)
 
 
-async def start_with_simple_consumer(app: Application) -> None:
+async def start_with_simple_consumer(app: Application, **filters: str) -> None:
     await app.open("producer")
-    await app.open("simple")
+    await app.open("simple", **filters)
     await app.start()

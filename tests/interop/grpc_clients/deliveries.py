@@ -10,7 +10,6 @@ from typing import Any
 from attrs import Factory, define
 
 COMPARED = ("body", "tag", "note", "group")
-OPTIONAL = ("lite_topic", "priority")
 ORDERED_BY = {"group": "message group", "lite_topic": "lite topic"}
 
 
@@ -22,6 +21,8 @@ class Deliveries:
     """
     consumed: list[dict[str, Any]] = Factory(list)
     """The consumed messages, each with its time in `at_s`."""
+    has_priorities: bool = True
+    """Whether the client reports the priority of a consumed message."""
 
     def missing(self) -> list[str]:
         return sorted(self.expected.keys() - {delivery["key"] for delivery in self.consumed})
@@ -34,12 +35,13 @@ class Deliveries:
         """
         if missing := self.missing():
             yield f"{len(missing)} acknowledged and not consumed: {missing[:5]}"
+        optional = ("lite_topic", "priority") if self.has_priorities else ("lite_topic",)
         for message in self.consumed:
             key = message["key"]
             if (sent := self.expected.get(key)) is None:
                 yield f"{key} must not be delivered"
                 continue
-            names = [*COMPARED, *(name for name in OPTIONAL if name in sent)]
+            names = [*COMPARED, *(name for name in optional if name in sent)]
             for name in names if killed else (*names, "message_id"):
                 if (found := message.get(name)) != sent[name]:
                     yield f"{key}: {name} is {found!r:.60}, not {sent[name]!r:.60}"

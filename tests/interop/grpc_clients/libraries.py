@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
 
@@ -25,25 +26,54 @@ OLDEST_JAVA = "5.0.0"
 
 RAW_CALLS = (str(PYTHON), str(HERE / "python" / "raw_calls.py"))
 
-NOT_TRIED = {"go": "there is no program for rocketmq-clients/golang/v5"}
-
 OLDEST = {"java": "java500", "python": "python501"}
 """The oldest release of each library that has more than one."""
 
 ONE_ADDRESS = {"node"}
 """The clients that do not accept a list of addresses."""
 
-CANNOT = {("python", "check-back"): "it reopens Telemetry only after up to 5 minutes"}
-"""The reason why a check cannot pass after the client's server is killed, by client and check."""
+USES_DEAD_ADDRESSES = {"rust"}
+"""The clients that distribute their calls over all addresses, even if one of them is down."""
 
-LACKS = {
-    ("python501", "push"): "no push consumers",
-    **{
-        ("node", f"lite-{check}"): "no lite simple consumers"
-        for check in ("simple", "blocked", "shared-simple", "exclusive-simple")
+HIDES_PRIORITY = {"go"}
+"""The clients that do not report the priority of a received message."""
+
+CANNOT = {
+    "python": {"check-back": "it reopens Telemetry only after up to 5 minutes"},
+    "go": {"check-back": "it reopens Telemetry only after up to 5 minutes"},
+    "rust": {
+        "check-back": "it never reopens Telemetry",
+        "transactions": "it cannot repeat a failed commit",
     },
 }
-"""The features that a library does not have, by client and check."""
+"""The reason why a check cannot pass after the client's server is killed, by client and check."""
+
+_NO_BATCHES = {"batch": "no batches"}
+_NO_LITE_SIMPLE = {"lite-*simple lite-blocked": "no lite simple consumers"}
+LACKS = {
+    "java": _NO_BATCHES,
+    "python": _NO_BATCHES | {"lite-suspend": "no suspension"},
+    "node": _NO_BATCHES | _NO_LITE_SIMPLE,
+    "go": _NO_BATCHES | _NO_LITE_SIMPLE,
+    "rust": {
+        "lite-*": "no lite topics",
+        "priority-*": "no priorities",
+        "*push *-retry *-backlog *dead-letters": "no push consumers",
+        "invisible": "no change of the invisible time",
+        "recall": "no recall",
+    },
+    "python501": {"push": "no push consumers"},
+}
+"""The features that a library does not have, by client and by patterns of check names."""
+
+
+def obstacle(client: str, check: str, *, loses_server: bool) -> str | None:
+    """Return the reason why the client cannot run the check, if there is one."""
+    reasons = LACKS.get(client, {}) | (CANNOT.get(client, {}) if loses_server else {})
+    for patterns, reason in reasons.items():
+        if any(fnmatchcase(check, pattern) for pattern in patterns.split()):
+            return reason
+    return None
 
 
 def _build_oldest_java() -> None:
@@ -71,6 +101,14 @@ def _build_node() -> None:
     call(["npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts"], BUILD / "grpc-node")
 
 
+def _build_go() -> None:
+    call(["go", "build", "-o", str(BUILD / "grpc-go" / "driver"), "."], HERE / "go")
+
+
+def _build_rust() -> None:
+    call(["cargo", "build", "--locked", "--target-dir", str(BUILD / "grpc-rust")], HERE / "rust")
+
+
 def _client(name: str, title: str) -> Client:
     return Client(name=name, title=title, proven=frozenset())
 
@@ -93,6 +131,18 @@ LIBRARIES = {
         tools=("node", "npm"),
         build=_build_node,
         command=lambda folder: ["node", str(BUILD / "grpc-node" / "driver.js")],
+    ),
+    "go": Program(
+        client=_client("go", "rocketmq-clients/golang"),
+        tools=("go",),
+        build=_build_go,
+        command=lambda folder: [str(BUILD / "grpc-go" / "driver")],
+    ),
+    "rust": Program(
+        client=_client("rust", "the crate rocketmq"),
+        tools=("cargo", "cc"),
+        build=_build_rust,
+        command=lambda folder: [str(BUILD / "grpc-rust" / "debug" / "driver")],
     ),
     "java500": Program(
         client=_client("java500", f"rocketmq-client-java {OLDEST_JAVA}"),

@@ -25,6 +25,8 @@ class Resources:
     """Whether the group of a FIFO or LITE topic has `consumeMessageOrderly`."""
     retries: int | None = None
     """The number of retries with `RETRY_POLICY`, or None for the default policy."""
+    has_group: bool = True
+    """Whether the group is created in advance. Otherwise, its first consumer creates it."""
 
     async def create(self, admin: Admin, name: str) -> None:
         await admin.update_topic(
@@ -34,6 +36,8 @@ class Resources:
             write_queues=self.queues,
             attributes=f"+message.type={self.topic_type}",
         )
+        if not self.has_group:
+            return
         attributes = {f"+{key}": value for key, value in self.group_attributes.items()}
         if self.topic_type == "LITE":
             attributes["+lite.bind.topic"] = name

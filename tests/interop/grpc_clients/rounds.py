@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import ssl
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -13,10 +14,12 @@ from security import Access, SecureAccess
 
 from chaos.apache.driver import CallFailed, Json, ProgramEnded, open_driver
 from dledger_py.admin.groups import update as update_group
+from dledger_py.client.transport.addresses import parse_address
 from dledger_py.cluster.local import LocalCluster
 from grpc_clients.application import Application, Schedule
 from grpc_clients.catalog import CHECKS
-from grpc_clients.libraries import LIBRARIES, ONE_ADDRESS
+from grpc_clients.deliveries import Deliveries
+from grpc_clients.libraries import HIDES_PRIORITY, LIBRARIES, ONE_ADDRESS, USES_DEAD_ADDRESSES
 from grpc_clients.resources import Resources
 from tests.polling import wait_until
 
@@ -54,6 +57,7 @@ class Round:
     async def run(self) -> list[Outcome]:
         outcomes = []
         await Resources().create(self.cluster.admin(), "forbidden")
+        await self._create_certificates()
         async with AsyncExitStack() as stack:
             for client, checks in self.checks.items():
                 home, opening = self.folder / client, trio.Lock()
@@ -71,6 +75,7 @@ class Round:
                         opening=opening,
                         is_lite=CHECKS[check].is_lite,
                         broker_groups=self.cluster.groups,
+                        deliveries=Deliveries(has_priorities=client not in HIDES_PRIORITY),
                     )
                     outcomes.append(Outcome(client=client, check=check, application=application))
             async with trio.open_nursery() as nursery:
@@ -79,8 +84,22 @@ class Round:
                 await self._follow_schedule(len(outcomes))
         return outcomes
 
+    async def _create_certificates(self) -> None:
+        """Make the first TLS connection to each server, which then creates its certificate.
+
+        On a busy machine, that takes longer than the 5 s that the Go client allows for connecting.
+        """
+        context = ssl.create_default_context()
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        brokers = (member.grpc_address for member in self.cluster.layout.members)
+        for address in (*brokers, *self.endpoints):
+            host, port = parse_address(address)
+            async with await trio.open_tcp_stream(host, port) as stream:
+                await trio.SSLStream(stream, context).do_handshake()
+
     async def _login(self, client: str) -> Json:
-        endpoints = self.endpoints[-1:] if client in ONE_ADDRESS else self.endpoints
+        single = ONE_ADDRESS | USES_DEAD_ADDRESSES if self.schedule.killed else ONE_ADDRESS
+        endpoints = self.endpoints[-1:] if client in single else self.endpoints
         login = {"endpoints": ";".join(endpoints)}
         if isinstance(self.access, SecureAccess):
             grants = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 import time
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
@@ -24,7 +24,7 @@ from grpc_clients.application import Schedule
 from grpc_clients.balancer import open_balancer
 from grpc_clients.catalog import BATCHES, CHECKS, OLDEST_CHECKS, REFUSALS
 from grpc_clients.deliveries import longest_pause_s
-from grpc_clients.libraries import CANNOT, LACKS, LIBRARIES, NOT_TRIED, OLDEST
+from grpc_clients.libraries import LIBRARIES, OLDEST, obstacle
 from grpc_clients.rounds import Outcome, Round
 
 BROKERS_KILLED, BALANCER_KILLED = "grpc-brokers-killed", "grpc-balancer-killed"
@@ -78,14 +78,11 @@ async def run(options: argparse.Namespace, folder: Path) -> list[Result]:
         for batch, checks in _batches(name, options).items():
             (folder / batch).mkdir(exist_ok=True)
             results += await _round(name, batch, checks, options, folder / batch)
-    if set(ROUNDS) & set(options.scenarios):
-        for client in NOT_TRIED.keys() & options.clients:
-            print(f"{client}: NOT TRIED with gRPC: {NOT_TRIED[client]}")
     return results
 
 
 def _open_cluster(name: str, options: argparse.Namespace, folder: Path):
-    """Open a cluster with permissive TLS, because Python and Node use plain text by default."""
+    """Open a cluster with permissive TLS, because several clients use plain text by default."""
     return open_cluster(
         folder / f"cluster-{name}",
         LIBRARIES["python"],
@@ -110,9 +107,15 @@ async def _round(
 ) -> list[Result]:
     started_at, killed = time.monotonic(), name.endswith("-killed")
     clients = _clients(name, options)
-    if not (chosen and clients):
+    loses_server = name in (BROKERS_KILLED, BALANCER_KILLED)
+    cannot = {
+        (client, check): reason
+        for client in clients
+        for check in chosen
+        if (reason := obstacle(client, check, loses_server=loses_server))
+    }
+    if len(cannot) == len(clients) * len(chosen):
         return []
-    cannot = LACKS | CANNOT if name in (BROKERS_KILLED, BALANCER_KILLED) else LACKS
     open_endpoints = {"proxy": _proxy, "balancer": _balancer}.get(name.split("-")[1], _brokers)
     async with (
         _open_cluster(name, options, folder) as (cluster, access),
@@ -129,7 +132,7 @@ async def _round(
             },
             schedule=Schedule(killed),
         ).run()
-    _print_table(f"{name}, {batch}", clients, chosen, outcomes)
+    _print_table(f"{name}, {batch}", clients, chosen, outcomes, cannot)
     results = []
     for client in clients:
         if client_outcomes := [outcome for outcome in outcomes if outcome.client == client]:
@@ -193,15 +196,19 @@ def _result(client: str, scenario: str, started_at: float, problems: Sequence[st
 
 
 def _print_table(
-    name: str, clients: Sequence[str], checks: Sequence[str], outcomes: Sequence[Outcome]
+    name: str,
+    clients: Sequence[str],
+    checks: Sequence[str],
+    outcomes: Sequence[Outcome],
+    cannot: Mapping[tuple[str, str], str],
 ) -> None:
     caption = "longest pause: between acknowledged sends / between deliveries"
     table = Table("check", *clients, title=name, caption=caption)
-    cells = {key: f"CANNOT: {reason}" for key, reason in (LACKS | CANNOT).items()}
+    cells = {key: f"CANNOT: {reason}" for key, reason in cannot.items()}
     cells |= {(outcome.client, outcome.check): _cell(outcome) for outcome in outcomes}
     for check in checks:
         table.add_row(check, *(cells[client, check] for client in clients))
-    Console(width=140).print(table)
+    Console(width=200).print(table)
 
 
 def _cell(outcome: Outcome) -> str:

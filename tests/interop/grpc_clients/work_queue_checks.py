@@ -11,7 +11,7 @@ import trio
 
 from chaos.apache.driver import CallFailed
 from grpc_clients.application import LITE_TOPICS, POLL_S, Application
-from grpc_clients.checks import UNAUTHORIZED, send_stream, start_with_simple_consumer
+from grpc_clients.checks import HELD_S, UNAUTHORIZED, send_stream, start_with_simple_consumer
 from tests.polling import wait_until
 
 PRIORITY_LEVELS = 5
@@ -19,9 +19,6 @@ PRIORITY_LEVELS = 5
 
 PRIORITY_MESSAGES = 40
 """More than one receive can return, so that the order between receives is also checked."""
-
-HELD_S = 600
-"""An invisible time that does not expire during a check."""
 
 FULL_SYNC_S = 32
 """The time within which every lite consumer sends its complete set of subscriptions again."""
@@ -44,11 +41,10 @@ async def priority(app: Application, kind: str) -> None:
     async with _consuming(app, kind, [kind]):
         await app.wait_consumed()
     if kind == "simple" and app.broker_groups == 1:
-        levels = {
-            message["key"]: min(message["priority"], PRIORITY_LEVELS - 1)
-            for message in app.deliveries.consumed
-        }
-        app.expect("priorities", list(levels.values()), sorted(levels.values(), reverse=True))
+        keys = dict.fromkeys(message["key"] for message in app.deliveries.consumed)
+        sent = app.deliveries.expected
+        levels = [min(sent[key]["priority"], PRIORITY_LEVELS - 1) for key in keys]
+        app.expect("priorities", levels, sorted(levels, reverse=True))
 
 
 async def blocked(app: Application) -> None:

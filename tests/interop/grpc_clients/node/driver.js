@@ -2,9 +2,13 @@
 'use strict';
 
 const readline = require('node:readline');
-const { ConsumeResult, LitePushConsumerImpl, Producer, PushConsumer, SimpleConsumer } = require('rocketmq-client-nodejs');
+const {
+  ConsumeResult, ConsumeResultSuspend, FilterExpression, LitePushConsumerImpl, Producer, PushConsumer, SimpleConsumer,
+} = require('rocketmq-client-nodejs');
 
 const RESOLUTIONS = { UNKNOWN: 0, COMMIT: 1, ROLLBACK: 2 };
+const RESULTS = { ...ConsumeResult, SUSPEND: ConsumeResultSuspend.of(2000) };
+const SQL_FILTER = 2;
 const FULL_SYNC_MS = 30000;
 const clients = new Map();
 const startedMs = new Map();
@@ -13,17 +17,18 @@ const received = new Map();
 const answers = [];
 
 const operations = {
-  async open({ client, kind, endpoints, topic, group, tags, user, secret }) {
+  async open({ client, kind, endpoints, topic, group, tags, sql, user, secret }) {
     const common = { endpoints, namespace: '', requestTimeout: 10000 };
     if (user) common.sessionCredentials = { accessKey: user, accessSecret: secret };
-    const consumer = { ...common, consumerGroup: group, subscriptions: new Map([[topic, tags]]) };
+    const filter = sql ? new FilterExpression(sql, SQL_FILTER) : tags;
+    const consumer = { ...common, consumerGroup: group, subscriptions: new Map([[topic, filter]]) };
     if (kind === 'producer') {
       const checker = { check: async view => RESOLUTIONS[await ask(client, view)] };
       clients.set(client, new Producer({ ...common, topic, checker }));
     } else if (kind === 'simple') {
       clients.set(client, new SimpleConsumer({ ...consumer, awaitDuration: 5000 }));
     } else {
-      const messageListener = { consume: async view => ConsumeResult[await ask(client, view)] };
+      const messageListener = { consume: async view => RESULTS[await ask(client, view)] };
       clients.set(client, kind === 'lite-push'
         ? new LitePushConsumerImpl({ ...common, consumerGroup: group, bindTopic: topic, messageListener })
         : new PushConsumer({ ...consumer, messageListener }));

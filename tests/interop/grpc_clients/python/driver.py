@@ -4,6 +4,7 @@ import asyncio
 
 import rocketmq
 from commands import ask, serve
+from rocketmq.grpc_protocol import FilterType
 from rocketmq.v5.util import Misc
 
 # Without this, the client would find its own address by connecting a UDP socket to a public
@@ -33,10 +34,12 @@ class Operations:
     def __init__(self):
         self.clients, self.transactions, self.received = {}, {}, {}
 
-    def open(self, client, kind, endpoints, topic, group="", tags="*", user="", secret=""):
+    def open(self, client, kind, endpoints, topic, group="", tags="*", sql="", user="", secret=""):
         credentials = rocketmq.Credentials(user, secret)
         config = rocketmq.ClientConfiguration(endpoints, credentials, request_timeout=10)
         subscription = {topic: rocketmq.FilterExpression(tags)}
+        if sql:
+            subscription[topic] = rocketmq.FilterExpression(sql, FilterType.SQL)
         if kind == "producer":
             opened = rocketmq.Producer(config, [topic], Callbacks(client))
         elif kind == "simple":

@@ -24,7 +24,9 @@ import org.apache.rocketmq.client.apis.ClientConfiguration;
 import org.apache.rocketmq.client.apis.ClientServiceProvider;
 import org.apache.rocketmq.client.apis.StaticSessionCredentialsProvider;
 import org.apache.rocketmq.client.apis.consumer.ConsumeResult;
+import org.apache.rocketmq.client.apis.consumer.ConsumeResultSuspend;
 import org.apache.rocketmq.client.apis.consumer.FilterExpression;
+import org.apache.rocketmq.client.apis.consumer.FilterExpressionType;
 import org.apache.rocketmq.client.apis.consumer.LitePushConsumer;
 import org.apache.rocketmq.client.apis.consumer.LiteSimpleConsumer;
 import org.apache.rocketmq.client.apis.consumer.MessageListener;
@@ -43,7 +45,7 @@ public final class Driver {
         boolean half;
         Integer priority;
         String op, answer, client, kind, endpoints, user, secret;
-        String topic, group, tags, key, body, tag, note, messageId, handle, liteTopic;
+        String topic, group, tags, sql, key, body, tag, note, messageId, handle, liteTopic;
     }
 
     private static final Gson JSON =
@@ -147,13 +149,13 @@ public final class Driver {
                 .setConsumerGroup(command.group).bindTopic(command.topic)
                 .setAwaitDuration(Duration.ofSeconds(5)).build();
         }
-        MessageListener listener = view ->
-            ask(command.client, view).equals("SUCCESS") ? ConsumeResult.SUCCESS : ConsumeResult.FAILURE;
+        MessageListener listener = view -> (ConsumeResult) result(ask(command.client, view));
         if (command.kind.equals("lite-push")) {
             return provider.newLitePushConsumerBuilder().setClientConfiguration(config.build())
                 .setConsumerGroup(command.group).bindTopic(command.topic).setMessageListener(listener).build();
         }
-        var subscription = Map.of(command.topic, new FilterExpression(command.tags));
+        var subscription = Map.of(command.topic, command.sql == null
+            ? new FilterExpression(command.tags) : new FilterExpression(command.sql, FilterExpressionType.SQL92));
         if (command.kind.equals("simple")) {
             return provider.newSimpleConsumerBuilder().setClientConfiguration(config.build())
                 .setConsumerGroup(command.group).setSubscriptionExpressions(subscription)
@@ -162,6 +164,14 @@ public final class Driver {
         return provider.newPushConsumerBuilder().setClientConfiguration(config.build())
             .setConsumerGroup(command.group).setSubscriptionExpressions(subscription)
             .setMessageListener(listener).build();
+    }
+
+    /** Returns Object, because the verifier would otherwise load a class that the oldest release lacks. */
+    private static Object result(String answer) {
+        if (answer.equals("SUSPEND")) {
+            return ConsumeResultSuspend.of(Duration.ofSeconds(2));
+        }
+        return answer.equals("SUCCESS") ? ConsumeResult.SUCCESS : ConsumeResult.FAILURE;
     }
 
     private Object send(Producer producer, Command command) throws Exception {
