@@ -22,6 +22,7 @@ from dledger_py.client.consume.lite_subscriptions import checked_names
 from dledger_py.client.consume.pop_options import OrderBy, pop_options
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.consumer import Consumer, open_consumer
+from dledger_py.client.deadlines import within
 from dledger_py.client.environment import ClientEnvironment
 from dledger_py.client.errors import (
     AUTH_ERRORS,
@@ -51,7 +52,7 @@ from dledger_py.client.produce.recall import recall
 from dledger_py.client.produce.request_reply import Replier, Requests
 from dledger_py.client.produce.topic_creation import MessageType, create_topic, ensure_topic
 from dledger_py.client.produce.unique_ids import UniqueIds
-from dledger_py.client.pull import Puller, PullResult
+from dledger_py.client.pull import Puller, PullResult, pull_timeout_s
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import (
     ConsumeOptions,
@@ -285,7 +286,8 @@ class Client:
         groups to other queues, which is logged as a warning. The errors are the same as for
         `create_topic`.
         """
-        await ensure_topic(self._services, checked_topic(topic), queues, message_type)
+        with within(self._timeout_s, "ensure_topic()"):
+            await ensure_topic(self._services, checked_topic(topic), queues, message_type)
 
     async def send_batch(
         self,
@@ -672,7 +674,8 @@ class Client:
 
         **Raises** NoRoute if the topic does not exist.
         """
-        return await self._puller.queues(topic)
+        with within(self._timeout_s, "queues()"):
+            return await self._puller.queues(topic)
 
     async def pull(
         self,
@@ -698,37 +701,41 @@ class Client:
         - *group*: the consumer group whose permissions, settings and quota apply. By default, the
           pull belongs to no group.
         - *wait_s*: how long to wait for a message if none is available.
-        - *timeout_s*: the request timeout. It is ignored unless *wait_s* is 0. The default is the
-          client's timeout.
+        - *timeout_s*: the timeout of the call. With *wait_s*, the call may take that time and
+          another 7 s longer. The default is the client's timeout.
 
         **Raises** NoRoute if the topic does not exist, and NoQueue if the queue does not exist or
         is ambiguous.
         """
-        return await self._puller.pull(
-            await self._puller.find(topic, queue_id, broker),
-            offset,
-            group=None if group is None else checked_group(group),
-            max_messages=max_messages,
-            tags=tags,
-            wait_s=wait_s,
-            timeout_s=timeout_or_default(timeout_s, self._timeout_s),
-        )
+        timeout_s = timeout_or_default(timeout_s, self._timeout_s)
+        with within(pull_timeout_s(wait_s, timeout_s), "pull()"):
+            return await self._puller.pull(
+                await self._puller.find(topic, queue_id, broker),
+                offset,
+                group=None if group is None else checked_group(group),
+                max_messages=max_messages,
+                tags=tags,
+                wait_s=wait_s,
+                timeout_s=timeout_s,
+            )
 
     async def min_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset of the oldest message that the queue still stores.
 
         Queue selection and errors are the same as for `pull`.
         """
-        queue = await self._puller.find(topic, queue_id, broker)
-        return await self._puller.min_offset(queue, self._timeout_s)
+        with within(self._timeout_s, "min_offset()"):
+            queue = await self._puller.find(topic, queue_id, broker)
+            return await self._puller.min_offset(queue, self._timeout_s)
 
     async def max_offset(self, topic: str, queue_id: int, *, broker: str | None = None) -> int:
         """Return the offset at which the queue's next message will be stored.
 
         Queue selection and errors are the same as for `pull`.
         """
-        queue = await self._puller.find(topic, queue_id, broker)
-        return await self._puller.max_offset(queue, self._timeout_s)
+        with within(self._timeout_s, "max_offset()"):
+            queue = await self._puller.find(topic, queue_id, broker)
+            return await self._puller.max_offset(queue, self._timeout_s)
 
     async def search_offset(
         self, topic: str, queue_id: int, at: datetime, *, broker: str | None = None
@@ -738,8 +745,9 @@ class Client:
         *at* must have a time zone. If there is no such message, the result is the same as
         `max_offset`. Queue selection and errors are the same as for `pull`.
         """
-        queue = await self._puller.find(topic, queue_id, broker)
-        return await self._puller.search_offset(queue, at, None, self._timeout_s)
+        with within(self._timeout_s, "search_offset()"):
+            queue = await self._puller.find(topic, queue_id, broker)
+            return await self._puller.search_offset(queue, at, None, self._timeout_s)
 
     async def committed_offset(
         self, group: str, topic: str, queue_id: int, *, broker: str | None = None
@@ -749,8 +757,9 @@ class Client:
         The result reflects every commit that was confirmed before this call. Queue selection and
         errors are the same as for `pull`.
         """
-        queue = await self._puller.find(topic, queue_id, broker)
-        return await self._puller.committed_offset(queue, checked_group(group), self._timeout_s)
+        with within(self._timeout_s, "committed_offset()"):
+            queue = await self._puller.find(topic, queue_id, broker)
+            return await self._puller.committed_offset(queue, checked_group(group), self._timeout_s)
 
     async def commit_offset(
         self, group: str, topic: str, queue_id: int, offset: int, *, broker: str | None = None
@@ -766,8 +775,9 @@ class Client:
         """
         if checked_number("offset", offset) < 0:
             raise ValueError(f"offset must not be negative, got {offset}")
-        queue = await self._puller.find(topic, queue_id, broker)
-        await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)
+        with within(self._timeout_s, "commit_offset()"):
+            queue = await self._puller.find(topic, queue_id, broker)
+            await self._puller.commit_offset(queue, checked_group(group), offset, self._timeout_s)
 
     async def reset_offset(self, group: str, topic: str, to: From) -> dict[Queue, int]:
         """Reset the offsets of *group* in all queues of *topic*, and return the new offsets.
@@ -782,6 +792,7 @@ class Client:
         does not exist. Brokers that reset offsets through the consumers do not check this. Raises
         NoRoute if one of the topic's broker groups is not running.
         """
-        return await self._puller.reset_offset(
-            checked_group(group), checked_topic(topic), checked_position(to), self._timeout_s
-        )
+        with within(self._timeout_s, "reset_offset()"):
+            return await self._puller.reset_offset(
+                checked_group(group), checked_topic(topic), checked_position(to), self._timeout_s
+            )

@@ -43,6 +43,7 @@ from dledger_py.client.consume.in_order import OrderedBuffer
 from dledger_py.client.consume.pull_budget import PullBudget
 from dledger_py.client.consume.queue_reader import QueueReader
 from dledger_py.client.consume.send_back import send_back
+from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.queues import Queue
@@ -147,7 +148,8 @@ class Consumer:
                 raise ValueError(f"offset must not be negative, got {to}")
         else:
             checked_position(to)
-        await self._assignment.seek(queue, to)
+        with within(self._services.timeout_s, "seek()"):
+            await self._assignment.seek(queue, to)
 
     # --- delivering ------------------------------------------------------------------------------
 

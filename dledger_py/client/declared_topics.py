@@ -4,11 +4,13 @@ A client keeps the route of a topic that has been deleted, or whose broker has r
 next send would then create an ordinary topic from the template.
 """
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
+from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, NoRoute
 from dledger_py.client.produce.topic_creation import create_topic, ensure_topic
 from dledger_py.client.queues import Queue
@@ -24,14 +26,19 @@ def keep_priority_topic(client: sync.Client, topic: str, priorities: range) -> N
 
 def create_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:
     """Like `Client.create_topic`, for a topic whose levels the tools show as *priorities*."""
-    arguments = (topic, len(priorities), "PRIORITY", priorities.start)
-    client._thread.call(create_topic, client._client._services, *arguments)
+    client._call(_declare, create_topic, topic, priorities)
 
 
 def ensure_priority_topic(client: sync.Client, topic: str, priorities: range) -> None:
     """Like `Client.ensure_topic`, for a topic whose levels the tools show as *priorities*."""
-    arguments = (topic, len(priorities), "PRIORITY", priorities.start)
-    client._thread.call(ensure_topic, client._client._services, *arguments)
+    client._call(_declare, ensure_topic, topic, priorities)
+
+
+async def _declare(
+    client: Client, declare: Callable[..., Awaitable[None]], topic: str, priorities: range
+) -> None:
+    with within(client._timeout_s, f"declaring topic {topic!r}"):
+        await declare(client._services, topic, len(priorities), "PRIORITY", priorities.start)
 
 
 def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
@@ -42,6 +49,7 @@ def current_queues(client: sync.Client, topic: str) -> tuple[Queue, ...]:
 
 
 async def _is_missing(client: Client, topic: str) -> bool:
-    with suppress(ClientError):  # While no name server responds, the cached route applies.
+    # While no name server responds, the cached route applies.
+    with suppress(ClientError), within(client._timeout_s, "the lookup"):
         return not await client._services.routes.exists(topic)
     return False

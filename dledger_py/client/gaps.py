@@ -33,7 +33,7 @@ def count_backlog(client: sync.Client, group: str, queues: Sequence[Queue]) -> i
 
     **Raises** ClientError if a request fails.
     """
-    return int(client._call(_count_backlog, group, queues))
+    return int(client._thread.call(_count_backlog, client._client, group, queues))
 
 
 async def _count_backlog(client: Client, group: str, queues: Sequence[Queue]) -> int:

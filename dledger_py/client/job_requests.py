@@ -60,7 +60,7 @@ def purge(client: sync.Client, group: str, topic: str) -> int | None:
 
     **Raises** ClientError if a request fails.
     """
-    count: int | None = client._call(_purge, group, topic)
+    count: int | None = client._thread.call(_purge, client._client, group, topic)
     return count
 
 

@@ -30,6 +30,7 @@ from dledger_py.client.consume.lite_subscriptions import (
 from dledger_py.client.consume.pop_handles import PoppedMessage, parse_lite_messages
 from dledger_py.client.consume.pop_options import PopOptions
 from dledger_py.client.consume.pop_sequence import SequenceFields
+from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientError, ConsumerFailed
 from dledger_py.client.pop_consumer import CLOSE_TIMEOUT_S, POLL_TIMEOUT_S, PopConsumer
 from dledger_py.client.queues import Queue
@@ -87,7 +88,8 @@ class LiteConsumer(PopConsumer):
         parent does not exist, and ResponseError with code 2018 if a subscription quota is exceeded.
         After any error, the consumer's subscriptions are unchanged.
         """
-        await self._lite_topics.add(checked_names((name, *more_names)), from_)
+        with within(self._services.timeout_s, "subscribe()"):
+            await self._lite_topics.add(checked_names((name, *more_names)), from_)
 
     async def unsubscribe(self, name: str, *more_names: str) -> None:
         """Stop receiving from these lite topics, and return their undelivered messages.
@@ -97,7 +99,8 @@ class LiteConsumer(PopConsumer):
         **Raises** ClientError if a broker group did not confirm the change. Delivery stops anyway,
         and the consumer repeats the change in the background.
         """
-        await self._lite_topics.remove(checked_names((name, *more_names)))
+        with within(self._services.timeout_s, "unsubscribe()"):
+            await self._lite_topics.remove(checked_names((name, *more_names)))
 
     async def close(self) -> None:
         """Unsubscribe from all lite topics, return undelivered messages, and leave the group."""
@@ -171,11 +174,12 @@ async def open_lite_consumer(
         )
         lite_topics = consumer._lite_topics
         async with consumer._in_group(lite_topics.evict):
-            if names:
-                await lite_topics.add(names, None)
-            # This checks the group's binding, and removes the subscriptions of an earlier process
-            # with the same client id.
-            await lite_topics.refresh()
+            with within(services.timeout_s, "lite_consumer()"):
+                if names:
+                    await lite_topics.add(names, None)
+                # This checks the group's binding, and removes the subscriptions of an earlier
+                # process with the same client id.
+                await lite_topics.refresh()
             tasks.start_soon(lite_topics.run, name=f"{group} lite subscriptions")
             tasks.start_soon(consumer.run, name=f"{group} pops")
             yield consumer

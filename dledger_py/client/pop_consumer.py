@@ -38,6 +38,7 @@ from attrs import frozen
 from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
+from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
 from dledger_py.client.consume.pop_errors import fatal_pop_error
 from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
 from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
@@ -50,6 +51,7 @@ from dledger_py.client.consume.pop_sequence import PopSequence, SequenceFields
 from dledger_py.client.consume.pop_sharing import Sharer
 from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
+from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientClosed, ClientError, ConsumerFailed
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
@@ -348,13 +350,14 @@ class PopConsumer:
     async def extend(self, message: Received, invisible_s: float | None) -> None:
         """Hide *message* from other consumers for *invisible_s* seconds from now."""
         await anyio.lowlevel.checkpoint()
-        while (popped := self._in_progress.get(id(message))) is not None:
-            if self._ended:
-                raise consumer_closed()
-            if not popped.is_renewing:
-                await self._extender.extend(popped, invisible_s or self._invisible_ms / 1000)
-                return
-            await self._wait()
+        with within(REPORT_TIMEOUT_S, "extend()"):
+            while (popped := self._in_progress.get(id(message))) is not None:
+                if self._ended:
+                    raise consumer_closed()
+                if not popped.is_renewing:
+                    await self._extender.extend(popped, invisible_s or self._invisible_ms / 1000)
+                    return
+                await self._wait()
 
     async def reply(
         self,

@@ -305,6 +305,11 @@ async def search_by_pulls(
     return low
 
 
+def pull_timeout_s(wait_s: float, timeout_s: float) -> float:
+    """Return how long a pull may take, including the lookup of its route."""
+    return wait_s + LONG_POLL_MARGIN_S + max(0, timeout_s) if wait_s else timeout_s
+
+
 def pull_request(
     queue: Queue,
     offset: int,

@@ -9,8 +9,9 @@
 
 Invariants:
 
-* The client connects once per process, on the first call from any thread. If the connection attempt
-  fails, that call raises an exception and the next call tries again.
+* The client connects once per process, on the first call from any thread. Concurrent calls share
+  one attempt. If it fails, they all raise its exception, and the next call tries again.
+* The attempt runs in a thread of its own, so that each call waits only for its own timeout.
 * A forked process (gunicorn, uWSGI, Celery) opens a new connection, and does not touch its parent's
   connection.
 * The client is closed by `close` or when the process exits. After that, every call raises
@@ -20,18 +21,26 @@ Invariants:
 import atexit
 import os
 import threading
-from collections.abc import Sequence
-from contextlib import ExitStack
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack
+from contextvars import Context
 from functools import partial
 from typing import Any, Literal
 from weakref import WeakSet
 
+from dledger_py.client import deadlines
 from dledger_py.client.client import PRODUCER_GROUP
+from dledger_py.client.client import Client as AsyncClient
 from dledger_py.client.credentials import FilePath
-from dledger_py.client.errors import ClientClosed
-from dledger_py.client.sync import Check, Client, connect
+from dledger_py.client.errors import ClientClosed, NoNameServer
+from dledger_py.client.messages import timeout_or_default
+from dledger_py.client.sync import Check, Client, _same_signature_as, connect
 from dledger_py.client.telemetry.metrics import Metrics
+from dledger_py.client.transactions import Transaction
 from dledger_py.client.transport import retry
+from dledger_py.client.transport.name_servers import HINT
+from dledger_py.client.transport.routes import parse_name_servers
 from dledger_py.client.transport.tls import Tls
 from dledger_py.readers.environment import DEFAULT_NAME_SERVERS
 
@@ -79,6 +88,9 @@ class SharedClient(Client):
             tls=tls,
             backend=backend,
         )
+        self._name_servers = name_servers
+        self._timeout_s = timeout_or_default(timeout_s, retry.CALL_TIMEOUT_S)
+        self._startup_wait_s = timeout_or_default(startup_wait_s, 0)
         self._closed = False
         self._reset()
         _clients.add(self)
@@ -87,27 +99,70 @@ class SharedClient(Client):
         """Reset to the unconnected state. After a fork, the connection belongs to the parent."""
         self._locks: dict[None, threading.Lock] = {}
         self._connected_client: Client | None = None
+        self._attempt: Future[Client] | None = None
         self._stack = ExitStack()
 
     @property
     def _lock(self) -> "threading.Lock":
-        """The lock, which is created on first use.
+        """The lock, which is created on first use and is not held while connecting.
 
         gunicorn applies gevent's patches after the fork, and an unpatched lock would block all
         greenlets, including the one that holds it.
         """
         return self._locks.setdefault(None, threading.Lock())
 
+    def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        if self._connected_client is not None:
+            return super()._call(method, *arguments, **options)
+        with self._first_call_limit(options):
+            self._connection()
+            return super()._call(method, *arguments, **options)
+
+    @_same_signature_as(AsyncClient.transaction)
+    def transaction(self, *arguments: Any, **options: Any) -> AbstractContextManager[Transaction]:
+        """Connect within the call's timeout, which then applies to each step of the transaction."""
+        with self._first_call_limit(options):
+            self._connection()
+        return super().transaction(*arguments, **options)
+
+    def _first_call_limit(self, options: dict[str, Any]) -> AbstractContextManager[None]:
+        startup_wait_s = self._startup_wait_s if options.get("timeout_s") is None else 0
+        return deadlines.time_limit(max(self._timeout_of(options), startup_wait_s))
+
     def _connection(self) -> Client:
         client = self._connected_client
         if client is not None:
             return client
+        timeout_s = min(deadlines.remaining_s(), max(self._timeout_s, self._startup_wait_s))
         with self._lock:
             if self._closed:
                 raise ClientClosed
-            if self._connected_client is None:
-                self._connected_client = self._stack.enter_context(self._open_client())
-            return self._connected_client
+            if (attempt := self._attempt) is None:
+                attempt = Future()
+                connecting = partial(Context().run, self._connect, attempt)
+                threading.Thread(target=connecting, name="dledger connect", daemon=True).start()
+                self._attempt = attempt
+        try:
+            return attempt.result(deadlines.as_lock_timeout(timeout_s + deadlines.GRACE_S))
+        except TimeoutError:
+            addresses = parse_name_servers(self._name_servers)
+            details = f"{', '.join(addresses)} (no response within {timeout_s:.2g} s)"
+            raise NoNameServer(addresses, details, hint=HINT) from None
+
+    def _connect(self, attempt: Future[Client]) -> None:
+        try:
+            with ExitStack() as stack:
+                client = stack.enter_context(self._open_client())
+                with self._lock:
+                    if self._closed:
+                        raise ClientClosed
+                    self._stack, self._connected_client = stack.pop_all(), client
+        except BaseException as error:  # The waiting calls raise it.
+            with self._lock:
+                self._attempt = None
+            attempt.set_exception(error)
+        else:
+            attempt.set_result(client)
 
     def __getattr__(self, name: str) -> Any:
         if name in _DELEGATED_ATTRIBUTES:

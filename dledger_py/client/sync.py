@@ -22,6 +22,7 @@ Invariants:
   ClientForked, and leaving the block does not affect the parent's connections.
 """
 
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
@@ -39,7 +40,7 @@ import anyio
 from attrs import field, fields, frozen
 
 from dledger_py.client import consumer as async_consumer
-from dledger_py.client import factory
+from dledger_py.client import deadlines, factory
 from dledger_py.client import lite_consumer as async_lite_consumer
 from dledger_py.client import messages as async_messages
 from dledger_py.client import pop_consumer as async_pop_consumer
@@ -55,8 +56,9 @@ from dledger_py.client.messages import (
     as_extension_s,
     as_seconds,
     report_outcome,
+    timeout_or_default,
 )
-from dledger_py.client.pull import PullResult
+from dledger_py.client.pull import PullResult, pull_timeout_s
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From
 from dledger_py.client.telemetry.metrics import Metrics
@@ -331,11 +333,24 @@ class Client:
     def __init__(self, thread: LoopThread, client: AsyncClient) -> None:
         self._thread = thread
         self._client = client
+        self._timeout_s = client._timeout_s
         self.client_id = client.client_id
 
     def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         """Run *method* of the async client in the event loop thread, and wait for the result."""
-        return self._thread.call(method, self._client, *arguments, **options)
+        timeout_s, remaining_s = self._timeout_of(options), deadlines.remaining_s()
+        function = partial(method, self._client, *arguments, **options)
+        if remaining_s < math.inf:
+            cancel_after_s = timeout_s = min(timeout_s, remaining_s)
+            if "timeout_s" in (method.__kwdefaults__ or ()):  # A send then reports its own outcome.
+                function, cancel_after_s = partial(function, timeout_s=timeout_s), math.inf
+            function = partial(deadlines.run_within, cancel_after_s, function)
+        return self._thread.call_within(timeout_s, function)
+
+    def _timeout_of(self, options: Mapping[str, Any]) -> float:
+        """Return how long a call with these keyword arguments may take."""
+        timeout_s = timeout_or_default(options.get("timeout_s"), self._timeout_s)
+        return pull_timeout_s(options.get("wait_s", 0), timeout_s)
 
     # --- sending ---------------------------------------------------------------------------------
 

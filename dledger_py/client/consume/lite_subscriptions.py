@@ -104,11 +104,16 @@ class LiteSubscriptions:
 
     async def remove(self, names: Sequence[str]) -> None:
         """Unsubscribe from *names*. If the request fails, a refresh completes the change."""
-        async with self._lock:
-            self._check_open()
-            if subscribed := self.names.intersection(names):
-                self._drop(subscribed)
-                await self._send(SubscriptionAction.PARTIAL_REMOVE, subscribed)
+        try:
+            async with self._lock:
+                self._check_open()
+                if subscribed := self.names.intersection(names):
+                    self._drop(subscribed)
+                    await self._send(SubscriptionAction.PARTIAL_REMOVE, subscribed)
+        except anyio.get_cancelled_exc_class():  # The call may not have acquired the lock.
+            self._drop(self.names.intersection(names))
+            self.request_refresh()
+            raise
 
     def evict(self, name: str) -> None:
         """Drop a lite topic that another client has taken over."""

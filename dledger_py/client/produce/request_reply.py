@@ -23,6 +23,7 @@ from contextlib import asynccontextmanager
 import anyio
 from attrs import define, field, frozen
 
+from dledger_py.client.deadlines import within
 from dledger_py.client.errors import (
     AccessDenied,
     NoRoute,
@@ -155,7 +156,9 @@ class Replier:
         text = render_properties(self.new_id(), None, (), None, with_context(reply_properties))
         deadline = anyio.current_time() + timeout_s
         failure: ResponseError | None = None
-        for queue in await self._queues(f"{cluster}_REPLY_TOPIC", request.queue.broker):
+        with within(timeout_s, "reply()"):
+            queues = await self._queues(f"{cluster}_REPLY_TOPIC", request.queue.broker)
+        for queue in queues:
             message = SendReplyMessage(
                 producer_group=self.producer_group,
                 topic=queue.topic,

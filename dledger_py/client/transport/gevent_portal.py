@@ -95,7 +95,7 @@ class _Outcome:
     def fail(self, error: BaseException) -> None:
         self.resolve(None, error)
 
-    def wait(self, *others: "_Outcome") -> None:
+    def wait(self, *others: "_Outcome", timeout_s: float | None = None) -> None:
         """Block the greenlet until this outcome or one of *others* is set."""
         outcomes, hub_loop, done = (self, *others), gevent.get_hub().loop, Event()
 
@@ -110,7 +110,7 @@ class _Outcome:
                 # Without an active watcher, the hub would conclude that nothing can end this wait.
                 with closing(hub_loop.async_()) as watcher:
                     watcher.start(lambda: None)
-                    done.wait()
+                    done.wait(timeout_s)
         finally:
             for outcome in outcomes:
                 outcome._callbacks.discard(wake)
@@ -153,6 +153,10 @@ class _Call(_Outcome):
             self.fail(error)
         finally:
             self.fail(CancelledError())
+
+    def ends_within(self, timeout_s: float) -> bool:
+        self.wait(self._loop_ended, timeout_s=timeout_s)
+        return self.is_set() or self._loop_ended.is_set()
 
     def result(self) -> Any:
         self.wait(self._loop_ended)

@@ -21,14 +21,20 @@ import anyio
 import anyio.to_thread
 from anyio.from_thread import BlockingPortal
 
-from dledger_py.client.errors import ClientClosed, ClientForked
+from dledger_py.client.deadlines import GRACE_S, as_lock_timeout
+from dledger_py.client.errors import CallTimedOut, ClientClosed, ClientForked
 from dledger_py.client.produce.unique_ids import forks
 from dledger_py.client.transport.thread_calls import ThreadCalls, open_thread_calls
 
 T = TypeVar("T")
 
+BLOCKED_LOOP_S = 1.0
+"""How long after a call's timeout its thread stops waiting for the event loop."""
+
 
 class _Call(Protocol):
+    def ends_within(self, timeout_s: float) -> bool: ...
+
     def result(self) -> Any: ...
 
     def cancel(self) -> object: ...
@@ -70,9 +76,21 @@ class LoopThread:
 
     def call(self, function: Callable[..., Any], *arguments: Any, **keywords: Any) -> Any:
         """Run a sync or async *function* in the loop and return its result. Ctrl-C cancels it."""
+        return self.call_within(None, partial(function, *arguments, **keywords))
+
+    def call_within(self, timeout_s: float | None, function: Callable[[], Any]) -> Any:
+        """Like `call`, for a *function* that ends within *timeout_s* unless the loop is blocked."""
         self.check()
-        future = self._portal.start(partial(function, *arguments, **keywords))
+        future = self._portal.start(function)
         try:
+            if timeout_s is not None and not (
+                future.ends_within(as_lock_timeout(max(0, timeout_s) + GRACE_S))
+                or future.ends_within(BLOCKED_LOOP_S)  # The whole process may have been frozen.
+            ):
+                raise CallTimedOut(
+                    f"the client's event loop did not complete the call within {timeout_s:.3g} s",
+                    hint="other code may be blocking that loop",
+                )
             return future.result()
         except CancelledError as error:  # Another thread has closed the client.
             raise ClientClosed from error

@@ -40,6 +40,12 @@ class Call:
         self._running = Lock()
         self._running.acquire()
 
+    def ends_within(self, timeout_s: float) -> bool:
+        """Wait for the function for at most *timeout_s*, and return whether it has ended."""
+        if has_ended := self._running.acquire(timeout=timeout_s):
+            self._running.release()
+        return has_ended
+
     def result(self) -> Any:
         """Wait for the function, and return its result or raise its exception. Call this once."""
         self._running.acquire()

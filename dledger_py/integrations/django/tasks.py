@@ -29,6 +29,7 @@ from django.tasks.signals import task_enqueued
 from django.utils import timezone
 
 from dledger_py.client import AccessDenied, NoRoute
+from dledger_py.client.deadlines import one_timeout
 from dledger_py.client.declared_topics import (
     create_priority_topic,
     ensure_priority_topic,
@@ -120,10 +121,16 @@ class DledgerBackend(BaseTaskBackend):
         result = message.as_result(task)  # This converts the arguments to JSON's types.
         body = msgspec.structs.replace(message, args=result.args, kwargs=result.kwargs).encode()
         client = get_client()
-        declare_topic(client, topic)
-        receipt = client.send(
-            topic, body, tag=message.task, keys=[task_id], idempotency_key=key, **_schedule(message)
-        )
+        with one_timeout(client):
+            declare_topic(client, topic)
+            receipt = client.send(
+                topic,
+                body,
+                tag=message.task,
+                keys=[task_id],
+                idempotency_key=key,
+                **_schedule(message),
+            )
         result = replace(result, recall_handle=receipt.recall_handle)
         task_enqueued.send_robust(type(self), task_result=result)
         return result

@@ -7,6 +7,7 @@ Invariants:
 * A process knows the bindings that it has declared, even if it cannot use the topic.
 * A process stores such a binding again if its record has been trimmed or lost, or has become old.
 * A failure to read or write the topic is reported, and the known bindings stay in use.
+* Each operation ends within the client's timeout, which includes waiting for other threads.
 
 See also: docs/decisions/celery-routing-and-prefetch.md.
 """
@@ -17,15 +18,17 @@ import math
 import re
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from threading import RLock, Thread
+from threading import Lock, RLock, Thread
 from typing import Final
 
 from attrs import asdict, field, frozen
 from attrs.validators import instance_of, optional
 
 from dledger_py.client import (
+    CallTimedOut,
     ClientClosed,
     ClientError,
     Message,
@@ -34,6 +37,7 @@ from dledger_py.client import (
     ResponseError,
     UnsupportedCompression,
 )
+from dledger_py.client.deadlines import as_lock_timeout, one_timeout, remaining_s, time_limit
 from dledger_py.client.gaps import may_include_gap
 from dledger_py.client.sync import Client
 from dledger_py.integrations.kombu.threads import sigterm_blocked
@@ -44,6 +48,9 @@ QUEUE_ID: Final = 0
 
 CACHE_S: Final = 1.0
 """How long a publisher may overlook a change, as long as its messages match another binding."""
+
+CACHE_TIMEOUT_FRACTION: Final = 0.5
+"""The part of the timeout in which a publisher renews the cache. It needs the rest for sending."""
 
 CHECK_INTERVAL_S: Final = 10.0
 """How often a consuming process looks for trimmed records, and retries after a failure."""
@@ -112,6 +119,7 @@ class BindingTable:
         self._fresh_until = -math.inf
         self._failure: ClientError | None = None
         self._keeper: Thread | None = None
+        self._keeper_lock = Lock()
         self._lock = RLock()
 
     @property
@@ -125,19 +133,23 @@ class BindingTable:
     def cached(self, exchange: str) -> list[StoredBinding]:
         """Return an exchange's bindings, which may be `CACHE_S` old."""
         if time.monotonic() >= self._fresh_until:
-            with self._lock:
-                if time.monotonic() >= self._fresh_until:
-                    self._refresh()
+            try:
+                with one_timeout(self._client, CACHE_TIMEOUT_FRACTION), self._locked():
+                    if time.monotonic() >= self._fresh_until:
+                        self._refresh()
+            except CallTimedOut as error:
+                self._report(error)
         return self._by_exchange.get(exchange, [])
 
     def current(self, exchange: str) -> list[StoredBinding]:
         """Return an exchange's bindings, including all that were stored before this call."""
-        self._refresh()
+        with self._locked():
+            self._refresh()
         return self._by_exchange.get(exchange, [])
 
     def bind(self, binding: StoredBinding) -> None:
         """Add a binding, and store it unless the topic already has it."""
-        with self._lock:
+        with self._locked():
             self.cached(binding.exchange)
             if binding in self._declared and asdict(self._declared[binding]) == asdict(binding):
                 return
@@ -145,7 +157,7 @@ class BindingTable:
 
     def unbind(self, is_selected: Callable[[StoredBinding], bool]) -> None:
         """Remove bindings. **Raises** ClientError if other processes may continue to use one."""
-        with self._lock:
+        with self._locked():
             self._refresh()
             for binding in filter(is_selected, self._known()):
                 if binding in self._records or self._failure is None:
@@ -155,7 +167,7 @@ class BindingTable:
 
     def keep_stored(self) -> None:
         """Refresh the table in the background, for a process that consumes and may not publish."""
-        with self._lock:
+        with self._keeper_lock:
             if self._declared and self._keeper is None:
                 self._keeper = Thread(target=self._keep, name="dledger bindings", daemon=True)
                 with sigterm_blocked():
@@ -164,31 +176,45 @@ class BindingTable:
     def _keep(self) -> None:
         while not isinstance(self._failure, ClientClosed):
             time.sleep(CHECK_INTERVAL_S)
-            self._refresh()
+            with suppress(CallTimedOut), self._locked():
+                self._refresh()
+
+    @contextmanager
+    def _locked(self) -> Iterator[None]:
+        """Hold the lock, within one timeout. **Raises** CallTimedOut if it stays in use."""
+        with one_timeout(self._client):
+            if not self._lock.acquire(timeout=as_lock_timeout(remaining_s())):
+                raise CallTimedOut(f"another thread is still waiting for topic {self._topic!r}")
+            try:
+                yield
+            finally:
+                self._lock.release()
 
     def _refresh(self, adding: StoredBinding | None = None) -> None:
-        with self._lock:
+        try:
             try:
-                try:
-                    self._read()
-                finally:
-                    if adding is not None:
-                        self._declared[adding] = adding
-                for binding in self._declared.values():
-                    if self._needs_record(binding, is_new=binding is adding):
-                        self._write(binding, is_bound=True)
-                self._failure = None
-            except ClientError as error:
-                if self._failure is None and not isinstance(error, ClientClosed):
-                    logger.warning(
-                        "cannot share bindings through topic %r, so a task that is sent to an"
-                        " exchange may be refused, or may miss some of its queues: %s",
-                        self._topic,
-                        error,
-                    )
-                self._failure = error
-            self._index()
-            self._fresh_until = time.monotonic() + (CHECK_INTERVAL_S if self._failure else CACHE_S)
+                self._read()
+            finally:
+                if adding is not None:
+                    self._declared[adding] = adding
+            for binding in self._declared.values():
+                if self._needs_record(binding, is_new=binding is adding):
+                    self._write(binding, is_bound=True)
+            self._failure = None
+        except ClientError as error:
+            self._report(error)
+        self._index()
+        self._fresh_until = time.monotonic() + (CHECK_INTERVAL_S if self._failure else CACHE_S)
+
+    def _report(self, error: ClientError) -> None:
+        if self._failure is None and not isinstance(error, ClientClosed):
+            logger.warning(
+                "cannot share bindings through topic %r, so a task that is sent to an"
+                " exchange may be refused, or may miss some of its queues: %s",
+                self._topic,
+                error,
+            )
+        self._failure = error
 
     def _needs_record(self, binding: StoredBinding, *, is_new: bool) -> bool:
         record = self._records.get(binding)
@@ -237,7 +263,9 @@ class BindingTable:
 
     def _read_broker(self, broker: str) -> None:
         offset = self._offsets.get(broker, range(0)).stop
-        result = self._client.pull(self._topic, QUEUE_ID, offset, broker=broker)
+        # A pull from a deleted topic retries until its timeout, and the records need time too.
+        with time_limit(remaining_s() / 2):
+            result = self._client.pull(self._topic, QUEUE_ID, offset, broker=broker)
         if self._may_have_lost_records(broker, offset, result):
             self._forget(broker)
             offset, result = 0, self._client.pull(self._topic, QUEUE_ID, 0, broker=broker)

@@ -19,6 +19,7 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.uuid import uuid
 
 from dledger_py.client import NoRoute
+from dledger_py.client.deadlines import one_timeout
 from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
 from dledger_py.integrations.kombu import celery_state, formats, temporary_queues, work_queues
@@ -248,12 +249,13 @@ class Channel(virtual.Channel):
         if not is_task:  # A worker must receive an expired task, in order to report it as revoked.
             formats.start_expiry(message)
         self._inplace_augment_message(message, exchange, routing_key)
-        for queue, max_priority in self._route(exchange, routing_key, is_task).items():
-            if queue is None:
-                topic = formats.exchange_topic(self._settings.namespace, exchange)
-                temporary_queues.publish(self._process.client, topic, routing_key, message)
-            else:
-                self._store(queue, message, max_priority)
+        with one_timeout(self._process.client):
+            for queue, max_priority in self._route(exchange, routing_key, is_task).items():
+                if queue is None:
+                    topic = formats.exchange_topic(self._settings.namespace, exchange)
+                    temporary_queues.publish(self._process.client, topic, routing_key, message)
+                else:
+                    self._store(queue, message, max_priority)
 
     def _route(self, exchange: str, key: str, is_task: bool) -> dict[str | None, int | None]:
         """Return the target queues and their maximum priorities. None is the exchange's topic."""

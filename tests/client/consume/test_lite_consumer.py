@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
+from attrs import evolve
 
-from dledger_py.client import ConsumerFailed, NoRoute, ResponseError, connect, sync
+from dledger_py.client import CallTimedOut, ConsumerFailed, NoRoute, ResponseError, connect, sync
 from dledger_py.client.consume import lite_subscriptions
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lite import SubscriptionChanges
@@ -65,6 +66,21 @@ async def test_only_subscribed_lite_topics_are_delivered_each_in_order(rocketmq)
         await mq.send("t", b"a3", lite_topic="a")
         await mq.send("t", b"d1", lite_topic="d")
         assert ["c1", "d1"] == sorted(await take(messages, 2))
+
+
+async def test_a_change_waits_for_other_changes_only_until_its_timeout(rocketmq):
+    async with client(rocketmq) as mq, mq.lite_consumer("g", "t", "a") as messages:
+        messages._services = evolve(messages._services, timeout_s=0)
+        async with messages._lite_topics._lock, trio.open_nursery() as calls:
+
+            async def fails(change, name):
+                with pytest.raises(CallTimedOut):
+                    await change(name)
+
+            calls.start_soon(fails, messages.subscribe, "b")
+            calls.start_soon(fails, messages.unsubscribe, "a")
+
+        assert frozenset() == messages.subscriptions
 
 
 async def test_a_subscription_can_start_at_either_end(rocketmq):

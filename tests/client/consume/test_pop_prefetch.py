@@ -240,6 +240,22 @@ async def test_a_renewal_after_a_long_transit_precedes_the_next_pop(autojump_clo
         await handle(messages, 2, [0])
 
 
+async def test_concurrent_extensions_each_end_within_their_timeout(autojump_clock) -> None:
+    async def extend():
+        with pytest.raises(CallTimedOut):
+            await message.extend()
+
+    broker = Broker(a=1)
+    async with client(broker) as consumer, consumer() as messages:
+        message = await anext(messages)
+        broker.down_until["a"] = math.inf
+        async with trio.open_nursery() as calls:
+            for _ in range(3):
+                calls.start_soon(extend)
+
+        assert trio.current_time() < 6
+
+
 async def test_a_slow_consumer_stops_prefetching_until_it_is_fast_again(autojump_clock) -> None:
     broker = Broker(a=80)
     async with client(broker) as consumer, consumer() as messages:

@@ -14,7 +14,7 @@ from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
 from dledger_py.admin import Admin
-from dledger_py.client import AccessDenied, postponing
+from dledger_py.client import AccessDenied, deadlines, postponing
 from dledger_py.client.produce import topic_creation
 from dledger_py.client.sync import connect
 from dledger_py.integrations.django import handle_tasks, prepare_worker, schedule_task
@@ -296,6 +296,16 @@ def test_tasks_work_with_brokers_that_cannot_number_priorities(jobs, work, rocke
     with work() as worker:
         worker.wait_idle()
     assert ([1], {(201, "PRIORITY")}) == (jobs.calls, shapes(rocketmq.address, "tasks-default"))
+
+
+def test_the_steps_of_enqueue_share_one_timeout(jobs, monkeypatch):
+    limits = []
+    monkeypatch.setattr(
+        "dledger_py.integrations.django.tasks.keep_priority_topic",
+        lambda client, *_: limits.append(deadlines.remaining_s() / client._timeout_s),
+    )
+    jobs.record.enqueue(1)
+    assert 0 < limits[0] <= 1
 
 
 def test_a_topic_with_too_few_levels_is_converted(jobs, rocketmq):
