@@ -166,7 +166,7 @@ async def test_a_reader_with_a_full_buffer_regains_a_lost_lock(autojump_clock):
     locks = Mock(QueueLocks, owns=owned.__contains__)
     locks.acquire = AsyncMock(side_effect=lambda queue: owned.add(queue) or True)
     options = {"ordered": True, "prefetch_bytes_max": 15 * KB}
-    async with consuming(Broker([[10 * KB] * 3]), locks=locks, **options) as (consumer, _):
+    async with consuming(Broker([[KB, 20 * KB, KB]]), locks=locks, **options) as (consumer, _):
         await trio.sleep(1)
         owned.clear()
 
