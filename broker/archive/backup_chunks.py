@@ -80,7 +80,7 @@ def check_objects(
     progress.begin("checking the bucket", sum(chunk.size_bytes for chunk in chunks))
     for chunk in chunks:
         name = object_name(chunk.writer, chunk.id)
-        if sizes.get(name) != chunk.size_bytes or not _has_chunk(bucket, chunk):
+        if not has_chunk(bucket, chunk):
             missing.append(chunk)
         elif not any(name in claim.needed for claim in claims):
             times = (claim.unused[name] for claim in claims if name in claim.unused)
@@ -95,7 +95,7 @@ def copy_objects(
     """Copy the objects that the target lacks."""
     progress.begin("copying objects", sum(chunk.size_bytes for chunk in chunks))
     for chunk in chunks:
-        if not _has_chunk(target, chunk):
+        if not has_chunk(target, chunk):
             name = object_name(chunk.writer, chunk.id)
             parts = list(read_parts(source, name, chunk.size_bytes))
             target.put(name, parts)
@@ -110,7 +110,7 @@ def claim_objects(
     bucket.put(claim_name(directory_id), [encode_claim(Claim(author=author, needed=needed))])
 
 
-def _has_chunk(bucket: ObjectStore, chunk: Chunk) -> bool:
+def has_chunk(bucket: ObjectStore, chunk: Chunk) -> bool:
     """Check the checksum that ends a chunk, which distinguishes it from any other chunk."""
     name = object_name(chunk.writer, chunk.id)
     try:

@@ -69,7 +69,7 @@ class Survey:
     """What one listing of the bucket shows."""
 
     missing: Sequence[Chunk]
-    """The recorded chunks whose object is absent or has the wrong size."""
+    """The recorded chunks whose object is not listed with the right size."""
     garbage: Sequence[str] = ()
     """The objects, and the claims of earlier epochs, that only the other site may still need."""
     old_claims: Sequence[str] = ()

@@ -104,7 +104,6 @@ def _read_object(broker: BrokerContext, chunk: Chunk) -> bytearray:
     bucket, name = broker.archive.bucket, object_name(chunk.writer, chunk.id)
     content = bytearray()
     try:
-        # Only a read can tell a missing object from a missing bucket, so the size is not queried.
         for start in range(0, chunk.size_bytes, SCAN_BYTES):
             content += bucket.read(name, start, min(SCAN_BYTES, chunk.size_bytes - start))
     except ObjectNotFound:

@@ -27,6 +27,7 @@ from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.archive import AbandonChunks
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.storage.chunk_format import parse_name
+from dledger_py.storage.object_store import has_size
 
 log = structlog.get_logger()
 
@@ -147,8 +148,11 @@ class GarbageCollector(SupervisedTask):
         archive, table = self.broker.archive, self.broker.state.archive
         survey = await archive.claims.renew()
         for chunk in survey.missing:
-            if chunk.id in table:
-                name = object_name(chunk.writer, chunk.id)
+            if chunk.id in archive.health.damaged_objects:
+                continue
+            name = object_name(chunk.writer, chunk.id)
+            exists = await archive.run_read(has_size, archive.bucket, name, chunk.size_bytes)
+            if not exists and chunk.id in table:
                 reason = f"the object {name} is missing or has the wrong size"
                 archive.health.found_damaged_object(chunk.id, reason)
         garbage = survey.garbage

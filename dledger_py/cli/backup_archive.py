@@ -128,6 +128,7 @@ class BackupArchive:
             _describe_missing(chunk)
             for chunk in self.objects
             if object_name(chunk.writer, chunk.id) not in known
+            and not backup_chunks.has_chunk(bucket, chunk)
         ]
 
     def _open(self, cluster: str, group: str) -> ObjectStore:

@@ -21,6 +21,7 @@ from dledger_py.runtime.settings import setting
 _BUCKET: Final = re.compile(r"[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]")
 _PREFIX: Final = re.compile(r"([A-Za-z0-9_-][A-Za-z0-9._-]*(/|$))*")
 _REGION: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
+_IP_ADDRESS: Final = re.compile(r"[0-9.]+|.*:.*")
 _CREDENTIAL: Final = re.compile(r"[!-~]+")
 PREFIX_LENGTH_MAX: Final = 256  # S3 allows 1,024 bytes for the whole key.
 
@@ -42,6 +43,11 @@ class ArchiveSettings:
     endpoint: str = setting(
         "", doc="the http:// or https:// URL of an S3-compatible server; defaults to Amazon S3"
     )
+    virtual_hosted: bool = setting(
+        False,
+        doc="put the bucket's name before the endpoint's host name instead of in the path; "
+        "Aliyun OSS and Tencent COS are recognised without this",
+    )
     region: str = setting("", doc="the bucket's region; defaults to AWS_REGION, or to us-east-1")
     ca_file: str = setting("", doc="the PEM file of an additional CA to trust for the endpoint")
     credentials_file: str = setting(
@@ -54,8 +60,8 @@ class ArchiveSettings:
         doc="obtain credentials from the platform: a web identity token, the container's "
         "credentials endpoint or the instance metadata service",
     )
-    timeout_s: int = setting(10, doc="the time limit for a request other than an upload, in s")
-    upload_timeout_s: int = setting(120, doc="the time limit for uploading one chunk, in s")
+    timeout_s: int = setting(10, doc="how long the server may be silent, except in an upload, in s")
+    upload_timeout_s: int = setting(120, doc="the time limit for each 64 MiB of an upload, in s")
     keep_unused_s: int = setting(
         7 * 86_400,
         doc="how long an object stays in the bucket after it has expired or was replaced, in s; a "
@@ -78,6 +84,11 @@ class ArchiveSettings:
                 "endpoint: expected a URL without a user, a password or a query, such as "
                 "'https://s3.example.com:9000'"
             )
+        if self.virtual_hosted and not self.virtual_endpoint:
+            raise ValueError(
+                "virtual_hosted needs an endpoint with a host name and without a path, such as "
+                "'https://s3.example.com'"
+            )
         if self.region and not _REGION.fullmatch(self.region):
             raise ValueError(f"region = {self.region!r}: expected a name such as 'eu-west-1'")
         if self.credentials_file and self.instance_credentials:
@@ -85,6 +96,14 @@ class ArchiveSettings:
         for name in ("prefix", "endpoint", "credentials_file", "instance_credentials"):
             if getattr(self, name) and not self.bucket:
                 raise ValueError(f"{name} is set, but bucket is not")
+
+    @property
+    def virtual_endpoint(self) -> str:
+        """The endpoint with the bucket in its host name, or "" if it cannot have that form."""
+        url = urlsplit(self.endpoint)
+        if not url.hostname or _IP_ADDRESS.fullmatch(url.hostname) or url.path.strip("/"):
+            return ""
+        return f"{url.scheme}://{self.bucket}.{url.netloc}"
 
 
 def _is_server_url(text: str) -> bool:

@@ -5,6 +5,8 @@ Every implementation follows these rules:
 - An object appears completely or not at all. When `put` returns, the object is durable, and `read`
   and `list` see it.
 - An object is never replaced.
+- Only `ObjectNotFound` proves that an object is missing. A listing does not, because any web page
+  can pass for an empty one.
 - Every failure is an `ObjectStoreError`, whose text contains no credentials.
 - Names consist of letters, digits, `.`, `_` and `-`. The store is flat.
 
@@ -19,7 +21,7 @@ from attrs import frozen
 
 from dledger_py.storage.file_writer import TEMPORARY_SUFFIX
 
-READ_BYTES: Final = 8 << 20  # One request can read this much within its time limit.
+READ_BYTES: Final = 8 << 20  # The size of one request when a whole object is read.
 
 _NAME: Final = re.compile(r"[A-Za-z0-9_-][A-Za-z0-9._-]{0,199}")
 
@@ -98,6 +100,14 @@ def is_stored(store: ObjectStore, name: str, content: bytes) -> bool:
     if size_bytes != len(content) or b"".join(read_parts(store, name, size_bytes)) != content:
         raise ObjectExists(f"cannot write {store.location}/{name}: it exists with other content")
     return True
+
+
+def has_size(store: ObjectStore, name: str, size_bytes: int) -> bool:
+    """Check whether an object exists and has this size."""
+    try:
+        return store.size(name) == size_bytes
+    except ObjectNotFound:
+        return False
 
 
 def is_name(name: str) -> bool:

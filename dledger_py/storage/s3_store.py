@@ -10,13 +10,16 @@ Invariants:
    billed but not listed.
 4. *An upload is conditional.* Some servers ignore or reject the condition, so the store also looks
    for the object first.
-5. Every request has a time limit and a few retries. The caller retries for longer.
+5. *Only the error code `NoSuchKey` proves that an object is missing.* A gateway without a backend
+   also responds with 404. HEAD is never used, because its response has no room for a code.
+6. Every request has a time limit and a few retries. The caller retries for longer.
 
 See also: docs/operations/object-storage.md lists the assumptions about S3 and their sources.
 """
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import threading
@@ -29,6 +32,7 @@ from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
 from dledger_py.readers.pem_files import explain_pem
 from dledger_py.storage.archive_settings import ArchiveSettings, Credentials, read_credentials
+from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.storage.object_store import (
     ObjectNotFound,
     ObjectStore,
@@ -48,11 +52,14 @@ T = TypeVar("T")
 
 RETRIES_MAX: Final = 3  # This hides a single 500 or 503 response, and delays an error by about 1 s.
 CONNECT_TIMEOUT_S: Final = 5
+IDLE_TIMEOUT_S: Final = 5  # A connection is not reused after this, because a NAT may forget it.
+DOWNLOAD_TIMEOUT_S: Final = 3600  # The limit for a response that keeps making progress.
 PAGE_OBJECTS: Final = 1000  # S3 lists at most this many objects per request.
 
 _STATUS: Final = re.compile(r"status code: ([0-9]{3})")
 _CODE: Final = re.compile(r"<Code>([A-Za-z.]{1,64})</Code>")
 _DENIED_CODES: Final = ("ExpiredToken", "InvalidToken")  # S3 sends these with status 400.
+_PATH_STYLE_CODES: Final = ("SecondLevelDomainForbidden", "PathStyleDomainForbidden")  # OSS, COS
 _CAUSES: Final = {
     "connection refused": "the connection was refused",
     "timed ?out": "the request timed out",
@@ -71,6 +78,10 @@ class _ConditionFailed(ObjectStoreError):
 
 class _NotImplemented(ObjectStoreError):
     """A refusal: the server does not support a header of the request."""
+
+
+class _PathStyleRefused(ObjectStoreError):
+    """A refusal: the server accepts only virtual-hosted requests."""
 
 
 def open_bucket(
@@ -110,13 +121,15 @@ class S3Store:
         self._ca = _read_ca(settings.ca_file)
         self._lock = threading.Lock()
         self._supports_conditions = True
+        self._is_virtual_hosted = settings.virtual_hosted
         self._credentials: Credentials | None = None
-        self._clients: dict[int, Client] = {}  # The library sets the time limit per client.
+        self._clients: dict[tuple[int, bool], Client] = {}
+        """The library needs a client for each time limit and style of request."""
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
         content = b"".join(parts)
         with suppress(ObjectNotFound):
-            self._request("write", check_name(name), lambda client: client.head(name))
+            self._get("write", name, 0, 1)  # An outage is reported as a failure to write.
             if is_stored(self, name, content):
                 return
         try:
@@ -130,29 +143,36 @@ class S3Store:
                 raise
 
     def _upload(self, name: str, content: bytes, mode: Literal["create", "overwrite"]) -> None:
+        # The library does not report the progress of an upload, so the limit depends on the size.
+        periods = max(1, math.ceil(len(content) / CHUNK_BYTES_TARGET))
         self._request(
             "write",
             name,
             lambda client: client.put(name, content, mode=mode, use_multipart=False),
-            timeout_s=self._settings.upload_timeout_s,
+            timeout_s=periods * self._settings.upload_timeout_s,
         )
 
     def read(self, name: str, start: int, size: int) -> bytes:
-        def get_range(client: Client) -> bytes:
-            try:
-                return bytes(client.get_range(name, start=start, length=size))
-            except Exception as error:
-                if _status_of(str(error)) == "416":  # The range starts after the end.
-                    return b""
-                raise
-
-        if not size:  # HTTP cannot express an empty range.
-            self.size(name)
-            return b""
-        return self._request("read", check_name(name), get_range)
+        # HTTP cannot express an empty range.
+        return self._get("read", name, start, max(size, 1))[0][:size]
 
     def size(self, name: str) -> int:
-        return self._request("read", check_name(name), lambda client: client.head(name)["size"])
+        return self._get("read", name, 0, 1)[1]
+
+    def _get(self, action: str, name: str, start: int, size: int) -> tuple[bytes, int]:
+        """Return a range and the size of the object, which is 0 if the range starts after it."""
+
+        def get(client: Client) -> tuple[bytes, int]:
+            try:
+                response = client.get(name, options={"range": (start, start + size)})
+            except Exception as error:
+                if _status_of(str(error)) == "416":
+                    return b"", 0
+                raise
+            size_bytes = response.meta["size"]
+            return bytes(response.bytes()), size_bytes
+
+        return self._request(action, check_name(name), get)
 
     def delete(self, name: str) -> None:
         try:
@@ -183,21 +203,31 @@ class S3Store:
             credentials = read_credentials(self._settings, self._environ)
         except ValueError as error:
             raise ObjectStoreDenied(f"{failure}: {error}") from None
+        timeout_s, is_virtual_hosted = (
+            timeout_s or self._settings.timeout_s,
+            self._is_virtual_hosted,
+        )
         try:
-            return call(self._client(credentials, timeout_s or self._settings.timeout_s))
+            return call(self._client(credentials, (timeout_s, is_virtual_hosted)))
         except (BaseError, OSError, RuntimeError, ValueError) as error:  # It uses built-ins too.
             translated = _translate(error, failure, is_object=bool(name))
+        can_switch = not is_virtual_hosted and self._settings.virtual_endpoint
+        if isinstance(translated, _PathStyleRefused) and can_switch:
+            self._is_virtual_hosted = True
+            return self._request(action, name, call, timeout_s)
         raise translated  # Outside the handler, the library's exception is not its context.
 
-    def _client(self, credentials: Credentials | None, timeout_s: int) -> Client:
+    def _client(self, credentials: Credentials | None, key: tuple[int, bool]) -> Client:
         with self._lock:
             if credentials != self._credentials:
                 self._credentials, self._clients = credentials, {}
-            if timeout_s not in self._clients:
-                self._clients[timeout_s] = self._create_client(credentials, timeout_s)
-            return self._clients[timeout_s]
+            if key not in self._clients:
+                self._clients[key] = self._create_client(credentials, *key)
+            return self._clients[key]
 
-    def _create_client(self, credentials: Credentials | None, timeout_s: int) -> Client:
+    def _create_client(
+        self, credentials: Credentials | None, timeout_s: int, is_virtual_hosted: bool
+    ) -> Client:
         from obstore.store import S3Store as Client
 
         settings = self._settings
@@ -208,12 +238,16 @@ class S3Store:
             "conditional_put": "etag",
         }
         options: ClientConfig = {
-            "timeout": timedelta(seconds=timeout_s),
+            # This limits the time until the response starts, and then each pause within it.
+            "read_timeout": timedelta(seconds=timeout_s),
+            "timeout": timedelta(seconds=timeout_s + DOWNLOAD_TIMEOUT_S),
+            "pool_idle_timeout": timedelta(seconds=IDLE_TIMEOUT_S),
             "connect_timeout": timedelta(seconds=min(timeout_s, CONNECT_TIMEOUT_S)),
         }
         if settings.endpoint:
-            config["endpoint"] = config["aws_endpoint_url_s3"] = settings.endpoint.rstrip("/")
-            config["virtual_hosted_style_request"] = False
+            endpoint = settings.virtual_endpoint if is_virtual_hosted else settings.endpoint
+            config["endpoint"] = config["aws_endpoint_url_s3"] = endpoint.rstrip("/")
+            config["virtual_hosted_style_request"] = is_virtual_hosted
             options["allow_http"] = settings.endpoint.lower().startswith("http:")
         if settings.region:
             config["region"] = settings.region
@@ -265,11 +299,26 @@ def _translate(error: Exception, failure: str, *, is_object: bool) -> ObjectStor
     response = f"the server responded with {status or 'an error'} {code}".rstrip()
     if code == "NoSuchBucket":
         return ObjectStoreError(f"{failure}: the bucket does not exist; create it first")
-    if status == "404" and is_object and code in ("", "NoSuchKey"):
+    if code == "NoSuchKey" and status == "404" and is_object:
         return ObjectNotFound(f"{failure}: the object does not exist")
+    if status == "404":
+        return ObjectStoreError(
+            f"{failure}: {response}; this may not be the store, so check archive.endpoint, which "
+            "must not contain the bucket's name, and any gateway in front of the store"
+        )
+    if code in _PATH_STYLE_CODES:
+        return _PathStyleRefused(
+            f"{failure}: {response}; it needs the bucket in the host name, so set archive.endpoint "
+            "to the service's host name, without a path"
+        )
+    if code == "InvalidObjectState":
+        return ObjectStoreError(
+            f"{failure}: {response}; restore the object to a storage class that can be read"
+        )
     if status in ("401", "403") or code in _DENIED_CODES:
         return ObjectStoreDenied(
-            f"{failure}: {response}; check the credentials, their permissions and the clock"
+            f"{failure}: {response}; check the credentials, their permissions and the clock, and "
+            "whether the service needs archive.virtual_hosted"
         )
     if status in ("409", "412"):
         return _ConditionFailed(f"{failure}: {response}")

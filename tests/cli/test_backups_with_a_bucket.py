@@ -177,3 +177,12 @@ async def test_a_backup_that_does_not_name_its_bucket_is_checked_with_config(wor
     assert 1 == run_restore("--config=broker.toml").exit_code
     for result in (run(verify, "backup"), run_restore()):
         assert (0, True) == (result.exit_code, "does not name their bucket" in result.stderr)
+
+
+@pytest.mark.slow
+async def test_an_empty_listing_does_not_make_objects_missing(world, tmp_path, monkeypatch):
+    await back_up(world, tmp_path, b"kept")
+    monkeypatch.setattr(MemoryStore, "list", lambda _: [])
+
+    for result in (run(verify, "backup"), run_restore()):
+        assert (0, False) == (result.exit_code, "missing" in result.output)

@@ -32,11 +32,12 @@ class Handler(BaseHTTPRequestHandler):
             server.content = content
             self.respond(server.statuses.pop() if server.statuses else 200, b"")
 
-    def do_HEAD(self) -> None:
-        self.respond(200 if self.server.content else 404, self.server.content)
-
     def do_GET(self) -> None:
-        self.respond(206, self.server.content)
+        if self.server.content:
+            last = int(self.headers["Range"].partition("-")[2])
+            self.respond(206, self.server.content[: last + 1])
+        else:
+            self.respond(404, b"<Error><Code>NoSuchKey</Code></Error>")
 
     def respond(self, status: int, body: bytes) -> None:
         self.send_response(status)
@@ -44,10 +45,9 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")
         self.send_header("Content-Length", str(len(body)))
         if status == 206:
-            self.send_header("Content-Range", f"bytes 0-{len(body) - 1}/{len(body)}")
+            self.send_header("Content-Range", f"bytes 0-{len(body) - 1}/{len(self.server.content)}")
         self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(body)
+        self.wfile.write(body)
 
     def log_message(self, *arguments: object) -> None:
         """Keep the test's output clean."""

@@ -4,6 +4,7 @@
 """
 
 import os
+import re
 import threading
 import traceback
 from collections.abc import Iterator
@@ -35,15 +36,26 @@ HANG = (0, "")
 
 
 class Handler(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        """Respond to the look for an object that precedes its upload."""
+        if self.server.is_empty:
+            self.respond(404, "NoSuchKey")
+        else:
+            self.do_PUT()
+
     def do_PUT(self) -> None:
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.requests.append((self.command, self.path, str(self.headers)))
         status, code = self.server.script.pop(0) if self.server.script else (200, "")
         if (status, code) == HANG:
             self.server.released.wait()
-            return
+        else:
+            self.respond(status, code)
+
+    def respond(self, status: int, code: str) -> None:
         # As S3 does, repeat the request's credentials in the error.
         body = f"<Error><Code>{code}</Code><Request>{self.headers}</Request></Error>".encode()
+        body = body if code else b"<html>Default backend</html>"
         self.send_response(status)
         self.send_header("ETag", '"1"')
         self.send_header("Content-Length", str(len(body)))
@@ -54,7 +66,7 @@ class Handler(BaseHTTPRequestHandler):
         self.send_response(404)
         self.end_headers()
 
-    do_GET = do_POST = do_DELETE = do_PUT
+    do_POST = do_DELETE = do_PUT
 
     def log_message(self, *arguments: object) -> None:
         """Keep the test's output clean."""
@@ -65,6 +77,7 @@ class Server(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.script: list[tuple[int, str]] = []
         self.requests: list[tuple[str, str, str]] = []
+        self.is_empty = False
         self.released = threading.Event()
         self.url = f"http://127.0.0.1:{self.server_port}"
 
@@ -92,6 +105,7 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
 def test_a_large_object_is_one_signed_request_below_the_prefix(server: Server) -> None:
     store = server.open(prefix="production/", region="eu-west-1")
     assert server.requests == []
+    server.is_empty = True
 
     store.put("a", [bytes(6 << 20)])
 
@@ -99,10 +113,11 @@ def test_a_large_object_is_one_signed_request_below_the_prefix(server: Server) -
     assert (method, path) == ("PUT", "/bucket/production/my%2120cluster/broker-a/a")
     assert "Credential=PRIVATE-id/" in headers
     assert "/eu-west-1/s3/" in headers
+    assert not re.search("chunked|streaming|checksum", headers, re.IGNORECASE)  # OSS refuses these.
 
 
 def test_server_errors_are_retried_a_few_times(server: Server) -> None:
-    store = server.open()
+    store, server.is_empty = server.open(), True
     server.script = [(500, "InternalError"), (503, "SlowDown")]
     store.put("a", [b"x"])
     assert len(server.requests) == 3
@@ -120,6 +135,14 @@ def test_server_errors_are_retried_a_few_times(server: Server) -> None:
         (400, "ExpiredToken", ObjectStoreDenied, "400 ExpiredToken"),
         (404, "NoSuchKey", ObjectNotFound, "the object does not exist"),
         (404, "NoSuchBucket", ObjectStoreError, "the bucket does not exist"),
+        (404, "", ObjectStoreError, "404; .* check archive.endpoint"),
+        (403, "InvalidObjectState", ObjectStoreError, "storage class"),
+        (
+            403,
+            "PathStyleDomainForbidden",
+            s3_store._PathStyleRefused,
+            "in the host name",
+        ),
         (400, "InvalidRequest", ObjectStoreError, "400 InvalidRequest"),
     ],
 )
@@ -134,6 +157,40 @@ def test_a_refusal_is_reported_without_retries_or_credentials(
     assert (type(raised.value), len(server.requests)) == (kind, 1)
     assert raised.value.__context__ is None
     assert "PRIVATE" not in "".join(traceback.format_exception(raised.value)) + repr(store)
+
+
+@pytest.mark.parametrize("code", ["", "NoSuchBucket"])
+def test_no_request_takes_another_404_for_a_missing_object(server: Server, code: str) -> None:
+    store = server.open()
+    for request, *arguments in ((store.size, "a"), (store.delete, "a"), (store.put, "a", [b"x"])):
+        server.script = [(404, code)]
+        with pytest.raises(ObjectStoreError) as raised:
+            request(*arguments)
+        assert type(raised.value) is ObjectStoreError
+
+
+def test_a_web_page_is_not_the_content_of_an_object(server: Server) -> None:
+    for size in (1, len(b"<html>Default backend</html>"), 1000):
+        with pytest.raises(ObjectStoreError):
+            server.open().read("a", 0, size)
+
+
+@pytest.mark.parametrize("refusal", ["SecondLevelDomainForbidden", "PathStyleDomainForbidden", ""])
+def test_the_bucket_is_named_in_the_host_if_the_server_or_a_setting_requires_it(
+    server: Server, monkeypatch: pytest.MonkeyPatch, refusal: str
+) -> None:
+    monkeypatch.setenv("HTTP_PROXY", server.url)  # No host name has to be resolved.
+    host = f"localhost:{server.server_port}"
+    settings = {} if refusal else {"virtual_hosted": True}
+    store = server.open(endpoint=f"http://{host}/", **settings)
+    server.script = [(403, refusal)] if refusal else []
+
+    store.delete("a")
+    store.delete("a")
+
+    key = "my%2120cluster/broker-a/a"
+    expected = [f"http://{host}/bucket/{key}"] * bool(refusal) + [f"http://bucket.{host}/{key}"] * 2
+    assert [path for _method, path, _headers in server.requests] == expected
 
 
 def test_a_server_that_does_not_respond_causes_a_timeout(server: Server) -> None:
@@ -189,11 +246,12 @@ def test_missing_credentials_are_an_error_and_nobody_is_asked(server: Server) ->
         ("endpoint=localhost:9000", "expected a URL"),
         ("endpoint=http://localhost:port", "expected a URL"),
         ("endpoint=https://user:PRIVATE@localhost", "without a user, a password"),
+        ("virtual_hosted=true", "needs an endpoint with a host name"),
         ("region=eu west", "expected a name"),
     ],
 )
 def test_invalid_settings_are_rejected(override: str, text: str) -> None:
-    valid = ["archive.bucket=bucket", "archive.endpoint=http://localhost"]
+    valid = ["archive.bucket=bucket", "archive.endpoint=http://127.0.0.1"]
 
     with pytest.raises(SettingsError, match=text) as raised:
         load(BrokerConfig, overrides=[*valid, f"archive.{override}"])
