@@ -37,7 +37,7 @@ from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.effects import ChunksChanged
-from dledger_py.broker.store.cold_reads import ColdReads
+from dledger_py.broker.store.cold_reads import THREADS, ColdReads
 from dledger_py.storage.archive_folder import ArchiveFolder
 from dledger_py.storage.chunk_format import (
     BuiltChunk,
@@ -56,8 +56,10 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
-BUCKET_THREADS: Final = 16
-"""The limit on threads that may wait for the bucket. It covers reads, read-ahead and uploads."""
+READER_THREADS: Final = 2 * THREADS  # The reads of an object that hangs can take only half of them.
+
+BUCKET_THREADS: Final = 24
+"""The limit on threads that may wait for the bucket: reads, read-ahead, uploads and repairs."""
 
 UPLOADS_MAX: Final = 4  # Concurrent uploads hide the latency when there are many small chunks.
 
@@ -71,12 +73,12 @@ class MemberArchive:
         self._threads = trio.CapacityLimiter(BUCKET_THREADS)
         self.health = ArchiveHealth(host)
         self.folder = ArchiveFolder.of(broker.environment.files, str(broker.config.data_dir))
-        self.bucket = Bucket(self._open_bucket, self.health)
+        self.bucket = Bucket(self._open_bucket, self.health, host)
         self.claims = Claims(broker)
         self.read_ahead = ReadAhead(self.bucket, host, self._threads)
         self.open_chunks = OpenChunks(self.folder, self.read_ahead)
         self.cold_reads = ColdReads(
-            broker.flush, host, broker.limits, "bucket_reads", self._threads
+            broker.flush, host, broker.limits, "bucket_reads", self._threads, READER_THREADS
         )
         """Runs the reads that may wait for the bucket."""
         self.writing = trio.Lock()

@@ -15,6 +15,7 @@ from attrs import define, field
 
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.state.archive import ChunkId
+from dledger_py.runtime.host import Host
 from dledger_py.storage.chunk_format import chunk_name, parse_name
 from dledger_py.storage.object_store import (
     ObjectNotFound,
@@ -26,7 +27,9 @@ from dledger_py.storage.object_store import (
 T = TypeVar("T")
 
 READ_PAUSE_S: Final = 1.0
-"""How long reads fail immediately after one has failed, so that they do not queue for threads."""
+"""How long the reads of an object fail immediately after one has failed. Consumers retry all the
+time, and a pop would wait for each failure before it turned to the topic's other queues.
+"""
 
 _OBJECT_NAME: Final = re.compile(r"([0-9a-f]{16})-(.*)")
 
@@ -54,16 +57,27 @@ class Bucket:
 
     _open: Callable[[], ObjectStore]
     _health: ArchiveHealth
+    _host: Host
     location: str = field(default="the bucket", init=False)
     _store: ObjectStore | None = field(default=None, init=False)
+    _paused: dict[str, tuple[float, str]] = field(factory=dict, init=False)
+    """The time until which each object is not read, and the reason. Threads replace the table."""
 
     def put(self, name: str, parts: Sequence[bytes]) -> None:
         self._request("put", lambda store: store.put(name, parts))
 
     def read(self, name: str, start: int, size: int) -> bytes:
-        if reason := self._health.failure("read", READ_PAUSE_S):
-            raise ObjectStoreError(reason)
-        return self._request("read", lambda store: store.read(name, start, size))
+        if (pause := self._paused.get(name)) and self._host.monotonic_s() < pause[0]:
+            raise ObjectStoreError(pause[1])
+        try:
+            return self._request("read", lambda store: store.read(name, start, size))
+        except ObjectNotFound:
+            raise
+        except ObjectStoreError as error:
+            now_s = self._host.monotonic_s()
+            paused = {key: pause for key, pause in self._paused.items() if pause[0] > now_s}
+            self._paused = paused | {name: (now_s + READ_PAUSE_S, str(error))}
+            raise
 
     def size(self, name: str) -> int:
         return self._request("read", lambda store: store.size(name))
@@ -79,12 +93,9 @@ class Bucket:
             if self._store is None:
                 self._store = self._open()
             result = request(self._store)
-        except ObjectNotFound as error:
-            if operation != "read":  # The bucket itself is missing.
-                self._health.failed(operation, str(error))
-            raise
         except ObjectStoreError as error:
-            self._health.failed(operation, str(error))
+            if operation != "read" or not isinstance(error, ObjectNotFound):
+                self._health.failed(operation, str(error))
             raise
         self._health.succeeded(operation)
         return result

@@ -72,9 +72,9 @@ class ArchiveHealth:
     def succeeded(self, operation: str) -> None:
         self._failing.pop(operation, None)
 
-    def failure(self, operation: str | None = None, within_s: float = 0.0) -> str | None:
+    def failure(self, operation: str | None = None) -> str | None:
         """Return the reason for a recent failure that no success has followed, or None."""
-        since_s = self._host.monotonic_s() - (within_s or FAILURE_EXPIRY_S)
+        since_s = self._host.monotonic_s() - FAILURE_EXPIRY_S
         for failed_operation, (failed_s, reason) in self._failing.copy().items():
             if failed_s > since_s and operation in (None, failed_operation):
                 return reason

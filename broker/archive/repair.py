@@ -41,7 +41,8 @@ RETRY_INTERVAL_MAX_S: Final = 10.0
 OBJECT_CHECK_INTERVAL_S: Final = 60.0
 """The interval at which suspect objects are verified, which downloads them."""
 
-BUCKET_PAUSE_S: Final = 2.0  # After a failed request, so that the next one is not refused too.
+BUCKET_PAUSE_S: Final = 2.0  # The pause after a failed request.
+PROBES_MAX: Final = 2  # With one, an object that hangs would delay the recovery of the others.
 
 SCRUB_INTERVAL_S: Final = 3600.0  # Without a pause, a small archive would be reread constantly.
 SCRUB_FILE_BYTES_MIN: Final = 64 << 10  # A small file costs about as much as this to read.
@@ -193,18 +194,26 @@ class Repair(SupervisedTask):
 
     async def _probe_hanging_objects(self) -> None:
         """Let readers use an object again as soon as it responds."""
-        archive = self.broker.archive
-        hanging = archive.health.hanging_objects
-        while True:
-            await trio.sleep(CHECK_INTERVAL_S)
-            for chunk_id in list(hanging):
-                try:
-                    if chunk := self.broker.state.archive.get(chunk_id):
+        archive, probed = self.broker.archive, set[ChunkId]()
+        hanging, probes = archive.health.hanging_objects, trio.Semaphore(PROBES_MAX)
+
+        async def probe(chunk_id: ChunkId) -> None:
+            try:
+                if chunk := self.broker.state.archive.get(chunk_id):
+                    async with probes:
                         with suppress(ObjectNotFound):  # The next reader reports this.
                             await archive.run_read(self._object(chunk).read, 0, 1)
-                    hanging.pop(chunk_id, None)
-                except ObjectStoreError:
-                    await trio.sleep(BUCKET_PAUSE_S)
+                hanging.pop(chunk_id, None)
+            except ObjectStoreError:
+                await trio.sleep(BUCKET_PAUSE_S)
+            probed.remove(chunk_id)
+
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.sleep(CHECK_INTERVAL_S)
+                for chunk_id in sorted(hanging.copy().keys() - probed):
+                    probed.add(chunk_id)
+                    nursery.start_soon(probe, chunk_id)
 
     async def _download_index(self, chunk: Chunk) -> None:
         broker, archive, source = self.broker, self.broker.archive, self._object(chunk)

@@ -96,7 +96,7 @@ class Rewriter:
             except ArchiveUnavailable as error:
                 self._give_up(topic, error)  # The next round works around the chunk.
                 if self.broker.archive.health.failure("read"):
-                    return False  # The bucket would also fail for the next topic.
+                    return False  # The bucket may also fail for the next topic.
             except (StoreFailed, LedgerError, _Outdated) as error:
                 self._give_up(topic, error)
                 self._retry_at[topic] = trio.current_time() + RETRY_INTERVAL_S

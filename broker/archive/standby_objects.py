@@ -19,7 +19,7 @@ from dledger_py.actors import SupervisedTask
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Chunk, ChunkId
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStore, ObjectStoreError
+from dledger_py.storage.object_store import ObjectStore, ObjectStoreError
 
 LIST_INTERVAL_S: Final = 60.0
 """The interval at which all objects are checked again."""
@@ -87,6 +87,6 @@ def _find_in(bucket: ObjectStore, chunks: Sequence[Chunk]) -> set[ChunkId]:
         sizes = {stored.name: stored.size_bytes for stored in bucket.list()}
     else:
         for name in wanted:
-            with suppress(ObjectNotFound):
+            with suppress(ObjectStoreError):
                 sizes[name] = bucket.size(name)
     return {chunk.id for name, chunk in wanted.items() if sizes.get(name) == chunk.size_bytes}

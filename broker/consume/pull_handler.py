@@ -59,7 +59,7 @@ from dledger_py.broker.owners import owner_name
 from dledger_py.broker.state.names import RETRY_PREFIX
 from dledger_py.broker.state.positions import undecided_history_end
 from dledger_py.broker.state.resets import Reset
-from dledger_py.broker.store.cold_reads import threads_for
+from dledger_py.broker.store.cold_reads import chunk_of, threads_for
 from dledger_py.broker.store.message_reader import (
     BYTES_MAX,
     MESSAGES_MAX,
@@ -396,6 +396,7 @@ class PullHandler:
                 on_read,
                 partial(self._on_read_failed, pull, units),
                 pull.owner,
+                chunk_of(error),
             )
             return
         self._respond(pull, result)

@@ -45,7 +45,7 @@ from dledger_py.broker.pop.suspects import SuspectGate
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.replies import Reason
-from dledger_py.broker.store.cold_reads import BucketReadNeeded, threads_for
+from dledger_py.broker.store.cold_reads import BucketReadNeeded, chunk_of, threads_for
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.remoting.commands.pop import PopMessage, PopReply
 from dledger_py.remoting.router import Connection, DeferredResponse, Refused, RequestContext
@@ -243,7 +243,9 @@ class PopOperation:
             self._on_load_failed(error)
             return
         threads = threads_for(search.miss, self.broker.cold_reads)
-        threads.submit(load, self._on_loaded, self._on_load_failed, self._owner)
+        threads.submit(
+            load, self._on_loaded, self._on_load_failed, self._owner, chunk_of(search.miss)
+        )
 
     def _on_loaded(self, _result: object) -> None:
         is_late = self.broker.monotonic_ms() > self.until_ms + LATE_MS

@@ -142,7 +142,7 @@ class ArchivedKeySearch:
         record: bytes
         if unit.chunks and (chunk := unit.chunks.parts[0].chunk).in_bucket:
             download = partial(self._download, chunk, candidate)
-            record = await broker.archive.cold_reads.wait_for(download, self.owner)
+            record = await broker.archive.cold_reads.wait_for(download, self.owner, chunk.id)
         else:
             read = partial(broker.reader.read, unit, (0,))
             record = (await wait_for_read(read, broker.cold_reads, self.owner)).body

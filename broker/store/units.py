@@ -129,7 +129,7 @@ class ArchivedRecords(NamedTuple):
                         records += self._read_chunk(reader, in_chunk, nowait)
         except BlockingIOError:
             if any(part.chunk.in_bucket for part in parts):
-                raise BucketReadNeeded(store.cold_reads) from None
+                raise BucketReadNeeded(store.cold_reads, chunk.id) from None
             raise
         return b"".join(records)
 

@@ -338,11 +338,13 @@ class FakeColdReads:
 
     read = ColdReads.read
 
-    def submit(self, read: Any, found: Any, failed: Any, owner: str = BROKER_OWNER) -> None:
+    def submit(
+        self, read: Any, found: Any, failed: Any, owner: str = BROKER_OWNER, chunk_id: Any = None
+    ) -> None:
         self.jobs.append((read, found, failed))
         self.owners.append(owner)
 
-    async def wait_for(self, read: Any, owner: str = BROKER_OWNER) -> Any:
+    async def wait_for(self, read: Any, owner: str = BROKER_OWNER, chunk_id: Any = None) -> Any:
         self.owners.append(owner)
         await trio.lowlevel.checkpoint()
         return read()

@@ -6,7 +6,7 @@ import threading
 from contextlib import asynccontextmanager
 from itertools import count
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 import structlog
@@ -46,7 +46,6 @@ from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import decode_records
 from dledger_py.storage.chunk_format import BLOCK_BYTES
-from dledger_py.storage.object_store import ObjectNotFound
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, pull, send
 from tests.broker.transaction.transaction_requests import half_send, verdict
 
@@ -256,8 +255,6 @@ async def test_a_chunk_is_not_given_up_while_the_bucket_fails(tmp_path, monkeypa
         chunk = await session.archive_orders()
         monkeypatch.setattr(bucket, "READ_PAUSE_S", 1e-9)
         store.outage = Fault.UNREACHABLE
-        # If the bucket does not exist, S3 responds to a query of the size as for a missing object.
-        monkeypatch.setattr(MemoryStore, "size", Mock(side_effect=ObjectNotFound("no object")))
         with pytest.raises(ResponseError, match="the bucket is failing"):
             await session.give_up(chunk)
         store.outage = None
@@ -431,13 +428,13 @@ class Counting:
 
 async def test_readers_do_not_wait_for_an_object_that_has_been_hanging(tmp_path, monkeypatch):
     monkeypatch.setattr(archive, "HANG_S", 0)
+    monkeypatch.setattr(bucket, "READ_PAUSE_S", 0)
     async with running(tmp_path, bucket=(store := MemoryStore())) as session:
         await session.archive_orders()
         health, responds = session.context.archive.health, threading.Event()
         store.fail_next("read")
         with pytest.raises(ResponseError, match="the object store is failing for chunk"):
             await session.read()
-        health.succeeded("read")
         store.choose_fault = lambda *_: responds.wait() and None
 
         try:
@@ -469,12 +466,9 @@ async def test_retries_do_not_download_a_damaged_range_again(tmp_path, fault):
         assert fault == "missing" or [*range(4, MESSAGES)] == await session.read(4)
 
 
-async def test_a_failing_object_does_not_prevent_the_download_of_other_indexes(
-    tmp_path, monkeypatch
-):
+async def test_a_failing_object_does_not_prevent_the_download_of_other_indexes(tmp_path):
     async with running(tmp_path, bucket=(store := MemoryStore())) as session:
         bad, good = await session.archive_orders(), await session.archive_orders("bills")
-        monkeypatch.setattr(bucket, "READ_PAUSE_S", 0.01, raising=False)
 
         def choose_fault(_operation, name):
             return Fault.DENIED if name == object_name(bad.writer, bad.id) else None
