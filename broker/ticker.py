@@ -2,7 +2,7 @@
 
 The ticker expires long polls and inactive clients, releases throttled requests, flushes batched
 offset commits, samples rates, and checks the free disk space. Every wake-up costs CPU time, so the
-ticker wakes only once per second unless something is waiting for a deadline.
+ticker wakes only a few times per second unless something is waiting for a deadline.
 """
 
 import time
@@ -14,6 +14,7 @@ from attrs import define
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
+from dledger_py.remoting.wire import progress
 from dledger_py.runtime import reactor
 from dledger_py.runtime.alarm import Alarm
 
@@ -39,7 +40,21 @@ class Ticker(SupervisedTask):
             nursery.start_soon(broker.long_polls.run, broker.flush)
             nursery.start_soon(broker.held_pops.polls.run, broker.flush)
             nursery.start_soon(broker.held_pops.run_paused, broker.flush)
+            nursery.start_soon(self._report_slow_writes)
             nursery.start_soon(self._tick)
+
+    async def _report_slow_writes(self) -> None:
+        """Keep clients from repeating the writes that are crossing a slow link between members.
+
+        A leader's delay is progress, because it steps down if its quorum or its disk is silent.
+        """
+        ledger, leadership, earlier_index = self.broker.ledger, self.broker.leadership, 0
+        while True:
+            await reactor.sleep(progress.INTERVAL_S)
+            is_committing_slowly = leadership.leads and ledger.applied_index < earlier_index
+            if is_committing_slowly or leadership.is_relaying_slowly():
+                self.broker.server.report_progress()
+            earlier_index = ledger.log.last_index
 
     async def _tick(self) -> None:
         broker, last_s = self.broker, 0

@@ -66,6 +66,7 @@ from dledger_py.remoting.router import (
     refusal,
 )
 from dledger_py.remoting.stale_input import StaleRequest
+from dledger_py.remoting.wire import progress
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
 from dledger_py.remoting.wire.frame import Frame, render_fields
 from dledger_py.runtime.freezes import FreezeWatch
@@ -74,7 +75,7 @@ PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
 # This equals the server's memory limit for incomplete frames.
 PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 WINDOW_BYTES: Final = 16 * 1024 * 1024  # A quarter of what the leader accepts from a connection.
-RESPONSE_TIMEOUT_S: Final = 3.0  # The clients' send timeout, measured from a request's arrival.
+RESPONSE_TIMEOUT_S: Final = 3.0  # The clients' send timeout. A slow transfer extends it.
 # How long to wait for a deposed leader. It normally responds to all pending requests immediately.
 DEPOSED_GRACE_S: Final = 0.05
 DIAL_TIMEOUT_S: Final = 0.5  # The minimum time allowed for connecting to the leader.
@@ -155,6 +156,13 @@ class Leadership:
     def is_relaying(self) -> bool:
         """Whether a client is waiting for a forwarded write."""
         return bool(self._orders)
+
+    def is_relaying_slowly(self) -> bool:
+        """Check whether forwarded writes are waiting for a slow transfer that makes progress."""
+        recently = trio.current_time() - 2 * progress.INTERVAL_S
+        return self.in_flight > 0 and any(
+            connection.transfers.progress_at > recently for connection in self._connections.values()
+        )
 
     def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
         """Forward a request to the leader, and return the client's deferred response.

@@ -47,6 +47,7 @@ from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ClientError, ResponseError, Unreachable
 from dledger_py.client.transport.connection import Connection, OnRequest
+from dledger_py.client.transport.dead_connections import probe_silent
 from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
@@ -391,6 +392,7 @@ class Registrar:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_wait_and_cancel, nursery, connection.wait_closed)
                     nursery.start_soon(_wait_and_cancel, nursery, changed.wait)
+                    nursery.start_soon(probe_silent, [connection], _may_be_apache)
 
     async def _claim_name(self, name_server: NameServerAddress, connection: Connection) -> bool:
         """Check whether this name server lets this member use its broker name."""
@@ -511,6 +513,10 @@ class Registrar:
             ledger_has_messages=self.claim.has_messages,
         )
         return request, body
+
+
+def _may_be_apache(connection: Connection) -> bool:
+    return connection.software is None or connection.software.is_apache
 
 
 async def _wait_and_cancel(nursery: trio.Nursery, wait: Callable[[], Awaitable[None]]) -> None:

@@ -167,6 +167,13 @@ class ConnectionTable(ABC):
         """Return the connections that have completed their handshakes."""
         return self._established.values()
 
+    def report_progress(self) -> None:
+        """Send a progress notice to each waiting client that has asked for notices."""
+        now_s = self._host.monotonic_s()
+        for connection in self._established.values():
+            if connection.outstanding_requests:
+                connection.report_progress(now_s)
+
     async def _open_listeners(self) -> None:
         for host, port in self._listen:
             listener = await open_listener(self._host, host, port)

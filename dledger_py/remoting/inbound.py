@@ -328,7 +328,7 @@ class InboundConnection:
         self.slot.peer = self.peer
 
     def report_progress(self, now_s: float) -> None:
-        """Tell the client that part of a request has arrived, if a notice is due."""
+        """Send a progress notice, if one is due."""
         if now_s >= self.notice_due_s and not self.closed:
             self.notice_due_s = now_s + progress.INTERVAL_S
             self._put(progress.NOTICE, b"")

@@ -6,7 +6,7 @@ from functools import wraps
 
 import pytest
 import trio
-from attrs import define
+from attrs import define, evolve
 
 from chaos.sim.nodes import scheduling
 from chaos.sim.nodes.event_log import EventLog
@@ -14,18 +14,24 @@ from chaos.sim.nodes.folder import DataDirectories
 from chaos.sim.nodes.host import Machine, client_environment
 from chaos.sim.nodes.members import CLIENT_PORT, Member, config_of, newest_leader, peer_address_of
 from chaos.sim.nodes.members import address_of as ip_of
+from chaos.sim.nodes.name_servers import NameServerNode
 from chaos.sim.nodes.network import Network, NetworkConditions
 from dledger_py.broker.settings.config import LedgerSettings
 from dledger_py.client.transport.connection import open_connection
+from dledger_py.client.transport.retry import ATTEMPT_TIMEOUT_S
+from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.clients import ConsumerIds, GetConsumerIds, Heartbeat
 from dledger_py.remoting.commands.heartbeats import ConsumerData, HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.inbound import PEER_TIMEOUT_S
 from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 
 NAMES = ("n0", "n1", "n2")
+NAME_SERVER_IP = "10.0.1.1"
+NAME_SERVER = f"{NAME_SERVER_IP}:9876"
 BUFFER_BYTES = 16 << 10
 LARGE_BODY = random.Random(0).randbytes(4_000_000)
 MBIT_PER_S = 125_000
@@ -67,9 +73,15 @@ def simulated(test):
         group = Group(Network(agenda, random.Random(1), conditions), {})
         settings = LedgerSettings(peers={name: peer_address_of(name) for name in NAMES})
         async with trio.open_nursery() as nursery:
+            machine = Machine("namesrv", NAME_SERVER_IP, group.network, "1")
+            name_server = NameServerNode(
+                machine, NamesrvConfig(listen=NAME_SERVER, data_dir=folder / "namesrv"), pytest.fail
+            )
+            name_server.start()
+            nursery.start_soon(name_server.run)
             for name in NAMES:
                 machine = Machine(name, ip_of(name), group.network, "1")
-                config = config_of(name, NAMES, folder, settings)
+                config = evolve(config_of(name, NAMES, folder, settings), namesrv=(NAME_SERVER,))
                 group.members[name] = Member(machine, config, event_log, lambda member: None)
                 nursery.start_soon(group.members[name].run_process)
             leader = await group.wait_leader()
@@ -106,6 +118,19 @@ async def test_a_large_entry_is_sent_once_and_causes_no_election(group, mbit_per
 
     assert view == leader.ledger.view
     assert group.network.bytes - bytes_before < 3.1 * len(LARGE_BODY)
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@simulated
+async def test_an_attempt_does_not_time_out_while_its_message_crosses_the_links(group, role):
+    member = await group.wait_leader() if role == "leader" else group.followers()[0]
+    request = SendMessage(producer_group="pg", topic="t", queue_id=0, default_topic="TBW102")
+    group.throttle(8 * MBIT_PER_S)
+
+    async with group.dial(member) as connection:
+        reply = await connection.call(request, LARGE_BODY, timeout_s=ATTEMPT_TIMEOUT_S)
+
+    assert 1 == reply.header.queue_offset
 
 
 @simulated
@@ -168,3 +193,15 @@ async def test_a_consumer_whose_machine_has_vanished_soon_leaves_its_group(group
         await trio.sleep(PEER_TIMEOUT_S + 1)
 
         assert ["other"] == await consumers(other)
+
+
+@simulated
+async def test_a_forgotten_connection_to_a_name_server_is_replaced_within_seconds(group):
+    registrar = (await group.wait_leader()).broker.context.registrar
+    await wait_until(registrar.broker_groups)
+    await trio.sleep(5)  # The next registration is now far away.
+    for sock in group.network._connected:
+        sock.lost = NAME_SERVER_IP in (sock.machine, sock.peer_address[0])
+
+    assert not await registrar.broker_groups()
+    await wait_until(registrar.broker_groups, timeout_s=5, interval_s=0.1)

@@ -220,7 +220,7 @@ class Connection:
         self._reason: Callable[[], ClientError] | None = None
         self._received_at = self._now()
         self._requests_at_receive = 0
-        self._transfers = Transfers()
+        self.transfers = Transfers()
         self._bytes_until_asking: float = progress.ASK_AFTER_BYTES
         self._sends = 0
         self._requests = 0
@@ -345,7 +345,8 @@ class Connection:
     def probe(self) -> None:
         """Send a harmless request, unless a pending call will reveal a silent server as soon."""
         due = self._now() + SILENCE_TIMEOUT_S
-        if all(call.due > due for call in self._pending.values()):
+        calls = self._pending.values()  # A shorter timeout does not abort the connection.
+        if not any(call.sent_at + SILENCE_TIMEOUT_S <= call.due <= due for call in calls):
             request, opaque = GetFeatureLevel(), self.next_opaque()
             data = encode_request(request.code, opaque, self._fields(request, b""))
             self.try_start(opaque, data, SILENCE_TIMEOUT_S, pending_call.Unawaited())
@@ -452,7 +453,7 @@ class Connection:
         while self.is_congested:
             if self._reason is not None:
                 raise self._reason()
-            due = min(max(started_at, self._transfers.progress_at) + timeout_s, deadline)
+            due = min(max(started_at, self.transfers.progress_at) + timeout_s, deadline)
             if (remaining_s := due - self._now()) < SWEEP_INTERVAL_S / 10:
                 raise CallTimedOut(
                     f"cannot send the request within {due - started_at:.3g} s: the connection to "
@@ -545,7 +546,7 @@ class Connection:
                 self._received_at = self._now()
                 frames = framer.feed(data)
                 if framer.pending_bytes:
-                    self._transfers.progress_at = self._received_at
+                    self.transfers.progress_at = self._received_at
             except FrameError as error:
                 self._dispatch(error.frames)
                 self._close_on_invalid_frame(error.reason, detect_protocol(data))
@@ -570,7 +571,7 @@ class Connection:
         self.end(lambda: GarbageReceived(message, protocol=protocol))
 
     def _dispatch(self, frames: list[Frame]) -> None:
-        pending_calls, transfers = self._pending, self._transfers
+        pending_calls, transfers = self._pending, self.transfers
         self._requests_at_receive = self._requests
         for frame in frames:
             if frame.flag & 1:
@@ -644,14 +645,14 @@ class Connection:
             overdue = [item for item in self._pending.items() if item[1].due <= now]
             is_silent = False
             for opaque, call in overdue:
-                self._transfers.extend(opaque, call)
+                self.transfers.extend(opaque, call)
                 if call.due > now:
                     continue
                 del self._pending[opaque]
                 call.fail(CallTimedOut(f"{self.address} did not respond in time"))
                 is_quiet = self._received_at < max(call.sent_at, now - LIVENESS_WINDOW_S)
                 is_silent |= is_quiet and call.sent_at <= now - SILENCE_TIMEOUT_S
-            self._transfers.keep_only(self._pending)
+            self.transfers.keep_only(self._pending)
             silent_s = now - self._received_at
             if self.software is not None and self.software.is_apache:
                 is_silent &= silent_s >= APACHE_SILENCE_TIMEOUT_S

@@ -2,7 +2,8 @@
 
 A client cannot measure its own upload, because a tunnel or a load balancer may accept megabytes
 that the server has not received yet. It therefore sends one notice to ask for them. From then on,
-the server sends a notice whenever it reads an incomplete frame, at most once per `INTERVAL_S`.
+the server sends a notice whenever it reads an incomplete frame, at most once per `INTERVAL_S`. A
+broker also sends notices while its writes are crossing a slow link between members.
 
 A notice is a response to no request, so it needs no permission, and other servers ignore it.
 """

@@ -29,6 +29,7 @@ def _patient_forwarding(monkeypatch) -> None:
 class Send:
     sent_at: float = 0.0
     due: float = 0.0
+    deadline: float = 0.0
     response: Frame | None = None
 
     def set_response(self, frame: Frame) -> None:
