@@ -1,5 +1,6 @@
 # Alert rules for dledger-py. `make monitoring` tests them by triggering each alert.
 # DledgerServerDown relies on the job name that prometheus.yml sets.
+# The labels job, namespace and cluster identify an installation, so every aggregation keeps them.
 groups:
   - name: dledger
     rules:
@@ -12,14 +13,14 @@ groups:
           description: Check the end of the server's log for the cause, and restart the server.
 
       - alert: DledgerLeaderLost
-        expr: max by (cluster, node_id) (increase(dledger_events_total{key="leader.lost"}[5m])) > 0
+        expr: max by (job, namespace, cluster, node_id) (increase(dledger_events_total{key="leader.lost"}[5m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "A member of {{ $labels.node_id }} lost its leader unexpectedly"
           description: Run 'dledger events', and check the former leader's log.
 
       - alert: DledgerNoLeader
-        expr: max by (cluster, node_id) (dledger_raft_has_leader unless dledger_site_superseded == 1) == 0
+        expr: max by (job, namespace, cluster, node_id) (dledger_raft_has_leader unless dledger_site_superseded == 1) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -27,7 +28,7 @@ groups:
           description: Run 'dledger health' to find the cause.
 
       - alert: DledgerQuorumLost
-        expr: max by (cluster, node_id) (dledger_raft_has_quorum unless dledger_site_superseded == 1) == 0
+        expr: max by (job, namespace, cluster, node_id) (dledger_raft_has_quorum unless dledger_site_superseded == 1) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -35,7 +36,7 @@ groups:
           description: Start the members that are down, or restore the network between the members.
 
       - alert: DledgerMemberDown
-        expr: min by (cluster, node_id, peer) (dledger_follower_up) == 0
+        expr: min by (job, namespace, cluster, node_id, peer) (dledger_follower_up) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -43,7 +44,7 @@ groups:
           description: Restart or replace the member before another one fails.
 
       - alert: DledgerReplicationLag
-        expr: max by (cluster, node_id, peer) (dledger_replication_lag_entries) > 256
+        expr: max by (job, namespace, cluster, node_id, peer) (dledger_replication_lag_entries) > 256
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -51,7 +52,7 @@ groups:
           description: If the member is running, check its disk and its network connection.
 
       - alert: DledgerStandbyDown
-        expr: min by (cluster, node_id, peer) (dledger_standby_up) == 0
+        expr: min by (job, namespace, cluster, node_id, peer) (dledger_standby_up) == 0
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -83,14 +84,14 @@ groups:
           description: A failover could lose their messages. Check the member's disk space, or its access to the bucket.
 
       - alert: DledgerSiteSuperseded
-        expr: max by (cluster, node_id) (dledger_site_superseded) == 1
+        expr: max by (job, namespace, cluster, node_id) (dledger_site_superseded) == 1
         labels: {severity: warning}
         annotations:
           summary: "The old site of {{ $labels.node_id }} was superseded, and has not rejoined"
           description: Save its messages with 'dledger site export', and then run 'dledger site rejoin'.
 
       - alert: DledgerNoRoute
-        expr: max by (cluster, node_id) (dledger_route_has_leader) == 0
+        expr: max by (job, namespace, cluster, node_id) (dledger_route_has_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -129,7 +130,7 @@ groups:
           description: Run 'dledger health' for the reason. Check the bucket, its credentials, and the members' disks.
 
       - alert: DledgerTrimmingDelayed
-        expr: max by (cluster, node_id) (dledger_archive_trimming_delayed) == 1
+        expr: max by (job, namespace, cluster, node_id) (dledger_archive_trimming_delayed) == 1
         for: 10m
         labels: {severity: critical}
         annotations:
@@ -137,7 +138,7 @@ groups:
           description: Run 'dledger health' for the reason, and fix it before the disks fill up.
 
       - alert: DledgerArchiveTableFilling
-        expr: max by (cluster, node_id) (dledger_archive_table_used_ratio) >= 0.7
+        expr: max by (job, namespace, cluster, node_id) (dledger_archive_table_used_ratio) >= 0.7
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -145,7 +146,7 @@ groups:
           description: Trimming stops when it is full. Shorten retention rules, or move topics to another broker group.
 
       - alert: DledgerUnfinishedAtRisk
-        expr: max by (cluster, node_id, topic, consumer_group) (dledger_unfinished_at_risk_bytes) > 0
+        expr: max by (job, namespace, cluster, node_id, topic, consumer_group) (dledger_unfinished_at_risk_bytes) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.node_id }} is running out of room for what {{ $labels.consumer_group }} has not finished in {{ $labels.topic }}"
@@ -190,14 +191,14 @@ groups:
           description: Replace the certificate file. The server does not need a restart.
 
       - alert: DledgerConsumerStuck
-        expr: max by (cluster, consumer_group, topic) (dledger_consumer_stuck) == 1
+        expr: max by (job, namespace, cluster, consumer_group, topic) (dledger_consumer_stuck) == 1
         labels: {severity: warning}
         annotations:
           summary: "Consumer group {{ $labels.consumer_group }} is not making progress on topic {{ $labels.topic }}"
           description: The group's consumers are stopped, or are not acknowledging a message.
 
       - alert: DledgerConsumerLagging
-        expr: sum by (cluster, consumer_group, topic) (dledger_consumer_messages{state=~"ready|blocked"}) > 10000
+        expr: sum by (job, namespace, cluster, consumer_group, topic) (dledger_consumer_messages{state=~"ready|blocked"}) > 10000
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -206,7 +207,7 @@ groups:
 
       - alert: DledgerDeadLetters
         expr: |
-          sum by (cluster, consumer_group, topic) (
+          sum by (job, namespace, cluster, consumer_group, topic) (
             increase(rocketmq_send_to_dlq_messages_total[10m]) > 0
             # The first dead letter creates the series, so increase() does not count it.
             or (rocketmq_send_to_dlq_messages_total
@@ -219,7 +220,7 @@ groups:
 
       - alert: DledgerMessagesExpiredUnread
         expr: |
-          sum by (cluster, consumer_group, topic) (
+          sum by (job, namespace, cluster, consumer_group, topic) (
             increase(dledger_expired_unread_total[10m]) > 0
             or (dledger_expired_unread_total
               unless last_over_time(dledger_expired_unread_total[5m] offset 10m))
@@ -230,7 +231,7 @@ groups:
           description: Give the topic a longer retention rule, or speed up the consumers. Delete the consumer group if it is unused.
 
       - alert: DledgerTransactionsExpired
-        expr: sum by (cluster, node_id) (increase(dledger_transactions_expired_total[10m])) > 0
+        expr: sum by (job, namespace, cluster, node_id) (increase(dledger_transactions_expired_total[10m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Transactions on {{ $labels.node_id }} expired without a commit or rollback"

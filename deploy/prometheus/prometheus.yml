@@ -9,4 +9,6 @@ scrape_configs:
   - job_name: rocketmq
     static_configs:
       - targets: ["10.0.0.1:5557", "10.0.0.2:5557", "10.0.0.3:5557"] # brokers
+        labels: {namespace: production} # Give each installation its own value.
       - targets: ["10.0.0.1:5558", "10.0.0.2:5558", "10.0.0.3:5558"] # name servers
+        labels: {namespace: production}

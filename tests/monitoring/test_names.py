@@ -1,4 +1,4 @@
-"""The manual, the alert rules and the dashboard use the same metric names as the code."""
+"""The manual, the alert rules and the dashboard use the right metric names and labels."""
 
 import re
 from pathlib import Path
@@ -24,3 +24,24 @@ def test_the_manual_lists_every_metric_and_no_other() -> None:
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:
     assert set() < names_in("deploy/prometheus/*", "deploy/grafana/*") <= names_in(*CODE)
+
+
+def test_every_aggregation_in_the_rules_keeps_installations_apart() -> None:
+    rules = (ROOT / "deploy/prometheus/alerts.yml").read_text()
+    aggregations = re.findall(
+        r"\b(?:sum|min|max|avg|count|on|ignoring) ?(?:by |without )?\(.*", rules
+    )
+
+    assert aggregations
+    assert [] == [text for text in aggregations if "by (job, namespace, cluster, " not in text]
+
+
+def test_every_selector_in_the_dashboard_selects_one_installation() -> None:
+    dashboard = (ROOT / "deploy/grafana/dledger.json").read_text().replace('\\"', "'")
+    panels = dashboard.partition('"panels"')[2]
+    selectors = re.findall(r"\b((?:rocketmq|dledger|process)_\w+|up\b)(\{.*?\})?", panels)
+
+    assert selectors
+    for name, labels in selectors:
+        assert "job='$job',namespace='$namespace'" in labels, name
+        assert "cluster='$cluster'" in labels or name.startswith(("up", "process_")), name

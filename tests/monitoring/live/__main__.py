@@ -29,6 +29,7 @@ from tests.monitoring.live.faults import (
     write_certificate,
 )
 from tests.monitoring.live.prometheus import ROOT, RULES, open_prometheus
+from tests.monitoring.live.twins import check_twins
 
 OURS = ROOT / "deploy/grafana/dledger.json"
 
@@ -50,6 +51,7 @@ def main() -> None:
     subprocess.run(["promtool", "check", "config", config], check=True)
     logging.getLogger("dledger_py.client").setLevel(logging.ERROR)
     with TemporaryDirectory() as name:
+        check_twins(dashboards[OURS], Path(name))
         places = [Path(name, "cluster", node) for node in ("n0", "n1", "n2")]
         try:
             with small_disks(*places, size_bytes=256 << 20) as disks:

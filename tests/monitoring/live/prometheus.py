@@ -75,7 +75,7 @@ class Prometheus:
 @asynccontextmanager
 async def open_prometheus(cluster: LocalCluster, folder: Path) -> AsyncIterator[Prometheus]:
     targets = [
-        {"targets": [address], "labels": {"instance": name}}
+        {"targets": [address], "labels": {"instance": name, "namespace": "production"}}
         for name, address in cluster.layout.metrics.items()
     ]
     config = {

@@ -1,0 +1,108 @@
+"""Runs promtool's unit tests on two installations whose names are the same, except for one label.
+
+Every alert applies to the sick installation, and none to its healthy twin.
+"""
+
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from tests.monitoring.live.dashboards import VARIABLE, queries
+from tests.monitoring.live.prometheus import ROOT, RULES
+
+MINUTES = 40  # This is longer than any alert's waiting period.
+RISING = "0+1"
+VALUES = {
+    "up": (0, 1),
+    'dledger_events_total,key="leader.lost"': (RISING, 0),
+    "dledger_raft_has_leader": (0, 1),
+    "dledger_raft_has_quorum": (0, 1),
+    "dledger_follower_up": (0, 1),
+    "dledger_replication_lag_entries": (300, 0),
+    "dledger_standby_up": (0, 1),
+    "dledger_standby_in_contact": (0, 1),
+    "dledger_standby_lag_seconds": (60, 0),
+    'dledger_standby_missing_chunks,member="n10"': (1, 0),
+    'dledger_site_superseded,member="n10"': (1, 0),
+    "dledger_route_has_leader": (0, 1),
+    "dledger_name_servers_registered": (1, 2),
+    "dledger_name_servers": (2, 2),
+    "dledger_disk_free_bytes": (0, 100),
+    "dledger_disk_floor_bytes": (1, 1),
+    "dledger_disk_low": (1, 0),
+    "dledger_archive_failing": (1, 0),
+    "dledger_archive_trimming_delayed": (1, 0),
+    "dledger_archive_table_used_ratio": (1, 0),
+    "dledger_unfinished_at_risk_bytes": (1, 0),
+    "dledger_archive_missing_chunks": (1, 0),
+    "dledger_archive_damaged_chunks": (1, 0),
+    "dledger_loop_stalls_total": (RISING, 0),
+    "dledger_clock_wrong": (1, 0),
+    "dledger_certificate_expiry_timestamp_seconds": (0, 10**9),
+    "dledger_consumer_stuck": (1, 0),
+    'dledger_consumer_messages,state="ready"': (20_000, 6_000),
+    "rocketmq_send_to_dlq_messages_total": (RISING, 0),
+    "dledger_expired_unread_total": (RISING, 0),
+    "dledger_transactions_expired_total": (RISING, 0),
+}
+"""The values of each series in the sick installation and in the healthy one."""
+
+PLAIN = {"job": "rocketmq", "namespace": "", "cluster": "DefaultCluster"}
+PRODUCTION = PLAIN | {"namespace": "production"}
+PAIRS = {
+    "two namespaces": (PRODUCTION, PLAIN | {"namespace": "staging"}),
+    "machines and a namespace": (PLAIN, PRODUCTION),
+    "two jobs": (PLAIN, PLAIN | {"job": "staging"}),
+    "two cluster names in one namespace": (PRODUCTION, PRODUCTION | {"cluster": "Staging"}),
+}
+
+
+def check_twins(dashboard: dict[str, Any], folder: Path) -> None:
+    """Check that the alerts and the dashboard report exactly the sick installation of each pair."""
+    tests = [_test(name, *pair, dashboard) for name, pair in PAIRS.items()]
+    rules = str(ROOT / "deploy/prometheus/alerts.yml")
+    (folder / "twins.yml").write_text(yaml.safe_dump({"rule_files": [rules], "tests": tests}))
+    subprocess.run(["promtool", "test", "rules", folder / "twins.yml"], check=True)
+
+
+def _test(
+    name: str, sick: dict[str, str], healthy: dict[str, str], dashboard: dict[str, Any]
+) -> dict[str, Any]:
+    firing = 'count by (alertname, job, namespace, cluster) (ALERTS{alertstate="firing"})'
+    alerts = [sick | {"alertname": alert} for alert in re.findall(r"alert: (\w+)", RULES)]
+    (leaderless,) = (query for query in queries(dashboard) if "raft_has_leader" in query)
+
+    def selected(installation: dict[str, str]) -> str:
+        return VARIABLE.sub(lambda found: installation.get(found[2], ".*"), leaderless)
+
+    expected = {
+        firing: [{"labels": _braces(labels), "value": 1} for labels in alerts],
+        selected(sick): [{"value": 1}],
+        selected(healthy): [{"value": 0}],
+    }
+    return {
+        "name": name,
+        "interval": "1m",
+        "input_series": [
+            _series(series, installation, value)
+            for series, values in VALUES.items()
+            for installation, value in zip((sick, healthy), values, strict=True)
+        ],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": f"{MINUTES}m", "exp_samples": samples}
+            for query, samples in expected.items()
+        ],
+    }
+
+
+def _series(series: str, installation: dict[str, str], value: int | str) -> dict[str, str]:
+    name, _, own_labels = series.partition(",")
+    labels = _braces(installation | {"instance": "broker-0", "node_id": "broker-a"})
+    return {"series": f"{name}{labels[:-1]},{own_labels}}}", "values": f"{value}x{MINUTES}"}
+
+
+def _braces(labels: dict[str, str]) -> str:
+    return "{" + ",".join(f'{name}="{value}"' for name, value in labels.items() if value) + "}"
