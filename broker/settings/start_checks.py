@@ -6,7 +6,6 @@ its group and might have been elected leader.
 See also: `settings.membership` detects settings that conflict with each other.
 """
 
-import getpass
 import os
 import socket
 from collections.abc import Iterator
@@ -284,7 +283,7 @@ def _check_directory(directory: Path) -> None:
             raise _directory_error(directory, f"{existing_path} is a file")
         if not os.access(existing_path, os.W_OK | os.X_OK):
             raise _directory_error(
-                directory, f"user {getpass.getuser()} has no permission to write to {existing_path}"
+                directory, f"user id {os.geteuid()} has no permission to write to {existing_path}"
             )
         if os.path.exists(lock):
             RealFiles().lock(str(lock)).release()

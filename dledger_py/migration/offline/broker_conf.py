@@ -56,7 +56,7 @@ def read_broker_conf(path: Path) -> BrokerConf:
             delay_levels=properties.text("messageDelayLevel") or None,
             retention_hours=properties.read("fileReservedTime", number, None),
             dledger_members=len(words(properties.text("dLegerPeers"))) if is_dledger else None,
-            root=properties.read("storePathRootDir", _paths, (Path("~/store").expanduser(),))[0],
+            root=properties.read("storePathRootDir", _paths, _paths("~/store"))[0],
             log_directories=tuple(
                 directory for key in _LOG_KEYS for directory in properties.read(key, _paths, ())
             ),
