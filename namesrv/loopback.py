@@ -33,7 +33,6 @@ def check_advertised_host(advertised_host: str) -> None:
 
 def for_client(group: BrokerData, advertised_host: str, local_ip: str) -> BrokerData:
     """Return the broker group as seen by a client that connected to the IP address `local_ip`."""
-    local_ip = local_ip.removeprefix("::ffff:")
     if not advertised_host or local_ip in ("127.0.0.1", "::1"):
         return group
     host = local_ip if advertised_host == AUTO else advertised_host

@@ -7,7 +7,7 @@ from typing import Final
 import trio
 from attrs import define, field
 
-from dledger_py.runtime.addresses import is_ip, join_address
+from dledger_py.runtime.addresses import is_ip, join_address, unmapped
 
 PEERS_MAX: Final = 1_000  # Far more machines than share one development broker.
 HTTP_PORT: Final = 80  # A `Host` header omits this port.
@@ -51,5 +51,4 @@ def _peer_ip(stream: trio.SocketStream) -> str:
 
 
 def _local_address(stream: trio.SocketStream) -> tuple[str, int]:
-    ip, port, *_ = stream.socket.getsockname()
-    return ip.removeprefix("::ffff:"), port
+    return unmapped(stream.socket.getsockname())

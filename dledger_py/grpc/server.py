@@ -42,7 +42,7 @@ from dledger_py.remoting.proxy_protocol import HeaderReader, TrustedBalancers
 from dledger_py.remoting.stale_input import CLOSE_REASON, StaleInput
 from dledger_py.remoting.wire.proxy_header import ProxyHeaderError
 from dledger_py.runtime import reactor, system
-from dledger_py.runtime.addresses import join_address
+from dledger_py.runtime.addresses import join_address, unmapped
 from dledger_py.runtime.alarm import Alarm
 from dledger_py.runtime.descriptors import ConnectionShares, ConnectionSlot, connection_budget
 from dledger_py.runtime.freezes import FreezeWatch
@@ -236,7 +236,7 @@ class GrpcServer:
             try:
                 for _ in range(ACCEPTS_MAX):
                     sock, peer = listener.accept()
-                    self._admit(sock, (peer[0].removeprefix("::ffff:"), peer[1]))
+                    self._admit(sock, unmapped(peer))
             except (BlockingIOError, ConnectionAbortedError):
                 pass
             except OSError as error:

@@ -36,6 +36,7 @@ from dledger_py.remoting.router import Refused
 from dledger_py.remoting.stale_input import CLOSE_REASON, StaleInput
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.proxy_header import Endpoints
+from dledger_py.runtime.addresses import unmapped
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.descriptors import ConnectionShares, connection_budget
 from dledger_py.runtime.host import Host, Socket
@@ -215,7 +216,7 @@ class ConnectionTable(ABC):
                 if error.errno in _OUT_OF_RESOURCES and not self._close_one_pending("open_files"):
                     self._stop_accepting(error)
                 return
-            self._admit(sock, peer)
+            self._admit(sock, unmapped(peer))
 
     def _admit(self, sock: Socket, peer: Any) -> None:
         is_full = len(self._connections) >= capacity(self.limits.connections_max)

@@ -29,6 +29,7 @@ from dledger_py.remoting.wire.message import pack_host, unpack_host
 from dledger_py.remoting.wire.proxy_header import Endpoints
 from dledger_py.remoting.wire.schema import Request, encode
 from dledger_py.runtime import system
+from dledger_py.runtime.addresses import unmapped
 from dledger_py.runtime.descriptors import ConnectionSlot
 from dledger_py.runtime.host import Socket
 
@@ -203,8 +204,7 @@ class InboundConnection:
         self.packed_remote = pack_host(peer[0], peer[1])  # in the format of stored messages
         self.remote = unpack_host(self.packed_remote)
         self.owner = f"host {self.remote[0]}"  # See `ConnectionShares`.
-        local = sock.getsockname()
-        self.local: tuple[str, int] = (local[0], local[1])
+        self.local = unmapped(sock.getsockname())
         self.closed = False
         self.attributes: dict[str, Any] = {}
         self.framer = Framer()

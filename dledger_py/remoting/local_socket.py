@@ -25,6 +25,7 @@ from attrs import define
 from dledger_py.remoting.inbound import InboundConnection
 from dledger_py.remoting.server import Server
 from dledger_py.remoting.wire.frame import Frame, Framer
+from dledger_py.runtime.addresses import unmapped
 from dledger_py.runtime.host import Socket
 
 log = structlog.get_logger()
@@ -137,8 +138,4 @@ def _addresses(connection: InboundConnection) -> tuple[Address, Address] | None:
         return None
     finally:
         sock.detach()
-    return _unmapped(*source[:2]), _unmapped(*destination[:2])
-
-
-def _unmapped(host: str, port: int) -> Address:
-    return host.removeprefix("::ffff:"), port
+    return unmapped(source), unmapped(destination)

@@ -47,12 +47,21 @@ def is_ip(host: str) -> bool:
     return True
 
 
+def unmapped(socket_address: tuple[Any, ...]) -> tuple[str, int]:
+    """Return the IP address and the port, without the prefix that an IPv6 socket gives to IPv4."""
+    return socket_address[0].removeprefix("::ffff:"), socket_address[1]
+
+
 def resolve_local_address(host: str) -> Address:
     """Resolve `host` to an address to listen on, preferring one that belongs to this machine.
+
+    `::` means all addresses, so it becomes `0.0.0.0` if the kernel has no IPv6.
 
     **Blocks** on the resolver unless the name is pinned. **Raises** OSError if the lookup fails.
     """
     addresses = _pinned.get(host) or look_up(host)
+    if host == "::":
+        addresses = [*addresses, *look_up("0.0.0.0")]
     return addresses[0] if len(addresses) == 1 else next(filter(is_local, addresses), addresses[0])
 
 

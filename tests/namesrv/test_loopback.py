@@ -12,11 +12,9 @@ from dledger_py.remoting.commands.routes import BrokerData
     [
         ("", "172.17.0.1", "127.0.0.1"),
         ("auto", "172.17.0.1", "172.17.0.1"),
-        ("auto", "::ffff:172.17.0.1", "172.17.0.1"),
         ("auto", "fd00::1", "[fd00::1]"),
         ("laptop", "172.17.0.1", "laptop"),
         ("laptop", "127.0.0.1", "127.0.0.1"),
-        ("laptop", "::ffff:127.0.0.1", "127.0.0.1"),
     ],
 )
 def test_only_loopback_addresses_are_replaced_and_only_for_remote_clients(shown_as, reached, host):

@@ -18,7 +18,7 @@ from prometheus_client.core import GaugeMetricFamily
 
 from dledger_py import __version__
 from dledger_py.monitoring.http import HttpServer, Response
-from dledger_py.runtime.addresses import join_address
+from dledger_py.runtime.addresses import join_address, resolve_local_address
 from dledger_py.worker.process.options import ProgramFailed
 from dledger_py.worker.process.reports import Report
 
@@ -39,8 +39,7 @@ def start_endpoint(address: tuple[str, int], sources: Sequence[Source]) -> str:
     """
     host, port = address
     try:
-        family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        listener = socket.create_server(address, family=family)
+        listener = open_listener(host, port)
     except OSError as error:
         reason = (error.strerror or str(error)).partition(" (while ")[0]
         raise ProgramFailed(
@@ -52,6 +51,14 @@ def start_endpoint(address: tuple[str, int], sources: Sequence[Source]) -> str:
         target=trio.run, args=(server.run, listener), name="worker endpoint", daemon=True
     ).start()
     return join_address(host, listener.getsockname()[1])
+
+
+def open_listener(host: str, port: int) -> socket.socket:
+    """Open a listening socket. Unlike the servers' function, this one also works on Windows."""
+    local = resolve_local_address(host)
+    return socket.create_server(
+        local.with_port(port), family=local.family, dualstack_ipv6=local.ip == "::"
+    )
 
 
 @frozen
