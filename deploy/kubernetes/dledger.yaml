@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 1eb2f5a87eaf).
+# `make manifest` generates this file from deploy/helm/dledger (digest 816e3ebd4177).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -171,6 +171,9 @@ spec:
             - broker
             - --config=/etc/dledger/broker.toml
             - --set=node=n$(INDEX)
+            - --set=listen=[::]:10911
+            - --set=ledger.listen=[::]:10912
+            - --set=metrics.listen=[::]:5557
             - --set=stable_address=broker-a.dledger.svc:10911
             - --set=drain_ms=5000
           env:
@@ -263,7 +266,11 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
-          args: [namesrv, --config, /etc/dledger/namesrv.toml]
+          args:
+            - namesrv
+            - --config=/etc/dledger/namesrv.toml
+            - --set=listen=[::]:9876
+            - --set=metrics.listen=[::]:5558
           lifecycle:
             preStop: # Keep serving until the pod has been removed from the Service.
               exec: {command: [sleep, "5"]}

@@ -60,11 +60,13 @@ def test_an_advertised_host_is_used_only_for_external_clients(machines):
         assert "10.9.9.9:10911" in route
 
 
-def test_the_image_runs_without_root(machines):
+@pytest.mark.parametrize("user", [None, 1000680000], ids=["own user", "assigned user"])
+def test_the_image_runs_without_root(machines, user):
+    as_user = (f"--user={user}:0",) if user else ()
     container = run("buildah", "from", "--pull-never", os.environ["IMAGE"])
-    inside = (*machines[0], "buildah", "run", "--isolation", "chroot", container, "--")
+    inside = (*machines[0], "buildah", "run", "--isolation", "chroot", *as_user, container, "--")
     try:
-        assert "10001" == run(*inside, "id", "-u")
+        assert str(user or 10001) == run(*inside, "id", "-u")
         with dev("--host", "0.0.0.0", "--data", "/data", program=(*inside, "dledger")) as addresses:
             check_all_send_and_consume(machines, "T")
             for page in ("console", "metrics"):

@@ -4,7 +4,7 @@ import json
 from collections import Counter
 
 from tests.kubernetes.control_plane import POLLING, WORKERS, condition_of
-from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, objects_of
+from tests.kubernetes.manifest import CHART, MANIFEST, PREVIOUS_MANIFEST, objects_of
 from tests.polling import block_until
 
 EVERYTHING = {
@@ -34,26 +34,6 @@ EVERYTHING = {
 }
 
 
-def install_monitoring_kinds(cluster):
-    """Define the Prometheus Operator's two kinds, without its schemas."""
-    schema = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
-    for kind in ("PodMonitor", "PrometheusRule"):
-        plural = f"{kind.lower()}s"
-        definition = {
-            "apiVersion": "apiextensions.k8s.io/v1",
-            "kind": "CustomResourceDefinition",
-            "metadata": {"name": f"{plural}.monitoring.coreos.com"},
-            "spec": {
-                "group": "monitoring.coreos.com",
-                "scope": "Namespaced",
-                "names": {"kind": kind, "plural": plural},
-                "versions": [{"name": "v1", "served": True, "storage": True, "schema": schema}],
-            },
-        }
-        cluster.apply(json.dumps(definition))
-    cluster.run("kubectl", "wait", "--for=condition=Established", "crd", "--all")
-
-
 def wait_placement(cluster, namespace):
     """Wait for the scheduler, and return the number of brokers per node. None means pending."""
 
@@ -79,7 +59,8 @@ def identities(cluster, namespace):
 
 
 def test_every_option_installs_and_upgrades_under_restricted_pod_security(cluster):
-    install_monitoring_kinds(cluster)
+    for kind in ("PodMonitor", "PrometheusRule"):
+        cluster.define_kind("monitoring.coreos.com", kind, f"{kind.lower()}s")
     cluster.create_namespace("everything")
 
     installed = cluster.helm("install", "everything", EVERYTHING)
@@ -133,3 +114,12 @@ def test_the_number_of_members_cannot_change_by_accident(cluster):
     refused = cluster.helm("upgrade", "scaled", values, check=False)
 
     assert "broker-a has 3 members, but the values specify 1" in refused.stderr
+
+
+def test_a_namespace_has_only_one_release_so_it_identifies_the_installation(cluster):
+    cluster.create_namespace("shared")
+    cluster.helm("install", "shared", {"groups": [{"name": "broker-a", "members": 1}]})
+
+    second = ("helm", "install", "second", CHART, "--namespace=shared", "--set=groups[0].name=east")
+
+    assert "invalid ownership metadata" in cluster.run(*second, check=False).stderr

@@ -149,7 +149,7 @@ def test_the_optional_values_may_be_missing_as_with_reuse_values():
     names = ("extraEnv", "extraEnvFrom", "extraVolumes", "extraVolumeMounts")
     values = {"broker": dict.fromkeys([*names, "serviceAccount"]), "namesrv": dict.fromkeys(names)}
 
-    assert render({}) == render(values | {"site": None})
+    assert render({}) == render(values | {"site": None, "userIds": None})
 
 
 @pytest.mark.parametrize(
@@ -181,6 +181,24 @@ def test_the_peer_port_is_open_to_either_the_namespace_or_the_networks_of_the_ot
     assert [own, own | far] == sources(namespace="far")
     block = {"ipBlock": {"cidr": "10.2.0.0/16"}}
     assert [own, block] == sources(namespace="far", networks=["10.2.0.0/16"])
+
+
+@pytest.mark.parametrize(
+    ("user_ids", "api", "is_fixed"),
+    [
+        ("auto", "apps/v1", True),
+        ("auto", "security.openshift.io/v1", False),
+        ("fixed", "security.openshift.io/v1", True),
+        ("assigned", "apps/v1", False),
+    ],
+)
+def test_the_ids_of_all_pods_are_fixed_unless_the_platform_assigns_them(user_ids, api, is_fixed):
+    values = {"userIds": user_ids, "console": {"enabled": True}}
+
+    text = helm_template(values, f"--api-versions={api}").stdout
+
+    assert 5 == text.count("runAsNonRoot: true")
+    assert 5 * is_fixed == text.count("runAsUser:") == text.count("fsGroup:")
 
 
 NODE_PORTS = {"type": "NodePort"}

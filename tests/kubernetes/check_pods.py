@@ -4,20 +4,21 @@ import itertools
 import json
 import select
 import signal
+import socket
 import subprocess
 import tomllib
 from contextlib import closing, contextmanager
-from functools import partial
 
 import pytest
 import trustme
+import yaml
 
 from tests.dev.running import DLEDGER
 from tests.kubernetes.control_plane import POLLING, WAIT_S
 from tests.kubernetes.kubelet import EXTERNAL_HOST, open_kubelet
-from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, ROOT
+from tests.kubernetes.manifest import MANIFEST, PREVIOUS_MANIFEST, ROOT, helm_template, objects_of
 from tests.kubernetes.operations import as_server, certificate_files, health, wait_rolled_out
-from tests.kubernetes.sandbox import NODE_ADDRESS, SERVICE_NETWORK, Sandbox, write_hosts
+from tests.kubernetes.sandbox import NODE_ADDRESS, SERVICE_NETWORK, Identity, Sandbox, write_hosts
 from tests.polling import block_until
 
 PAUSE_MAX_S = 10
@@ -131,10 +132,12 @@ def test_the_default_values_survive_a_killed_leader_and_an_upgrade(cluster, tmp_
         pauses_s = assert_replaced_one_at_a_time(kubelet.history, BROKERS)
         assert min(pauses_s) > 9, "minReadySeconds is 10, and Kubernetes counts whole seconds"
         assert_replaced_one_at_a_time(kubelet.history, ["namesrv-0", "namesrv-1"])
-        config = as_server(
-            kubelet, "admin", "getBrokerConfig", "-n", name_server, "-cDefaultCluster"
+        get_config = ("admin", "getBrokerConfig", "-n", name_server, "-cDefaultCluster")
+        block_until(
+            lambda: str(10 << 30) in as_server(kubelet, *get_config),
+            "the leader learns that the last member's file has the new limit too",
+            **POLLING,
         )
-        assert str(10 << 30) in config
         for port in (10911, 10909):
             status = ("admin", "brokerStatus", "-n", name_server, f"-bbroker-a.defaults.svc:{port}")
             assert "dledgerVersion" in client.run("dledger", *status)
@@ -192,6 +195,81 @@ def test_an_upgrade_from_the_previous_manifest_keeps_the_messages(cluster, tmp_p
         assert "sent before the upgrade" in client.run("dledger", *consume)
 
 
+@pytest.mark.parametrize("families", [("IPv6",), ("IPv6", "IPv4")], ids="-".join)
+def test_pods_serve_each_address_family_of_the_cluster(cluster, tmp_path, record, families):
+    namespace = "-".join(families).lower()
+    values = {"console": {"enabled": True}, "rollout": {"minReadySeconds": 0}}
+    objects = objects_of(helm_template(values, "--no-hooks", namespace=namespace).stdout)
+    for (kind, _), item in objects.items():
+        if kind == "Service":  # A cluster whose primary family is IPv6 has this default.
+            item["spec"].setdefault("ipFamilies", ["IPv6"])
+    cluster.create_namespace(namespace)
+    with (
+        open_kubelet(cluster, namespace, tmp_path, families=families) as kubelet,
+        closing(Sandbox(tmp_path / "client", names=kubelet.names, families=families)) as client,
+    ):
+        cluster.apply(yaml.safe_dump_all(objects.values()))
+        wait_rolled_out(kubelet, "broker", "namesrv")
+        name_server = f"namesrv.{namespace}.svc:9876"
+
+        with traffic_without_failures(client, name_server, ["broker-a"], record) as traffic:
+            kill_leader(kubelet, traffic, "broker-a", "broker")
+
+        page = client.run("python", "-c", HTTP_GET, f"http://console.{namespace}.svc:8180/")
+        assert "broker-a" in page
+        listeners = {"broker-0": (10909, 10911, 10912, 8081, 5557), "namesrv-0": (9876, 5558)}
+        for pod, ports in listeners.items():
+            for address in itertools.product(kubelet.pods[pod].sandbox.addresses, ports):
+                socket.create_connection(address, WAIT_S).close()
+
+
+ASSIGNED = Identity(user=1000680000, group=0, fs_group=1000680000)
+"""OpenShift's restricted policy assigns such ids, and rejects a pod that specifies other ones."""
+SMALL = {
+    "groups": [{"name": "broker-a", "members": 1}],
+    "namesrv": {"replicas": 1},
+    "rollout": {"drainSeconds": 1, "minReadySeconds": 0},
+}
+
+
+def identities(kubelet):
+    return {pod.sandbox.identity for pod in kubelet.pods.values()}
+
+
+def test_on_openshift_all_pods_run_with_the_assigned_ids(cluster, tmp_path):
+    values = SMALL | {"access": {"mode": "enforcing"}, "console": {"enabled": True}}
+    cluster.create_namespace("openshift")
+    create_cluster_key(cluster, "openshift", tmp_path)
+    with (
+        cluster.as_openshift(),
+        open_kubelet(cluster, "openshift", tmp_path, assigned=ASSIGNED) as kubelet,
+    ):
+        cluster.helm("install", "openshift", values, "--wait")
+        cluster.helm("upgrade", "openshift", values, "--wait")
+
+        assert "broker-a" in helm_test(kubelet)
+        assert {ASSIGNED} == identities(kubelet)
+
+
+def test_an_installation_on_openshift_keeps_its_ids_until_it_is_told_otherwise(cluster, tmp_path):
+    name_server = ("-n", "namesrv.kept.svc:9876")
+    cluster.create_namespace("kept")
+    with open_kubelet(cluster, "kept", tmp_path, assigned=ASSIGNED) as kubelet:
+        cluster.helm("install", "kept", SMALL, "--wait")  # Earlier charts always fixed the ids.
+        as_server(kubelet, "send", *name_server, "Orders", "sent by the first user")
+
+        with cluster.as_openshift():
+            cluster.helm("upgrade", "kept", SMALL, "--wait")
+            assert {Identity(fs_group=10001)} == identities(kubelet)
+
+            cluster.helm("upgrade", "kept", SMALL | {"userIds": "assigned"}, "--wait")
+            assert {ASSIGNED} == identities(kubelet)
+
+        health(kubelet)
+        consume = ("consume", *name_server, "Orders", "-gbilling", "-c1", "--from=first")
+        assert "sent by the first user" in as_server(kubelet, *consume)
+
+
 SECURE = {
     "groups": [
         {"name": "broker-a", "external": {"host": EXTERNAL_HOST, "port": 30911}},
@@ -205,18 +283,21 @@ SECURE = {
 }
 
 
+def create_cluster_key(cluster, namespace, folder):
+    subprocess.run([*DLEDGER, "access", "keygen", folder / "key"], check=True)
+    files = {"cluster.key": (folder / "key").read_text()}
+    cluster.create_secret(namespace, "dledger-cluster-key", files)
+
+
 def create_secrets(cluster, namespace, folder):
     """Create the Secrets that `SECURE` needs for the hosts in the chart's notes. Return the CA."""
 
-    create = partial(cluster.create_secret, namespace)
-
     def create_certificate(name, hosts):
         authority = trustme.CA()
-        create(name, certificate_files(authority, hosts))
+        cluster.create_secret(namespace, name, certificate_files(authority, hosts))
         return authority.cert_pem.bytes()
 
-    subprocess.run([*DLEDGER, "access", "keygen", folder / "key"], check=True)
-    create("dledger-cluster-key", {"cluster.key": (folder / "key").read_text()})
+    create_cluster_key(cluster, namespace, folder)
     create_certificate("dledger-members-tls", ["n0", "n1", "n2"])
     notes = cluster.helm("install", namespace, SECURE, "--dry-run=client").stdout
     hosts = notes.partition("of gRPC:\n\n")[2].partition("\n\n")[0].split()

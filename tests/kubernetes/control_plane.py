@@ -14,7 +14,14 @@ from http.client import HTTPSConnection
 import trustme
 
 from tests.kubernetes.manifest import CHART
-from tests.kubernetes.sandbox import NODE_ADDRESS, POD_NETWORK, SERVICE_NETWORK
+from tests.kubernetes.sandbox import (
+    NODE_ADDRESS,
+    NODE_ADDRESS_IPV6,
+    POD_NETWORK,
+    POD_NETWORK_IPV6,
+    SERVICE_NETWORK,
+    SERVICE_NETWORK_IPV6,
+)
 from tests.polling import block_until
 
 API_PORT = 6443  # No other process has a port in this network namespace.
@@ -22,7 +29,7 @@ WAIT_S = 300
 POLL_S = 0.2
 POLLING = {"timeout_s": WAIT_S, "interval_s": POLL_S}
 WORKERS = ("worker-1", "worker-2")
-VOLUMES = 90  # This is enough for the claims of all checks.
+VOLUMES = 110  # This is enough for the claims of all checks.
 CONTROLLERS = (
     *("statefulset", "deployment", "replicaset", "endpointslice", "serviceaccount", "disruption"),
     *("persistentvolume-binder", "garbagecollector"),
@@ -104,6 +111,39 @@ class ControlPlane:
         command = ("helm", verb, "dledger", CHART, f"--namespace={namespace}", "--values=-")
         return self.run(*command, *options, stdin=json.dumps(values), check=check)
 
+    def define_kind(self, group, kind, plural):
+        """Define a custom kind that accepts any content."""
+        schema = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}
+        version = {"name": "v1", "served": True, "storage": True}
+        definition = {
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": f"{plural}.{group}"},
+            "spec": {
+                "group": group,
+                "scope": "Namespaced",
+                "names": {"kind": kind, "plural": plural},
+                "versions": [version | {"schema": {"openAPIV3Schema": schema}}],
+            },
+        }
+        self.apply(json.dumps(definition))
+        self.run("kubectl", "wait", "--for=condition=Established", "crd", "--all")
+        block_until(lambda: self._serves(group), f"{group} is served", **POLLING)
+
+    @contextmanager
+    def as_openshift(self):
+        """Serve the API group by which Helm recognises OpenShift, during the block."""
+        group, plural = "security.openshift.io", "securitycontextconstraints"
+        self.define_kind(group, "SecurityContextConstraints", plural)
+        try:
+            yield
+        finally:
+            self.run("kubectl", "delete", "crd", f"{plural}.{group}")
+            block_until(lambda: not self._serves(group), f"{group} is gone", **POLLING)
+
+    def _serves(self, group):
+        return f"{group}/v1" in self.run("kubectl", "api-versions").stdout
+
     def create_secret(self, namespace, name, texts):
         secret = {"metadata": {"name": name}, "stringData": texts}
         self.request("POST", f"namespaces/{namespace}/secrets", secret)
@@ -134,7 +174,10 @@ class ControlPlane:
             "spec": {"taints": taints},
             "status": {
                 "capacity": resources,
-                "addresses": [{"type": "InternalIP", "address": NODE_ADDRESS}],
+                "addresses": [
+                    {"type": "InternalIP", "address": address}
+                    for address in (NODE_ADDRESS, NODE_ADDRESS_IPV6)
+                ],
                 "conditions": [{"type": "Ready", "status": "True"}],
             },
         }
@@ -151,7 +194,7 @@ class ControlPlane:
 
 @contextmanager
 def open_control_plane(folder):
-    """Run a cluster with a tainted control plane node and two workers, logging to `folder`."""
+    """Run a dual-stack cluster of a tainted control plane and two workers, logging to `folder`."""
     cluster = ControlPlane(folder)
     with ExitStack() as stack:
 
@@ -171,7 +214,7 @@ def open_control_plane(folder):
             "--service-account-issuer=test",
             "--service-account-key-file=server.key",
             "--service-account-signing-key-file=server.key",
-            f"--service-cluster-ip-range={SERVICE_NETWORK}",
+            f"--service-cluster-ip-range={SERVICE_NETWORK},{SERVICE_NETWORK_IPV6}",
             # The controller that would remove these taints needs heartbeats from real nodes.
             "--disable-admission-plugins=TaintNodesByCondition",
         )
@@ -194,7 +237,8 @@ def open_control_plane(folder):
         )
         start(
             "kube-proxy",
-            *("--kubeconfig=kubeconfig", "--proxy-mode=nftables", f"--cluster-cidr={POD_NETWORK}"),
+            *("--kubeconfig=kubeconfig", "--proxy-mode=nftables"),
+            f"--cluster-cidr={POD_NETWORK},{POD_NETWORK_IPV6}",
             f"--hostname-override={WORKERS[0]}",
             # The size of the connection table is a setting of the whole machine.
             *("--conntrack-max-per-core=0", "--oom-score-adj=0"),

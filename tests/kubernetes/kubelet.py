@@ -17,7 +17,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from tests.kubernetes.control_plane import POLL_S
-from tests.kubernetes.sandbox import NODE_ADDRESS, USER, Sandbox, write_hosts
+from tests.kubernetes.sandbox import NODE_ADDRESS, Identity, Sandbox, write_hosts
 
 EXTERNAL_HOST = "mq.example.test"
 """This name resolves to the node, for pods and for clients outside the cluster."""
@@ -30,11 +30,15 @@ THREADS_MAX = 64  # Each pod has a thread.
 class Kubelet:
     """Starts the pods that the scheduler has placed, and publishes their names."""
 
-    def __init__(self, cluster, namespace, folder, also_resolves):
+    def __init__(self, cluster, namespace, folder, also_resolves, families, assigned):
         self.cluster = cluster
         self.namespace = namespace
         self.also_resolves = also_resolves
         """The other namespaces whose names the pods can resolve."""
+        self.families = families
+        """The pods' address families, starting with the primary one."""
+        self.assigned = assigned
+        """The `Identity` that OpenShift gives to pods that specify no ids, or None."""
         self.folder = folder
         self.names = folder / "names"
         self.pods = {}
@@ -96,7 +100,12 @@ class RunningPod:
         self.spec = pod["spec"]
         (self.container,) = self.spec["containers"]
         self.log = kubelet.folder / f"{self.name}.log"
-        self.sandbox = Sandbox(kubelet.folder / self.uid, names=kubelet.names)
+        self.sandbox = Sandbox(
+            kubelet.folder / self.uid,
+            names=kubelet.names,
+            families=kubelet.families,
+            identity=self._identity(),
+        )
         self.deleted = threading.Event()
         self.process = None
         self.restarts = 0
@@ -125,6 +134,12 @@ class RunningPod:
         if self.deleted.is_set():
             options = {"gracePeriodSeconds": 0, "preconditions": {"uid": self.uid}}
             self._request("DELETE", f"pods/{self.name}", options)
+
+    def _identity(self):
+        context, default = self.spec["securityContext"], self.kubelet.assigned or Identity()
+        user = context.get("runAsUser", default.user)
+        group = Identity().group if user == Identity().user else 0  # The image has one user.
+        return Identity(user, group, context.get("fsGroup", default.fs_group))
 
     def _is_ending(self):
         return self.deleted.is_set() or self.kubelet.closed.is_set()
@@ -170,7 +185,7 @@ class RunningPod:
     def _passes(self, probe):
         ports = {port["name"]: port["containerPort"] for port in self.container["ports"]}
         action = probe.get("httpGet") or probe["tcpSocket"]
-        address = (self.sandbox.address, ports[action["port"]])
+        address = (self.sandbox.addresses[0], ports[action["port"]])
         try:
             if "tcpSocket" in probe:
                 socket.create_connection(address, probe["timeoutSeconds"]).close()
@@ -216,7 +231,6 @@ class RunningPod:
 
     def _files_of_token(self, source):
         """Request a token for this pod. A real kubelet also makes it readable for `fsGroup`."""
-        assert USER == self.spec["securityContext"]["fsGroup"]
         pod = {"apiVersion": "v1", "kind": "Pod", "name": self.name, "uid": self.uid}
         body = {"spec": {"audiences": [source["audience"]], "boundObjectRef": pod}}
         issued = self._request(
@@ -245,7 +259,9 @@ class RunningPod:
     def _report(self, phase, *, ready, exit_code=None):
         now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         condition = {"type": "Ready", "status": str(ready), "lastTransitionTime": now}
-        status = {"phase": phase, "podIP": self.sandbox.address, "conditions": [condition]}
+        status = {"phase": phase, "conditions": [condition]}
+        status["podIP"] = self.sandbox.addresses[0]
+        status["podIPs"] = [{"ip": address} for address in self.sandbox.addresses]
         if exit_code is not None:
             state = {"terminated": {"exitCode": exit_code}}
             status["containerStatuses"] = [{"name": self.container["name"], "state": state}]
@@ -257,9 +273,9 @@ class RunningPod:
 
 
 @contextmanager
-def open_kubelet(cluster, namespace, folder, also_resolves=()):
+def open_kubelet(cluster, namespace, folder, also_resolves=(), families=("IPv4",), assigned=None):
     """Run the pods of a namespace, and kill them when the block ends."""
-    kubelet = Kubelet(cluster, namespace, folder, also_resolves)
+    kubelet = Kubelet(cluster, namespace, folder, also_resolves, families, assigned)
     with ThreadPoolExecutor(THREADS_MAX) as threads:
         running = threads.submit(kubelet.run, threads)
         try:

@@ -41,6 +41,13 @@ def test_the_stable_address_is_a_service_for_the_ready_members(tmp_path):
     assert "publishNotReadyAddresses" not in service
 
 
+def test_a_broker_listens_on_both_address_families(tmp_path):
+    config = broker_config_of(OBJECTS, "broker", tmp_path)
+
+    ports = (config, config.ledger, config.metrics, config.proxy_config())
+    assert {"[::]"} == {port.listen.rpartition(":")[0] for port in ports}
+
+
 def test_containers_of_the_previous_release_can_restart_with_the_new_settings_files():
     expected = settings_files_of(objects_of(PREVIOUS_MANIFEST.read_text()))
     defaults = BrokerConfig()

@@ -8,6 +8,10 @@ image:
 
 clusterName: DefaultCluster
 
+# With fixed, the pods' user and fsGroup are 10001. With assigned, the platform must set both.
+# auto means assigned for a new installation on OpenShift, and fixed otherwise.
+userIds: auto
+
 # Each broker group is a StatefulSet, with a Service as its stable address.
 groups:
   - name: broker-a

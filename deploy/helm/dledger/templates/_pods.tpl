@@ -1,14 +1,24 @@
 {{/*
 Renders the fields common to all pods, which satisfy the restricted Pod Security Standard. No pod
 needs a token for the API server. A web identity token is a separate volume, which fsGroup makes readable.
+
+OpenShift assigns the ids itself, and rejects other ones. An installation that already has fixed ids
+there keeps them, because not every kind of volume can be handed to another user.
 */}}
 {{- define "dledger.podFields" -}}
+{{- $ids := .Values.userIds | default "auto" }}
+{{- if and (eq $ids "auto") (.Capabilities.APIVersions.Has "security.openshift.io/v1") }}
+  {{- $installed := lookup "apps/v1" "StatefulSet" .Release.Namespace "namesrv" }}
+  {{- $ids = dig "spec" "template" "spec" "securityContext" "runAsUser" 0 $installed | empty | ternary "assigned" "fixed" }}
+{{- end -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
 securityContext:
   runAsNonRoot: true
+  {{- if ne $ids "assigned" }}
   runAsUser: 10001
   fsGroup: 10001
+  {{- end }}
   fsGroupChangePolicy: OnRootMismatch
   seccompProfile: {type: RuntimeDefault}
 {{- with .Values.image.pullSecrets }}

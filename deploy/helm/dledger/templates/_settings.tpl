@@ -31,6 +31,7 @@ tls.client_certificates = "{{ .Values.tls.clientCertificates }}"
 {{- end }}
 {{- end }}
 
+{{/* In both kinds of file, the containers' arguments override the listen addresses with [::]. */}}
 {{- define "dledger.namesrvSettings" -}}
 listen = "0.0.0.0:9876"
 data_dir = "/data/namesrv"

@@ -30,7 +30,7 @@ spec:
           {{- include "dledger.containerFields" . | nindent 10 }}
           args:
             - console
-            - --listen=0.0.0.0:8180
+            - --listen=[::]:8180
             - --namesrvAddr={{ include "dledger.allNameServers" . | fromJsonArray | join ";" }}
             {{- range prepend $console.hostNames (printf "console.%s.svc" .Release.Namespace) }}
             - --host-name={{ . }}
