@@ -5,18 +5,18 @@ from __future__ import annotations
 import math
 import ssl
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 
 import trio
 from attrs import Factory, define, frozen
 from security import Access, SecureAccess
 
-from chaos.apache.driver import CallFailed, Json, ProgramEnded, open_driver
+from chaos.apache.driver import CallFailed, Driver, Json, ProgramEnded, open_driver
 from dledger_py.admin.groups import update as update_group
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.cluster.local import LocalCluster
-from grpc_clients.application import Application, Schedule
+from grpc_clients.application import POLL_S, Application, Schedule
 from grpc_clients.catalog import CHECKS
 from grpc_clients.deliveries import Deliveries
 from grpc_clients.libraries import HIDES_PRIORITY, LIBRARIES, ONE_ADDRESS, USES_DEAD_ADDRESSES
@@ -64,6 +64,8 @@ class Round:
                 command = LIBRARIES[client].command(home)
                 driver = await stack.enter_async_context(open_driver(command, home))
                 login = await self._login(client)
+                if "user" in login:
+                    await self._wait_user_known(client, driver, login)
                 for check in checks:
                     name = f"{client}-{check}"
                     await self._create(name, check)
@@ -84,6 +86,10 @@ class Round:
                 await self._follow_schedule(len(outcomes))
         return outcomes
 
+    def _addresses(self) -> set[str]:
+        """Return the endpoints, and the brokers that may be behind them."""
+        return {*self.endpoints, *(member.grpc_address for member in self.cluster.layout.members)}
+
     async def _create_certificates(self) -> None:
         """Make the first TLS connection to each server, which then creates its certificate.
 
@@ -91,8 +97,7 @@ class Round:
         """
         context = ssl.create_default_context()
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-        brokers = (member.grpc_address for member in self.cluster.layout.members)
-        for address in (*brokers, *self.endpoints):
+        for address in self._addresses():
             host, port = parse_address(address)
             async with await trio.open_tcp_stream(host, port) as stream:
                 await trio.SSLStream(stream, context).do_handshake()
@@ -110,6 +115,20 @@ class Round:
             user = await self.access.create_user(f"{client}-user", grants)
             login |= {"user": user.access_key, "secret": user.secret_key}
         return login
+
+    async def _wait_user_known(self, client: str, driver: Driver, login: Json) -> None:
+        """Wait until every proxy accepts a new user, which takes about a second."""
+        name = f"{client}-login"
+        await Resources(has_group=False).create(self.cluster.admin(), name)
+        arguments = login | {"client": name, "kind": "producer", "topic": name}
+        with trio.fail_after(START_LIMIT_S):
+            for address in self._addresses():
+                while True:
+                    with suppress(CallFailed):
+                        await driver.call("open", **arguments | {"endpoints": address})
+                        break
+                    await trio.sleep(POLL_S)
+                await driver.call("close", client=name)
 
     async def _create(self, name: str, check: str) -> None:
         admin, cluster = self.cluster.admin(), self.cluster.cluster_name
