@@ -500,7 +500,9 @@ class Requester:
         accept: Collection[int],
         timeout_s: float,
     ) -> Reply[HeaderT]:
+        deadline = anyio.current_time() + timeout_s
         async with self.connect_to(address, timeout_s) as connection:
+            timeout_s = deadline - anyio.current_time()
             try:
                 return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
             except ResponseError as error:

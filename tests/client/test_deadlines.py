@@ -14,6 +14,7 @@ from dledger_py.client import (
     CallTimedOut,
     ClientError,
     NoNameServer,
+    SendRefused,
     SendUncertain,
     deadlines,
     sync,
@@ -117,3 +118,26 @@ async def test_a_route_lookup_counts_towards_the_timeout(monkeypatch) -> None:
                 )
 
     assert not too_long.cancelled_caught
+
+
+async def test_a_send_has_one_timeout_for_its_lookup_and_its_connection(
+    monkeypatch, mock_clock
+) -> None:
+    async def slow_lookup(_topic, **_options):
+        await trio.sleep(0.9)
+        return route
+
+    async def never_connects(_address):
+        await trio.sleep_forever()
+
+    async with connected(timeout_s=LONG_S) as (_, mq):
+        routes, pool = mq._services.routes, mq._services.pool
+        route = await routes.get("t")
+        monkeypatch.setattr(routes, "get_cached", lambda _topic: None)
+        monkeypatch.setattr(routes, "get", slow_lookup)
+        monkeypatch.setattr(pool, "get", never_connects)
+        started_at, mock_clock.autojump_threshold = trio.current_time(), 0
+        with pytest.raises(SendRefused):
+            await mq.send("t", b"x", timeout_s=1)
+
+        assert 1 == pytest.approx(trio.current_time() - started_at)

@@ -21,7 +21,8 @@ selects the broker.
 
 import random
 from collections import defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from enum import IntEnum
 from typing import Protocol
 
@@ -250,9 +251,10 @@ class Producer:
         connection = self._pool.get_if_open(address)
         try:
             if connection is None or connection.software is None or connection.software.is_apache:
-                connection, encoded = await self._prepare(
-                    encoded, group, attempts, budget_s, must_identify=attempts.uncertain
-                )
+                with _connecting_within(deadline - self._now(), address):
+                    connection, encoded = await self._prepare(
+                        encoded, group, attempts, budget_s, must_identify=attempts.uncertain
+                    )
                 address = connection.address if masters.is_apache(self._pool, group) else address
                 frame = await self._exchange(encoded, queue, group, connection, budget_s, deadline)
             else:
@@ -281,7 +283,8 @@ class Producer:
                 self._handle_rejection(encoded, frame, decision, attempts, route, queue, address)
             return None
         if route.inherited or group.leader is None:
-            await self._refresh_provisional_route(route)
+            with anyio.move_on_after(deadline - self._now()):
+                await self._refresh_provisional_route(route)
         return frame, queue
 
     async def _prepare(
@@ -415,11 +418,8 @@ class Producer:
     async def _connect(self, address: str, budget_s: float) -> Connection:
         if (connection := self._pool.get_if_open(address)) is not None:
             return connection
-        try:
-            with anyio.fail_after(budget_s):
-                return await self._pool.get(address)
-        except TimeoutError as error:
-            raise Unreachable(address, f"the connection timed out after {budget_s:g} s") from error
+        with _connecting_within(budget_s, address):
+            return await self._pool.get(address)
 
     def _choose(
         self, encoded: EncodedSend, route: TopicRoute, broker_to_avoid: str | None
@@ -579,6 +579,15 @@ class Producer:
         self._refreshed_at[route.topic] = now
         with anyio.move_on_after(PROVISIONAL_REFRESH_INTERVAL_S):
             await self._refresh_route(route.topic, route)
+
+
+@contextmanager
+def _connecting_within(timeout_s: float, address: str) -> Iterator[None]:
+    try:
+        with anyio.fail_after(max(0.0, timeout_s)):
+            yield
+    except TimeoutError as error:
+        raise Unreachable(address, f"the connection timed out after {timeout_s:.3g} s") from error
 
 
 async def _create_if_missing(create: Callable[[], Awaitable[None]], attempts: Attempts) -> None:
