@@ -463,7 +463,7 @@ class PopConsumer:
 
     async def _pop_until_stopped(self, queue: Queue, subscription: Subscription) -> None:
         failures = 0
-        sequence = PopSequence(ordered=self._ordered)
+        sequence = PopSequence(self._services.pool.environment.randbits, ordered=self._ordered)
         while True:
             while not self._stopping and not (count := self._pop_size(queue)):
                 await self._wait()

@@ -1,7 +1,6 @@
 """Identifies a loop's pops, so that the broker can recover the messages of a lost response."""
 
-import secrets
-import uuid
+from collections.abc import Callable
 from typing import TypedDict
 
 
@@ -17,11 +16,10 @@ class SequenceFields(TypedDict, total=False):
 class PopSequence:
     """The pops of one loop, each of which starts after the previous one has ended."""
 
-    def __init__(self, *, ordered: bool) -> None:
+    def __init__(self, randbits: Callable[[int], int], *, ordered: bool) -> None:
         self._ordered = ordered
-        self._id = secrets.randbits(63)
+        self._id = randbits(63)
         self._number = self._answered_number = 0
-        self._attempt_id = ""
 
     def next_fields(self) -> SequenceFields:
         """Start the next pop. An ordered pop repeats the id of an unanswered one."""
@@ -31,9 +29,7 @@ class PopSequence:
             return SequenceFields(
                 sequence_id=self._id, sequence_number=self._number, unanswered=unanswered or None
             )
-        if not unanswered:
-            self._attempt_id = uuid.uuid4().hex
-        return SequenceFields(attempt_id=self._attempt_id)
+        return SequenceFields(attempt_id=f"{self._id:x}-{self._answered_number}")
 
     def record_response(self) -> None:
         """Record that the consumer has received the result of the latest pop."""

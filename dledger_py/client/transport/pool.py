@@ -51,13 +51,13 @@ class Pool:
     ) -> None:
         self.credentials = credentials
         self.tls = tls
+        self.environment = environment
         self.watch: Watch | None = None
         self.has_met_apache = False
         """Whether any of Apache's servers has ever responded."""
         self._software: dict[str, Software] = {}
         self._tasks = tasks
         self._on_request = on_request
-        self._dial = environment.dial
         self._connections: dict[str, Connection] = {}
         self._dials: dict[str, _Dial] = {}
         self._closing = self._is_probing = False
@@ -130,7 +130,8 @@ class Pool:
 
     async def open_stream(self, address: str, timeout_s: float) -> ByteStream:
         """Open a raw stream with the pool's network and TLS settings. The caller must close it."""
-        return await open_stream(self._dial, *parse_address(address), address, timeout_s, self.tls)
+        dial = self.environment.dial
+        return await open_stream(dial, *parse_address(address), address, timeout_s, self.tls)
 
     def _failure(self, address: str, dial: _Dial) -> ClientError:
         if dial.failure is None:
@@ -144,7 +145,7 @@ class Pool:
                 host,
                 port,
                 on_request=self._on_request,
-                dial=self._dial,
+                dial=self.environment.dial,
                 credentials=self.credentials,
                 tls=self.tls,
             )
