@@ -166,11 +166,14 @@ class Metadata:
         return await self.group(name, broker)
 
     async def _create_if_ordered(self, name: str, topics: Collection[str]) -> None:
-        brokers = await self._brokers_of_fifo_topics(topics)
         ordered = GroupConfig(group_name=name, consume_message_orderly=True)
-        # Another consumer may have created the group on only some of the broker groups so far.
-        if not brokers or await self._find_group(name, None) not in (None, ordered):
+        if not await self._are_fifo(topics):
             return
+        # Another consumer may have created the group on only some of the broker groups so far.
+        if await self._find_group(name, None) not in (None, ordered):
+            return
+        # A heartbeat would create it unordered on the broker groups that lack the topics.
+        brokers = self._prefer_groups_with_leader(await self._name_servers.group_names())
         missing = [broker for broker in brokers if not await self._group_config(name, broker)]
         for broker in missing:
             if (await self._settings.get(broker)).creates_groups:
@@ -179,20 +182,18 @@ class Metadata:
         for broker_or_any in (*brokers, None):
             self._groups.discard((name, broker_or_any))
 
-    async def _brokers_of_fifo_topics(self, names: Collection[str]) -> list[str]:
-        """Return the broker groups that host the topics, or [] unless all are FIFO topics."""
-        brokers: set[str] = set()
+    async def _are_fifo(self, names: Collection[str]) -> bool:
+        """Check that there is a topic, and that all the topics exist and are FIFO topics."""
         for name in names:
             try:
                 topic = await self.topic(name)
             except ProxyError as error:
                 if error.code != pb.TOPIC_NOT_FOUND:
                     raise
-                return []
+                return False
             if topic.message_type != "FIFO":
-                return []
-            brokers.update(topic.queues)
-        return self._prefer_groups_with_leader(sorted(brokers))
+                return False
+        return bool(names)
 
     async def body_bytes_max(self) -> int:
         """Return the largest message body size that any broker group accepts."""

@@ -169,6 +169,16 @@ async def test_a_blocked_fifo_queue_does_not_block_another_group(site, other, pa
         await ack(client, *handles(first))
 
 
+async def test_a_new_group_is_also_ordered_where_its_fifo_topic_has_no_queues_yet(site, other):
+    await site.create_topic("steps", message_type="FIFO", one_group=True)
+    metadata = site.service.proxy.metadata
+    await site.service.proxy.brokers.exists("broker-b")
+
+    await metadata.ensure_consumer_group("steppers", {"steps"})
+
+    assert (await metadata.current_group("steppers", "broker-b")).consume_message_orderly
+
+
 async def test_a_push_consumer_receives_only_from_the_assigned_group(site, other, network):
     client = site.client()
     await store(other, b"b")
