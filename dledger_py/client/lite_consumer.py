@@ -136,7 +136,7 @@ class LiteConsumer(PopConsumer):
             invisible_time=self._prefetch.lease_ms,
             poll_time=int(POLL_TIMEOUT_S * 1000),
             born_time=born_ms,
-            attempt_id=identity["attempt_id"],
+            **identity,
         )
 
     def _parse(self, queue: Queue, reply: Reply[PopReply]) -> list[PoppedMessage]:

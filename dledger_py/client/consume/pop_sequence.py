@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import TypedDict
 
 
-class SequenceFields(TypedDict, total=False):
+class SequenceFields(TypedDict):
     """The fields of a pop that identify it."""
 
-    attempt_id: str
+    attempt_id: str | None
     sequence_id: int
     sequence_number: int
     unanswered: int | None
@@ -25,11 +25,12 @@ class PopSequence:
         """Start the next pop. An ordered pop repeats the id of an unanswered one."""
         unanswered = self._number - self._answered_number
         self._number += 1
-        if not self._ordered:
-            return SequenceFields(
-                sequence_id=self._id, sequence_number=self._number, unanswered=unanswered or None
-            )
-        return SequenceFields(attempt_id=f"{self._id:x}-{self._answered_number}")
+        return SequenceFields(
+            attempt_id=f"{self._id:x}-{self._answered_number}" if self._ordered else None,
+            sequence_id=self._id,
+            sequence_number=self._number,
+            unanswered=unanswered or None,
+        )
 
     def record_response(self) -> None:
         """Record that the consumer has received the result of the latest pop."""

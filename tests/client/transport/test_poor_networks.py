@@ -1,5 +1,7 @@
 """The client on a slow link, and behind a NAT that forgets its connections, with real brokers."""
 
+from functools import partial
+
 import anyio
 import pytest
 import trio
@@ -141,6 +143,31 @@ async def test_a_message_that_a_forgotten_connection_took_arrives_on_the_next_on
         message.ack()
 
     assert (b"lost on the way", 0) == (message.body, message.reconsume_times)
+
+
+@pytest.mark.slow
+async def test_a_keyed_pop_on_a_forgotten_connection_takes_no_later_message(
+    site, mq, route, quick_probes
+):
+    members = [member.broker.context for member in site.groups["a"].members.values()]
+
+    def count_waiting():
+        return sum(member.held_pops.waiting for member in members)
+
+    options = {"invisible_s": 300, "ordered": True, "order_by": "message_group"}
+    async with mq.pop_consumer("g", "t", **options) as messages:
+        await wait_until(lambda: count_waiting() == 1)
+        route.forget()
+        await wait_until(lambda: count_waiting() >= 2)
+        async with trio.open_nursery() as nursery:
+            for key in "abc":
+                nursery.start_soon(partial(site.client.send, "t", key, group=key))
+
+        received = [await anext(messages) for _ in "abc"]
+        for message in received:
+            message.ack()
+
+    assert [b"a", b"b", b"c"] == sorted(message.body for message in received)
 
 
 @pytest.mark.slow
