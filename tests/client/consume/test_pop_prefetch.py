@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from dledger_py.client.consume.pop_options import pop_options
+from dledger_py.client.environment import DEFAULT_ENVIRONMENT
 from dledger_py.client.errors import CallTimedOut, ResponseError
 from dledger_py.client.messages import checked_topic
 from dledger_py.client.pop_opening import open_pop_consumer
@@ -157,7 +158,7 @@ async def client(broker: Broker, *, clock_error_s: float = 0):
         services = SimpleNamespace(
             requester=broker,
             tasks=tasks,
-            pool=SimpleNamespace(watch=None),
+            pool=SimpleNamespace(environment=DEFAULT_ENVIRONMENT, watch=None),
             routes=SimpleNamespace(get=route),
             membership=AsyncMock(join=Mock()),
         )
