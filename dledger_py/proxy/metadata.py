@@ -8,6 +8,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from functools import partial
 from itertools import count
+from math import inf
 from typing import Final, TypeVar
 
 import trio
@@ -19,7 +20,7 @@ from dledger_py.proxy.brokers import Brokers
 from dledger_py.proxy.cache import Cache
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.proto import definition_pb2 as pb
-from dledger_py.proxy.statuses import ProxyError
+from dledger_py.proxy.statuses import ProxyError, Transient
 from dledger_py.remoting.commands.groups import CreateGroup, GetGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.operations import GetBrokerConfig
@@ -31,6 +32,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 
 MIXED: Final = "MIXED"
 STAGGER_DELAY_S: Final = 0.2  # the delay before also querying the next broker group
+OTHERS_WAIT_S: Final = 1.0  # how long a silent broker group may delay the start of a client
 _GROUP_TOPIC_PREFIXES: Final = ("%RETRY%", "%DLQ%")
 
 ValueT = TypeVar("ValueT")
@@ -157,26 +159,29 @@ class Metadata:
     async def group_for_pop(self, name: str, broker: str, topics: Collection[str]) -> GroupConfig:
         """Like `ensure_consumer_group`, for a consumer whose settings may have named no topics.
 
-        The pop itself would create the consumer group without ordered consumption.
+        A pop or a heartbeat would create the consumer group without ordered consumption.
         """
         group = await self._groups.get((name, broker))
         if group.exists:
             return group.config
-        await self._create_if_ordered(name, topics)
+        await self._create_if_ordered(name, topics, broker)
         return await self.group(name, broker)
 
-    async def _create_if_ordered(self, name: str, topics: Collection[str]) -> None:
-        ordered = GroupConfig(group_name=name, consume_message_orderly=True)
+    async def _create_if_ordered(self, name: str, topics: Collection[str], *required: str) -> None:
+        """Create the group on the broker groups that respond, which must include `required`."""
         if not await self._are_fifo(topics):
             return
-        # Another consumer may have created the group on only some of the broker groups so far.
-        if await self._find_group(name, None) not in (None, ordered):
-            return
-        # A heartbeat would create it unordered on the broker groups that lack the topics.
+        ordered = GroupConfig(group_name=name, consume_message_orderly=True)
         brokers = self._prefer_groups_with_leader(await self._name_servers.group_names())
-        missing = [broker for broker in brokers if not await self._group_config(name, broker)]
-        for broker in missing:
-            if (await self._settings.get(broker)).creates_groups:
+        brokers = sorted({*brokers, *required})
+        configs = await _responses(brokers, partial(self._group_config, name))
+        if not configs.keys() >= {*required}:
+            raise Transient(f"broker {required[0]!r} did not respond in time")
+        # Another consumer may have created the group on only some of the broker groups so far.
+        if any(config not in (None, ordered) for config in configs.values()):
+            return
+        for broker, config in configs.items():
+            if config is None and (await self._settings.get(broker)).creates_groups:
                 sender = self._brokers.as_server()
                 await self._brokers.call(sender, broker, CreateGroup(), encode_body(ordered))
         for broker_or_any in (*brokers, None):
@@ -198,7 +203,8 @@ class Metadata:
     async def body_bytes_max(self) -> int:
         """Return the largest message body size that any broker group accepts."""
         names = self._prefer_groups_with_leader(await self._name_servers.group_names())
-        return max([(await self._settings.get(name)).body_bytes_max for name in names])
+        responses = await _responses(names, self._settings.get)
+        return max(settings.body_bytes_max for settings in responses.values())
 
     def _prefer_groups_with_leader(self, brokers: list[str]) -> list[str]:
         """Return the broker groups that have a leader. If there are none, return all groups.
@@ -291,7 +297,7 @@ class Metadata:
             if broker
             else self._prefer_groups_with_leader(await self._name_servers.group_names())
         )
-        result = await _first_found(brokers, partial(self._group_config, name))
+        result = await _first_found(brokers, partial(self._group_config, name), OTHERS_WAIT_S)
         return result[1] if result else None
 
     async def _group_config(self, name: str, broker: str) -> GroupConfig | None:
@@ -311,11 +317,12 @@ class Metadata:
 
 
 async def _first_found(
-    brokers: list[str], find: Callable[[str], Awaitable[ValueT | None]]
+    brokers: list[str], find: Callable[[str], Awaitable[ValueT | None]], wait_s: float = inf
 ) -> tuple[str, ValueT] | None:
     """Return the first broker group that has a value, together with that value.
 
     The groups are queried in order, but a slow group delays the next by at most `STAGGER_DELAY_S`.
+    With *wait_s*, a group that fails, or responds that much later than another, is ignored.
 
     **Raises** ProxyError if no value was found and a broker group failed.
     """
@@ -327,6 +334,8 @@ async def _first_found(
             if (value := await find(broker)) is not None:
                 results.append((broker, value))
                 nursery.cancel_scope.cancel()
+            scope = nursery.cancel_scope
+            scope.deadline = min(scope.deadline, trio.current_time() + wait_s)
         except ProxyError as error:
             errors.append(error)
         done.set()
@@ -337,6 +346,32 @@ async def _first_found(
             nursery.start_soon(query, broker, done)
             with trio.move_on_after(STAGGER_DELAY_S):
                 await done.wait()
-    if errors and not results:
+    if errors and not results and nursery.cancel_scope.deadline == inf:
         raise errors[0]
     return results[0] if results else None
+
+
+async def _responses(
+    brokers: list[str], query: Callable[[str], Awaitable[ValueT]]
+) -> dict[str, ValueT]:
+    """Return the results of the broker groups that respond within `OTHERS_WAIT_S` of the first.
+
+    **Raises** ProxyError if all the broker groups fail.
+    """
+    results: dict[str, ValueT] = {}
+    errors: list[ProxyError] = []
+
+    async def record(broker: str) -> None:
+        try:
+            results[broker] = await query(broker)
+            scope = nursery.cancel_scope
+            scope.deadline = min(scope.deadline, trio.current_time() + OTHERS_WAIT_S)
+        except ProxyError as error:
+            errors.append(error)
+
+    async with trio.open_nursery() as nursery:
+        for broker in brokers:
+            nursery.start_soon(record, broker)
+    if errors and not results:
+        raise errors[0]
+    return dict(sorted(results.items()))

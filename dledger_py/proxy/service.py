@@ -133,7 +133,10 @@ async def open_service(
         relays = ClientRelays(proxy, name_server_client, transactions)
         for pool in pools:  # Brokers report lite evictions on the connection of a client's request.
             pool.handle_requests(relays.on_request)
-        nursery.start_soon(SessionRegistrar(proxy.sessions, name_server_client, registrations).run)
+        registrar = SessionRegistrar(
+            proxy.sessions, name_server_client, registrations, proxy.metadata
+        )
+        nursery.start_soon(registrar.run)
         nursery.start_soon(name_server_client.compare_regularly)
         nursery.start_soon(brokers.run)
         nursery.start_soon(brokers.track_clock_offsets)

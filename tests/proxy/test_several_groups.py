@@ -26,7 +26,7 @@ from tests.proxy.consumers import (
     seen,
     wait_held,
 )
-from tests.proxy.harness import open_other_group
+from tests.proxy.harness import open_other_group, subscribing
 
 POP, NOTIFICATION = RequestCode.POP_MESSAGE, RequestCode.NOTIFICATION
 
@@ -177,6 +177,25 @@ async def test_a_new_group_is_also_ordered_where_its_fifo_topic_has_no_queues_ye
     await metadata.ensure_consumer_group("steppers", {"steps"})
 
     assert (await metadata.current_group("steppers", "broker-b")).consume_message_orderly
+
+
+@pytest.mark.slow
+async def test_new_clients_start_beside_a_silent_group_which_then_learns_the_order(
+    site, other, network, monkeypatch
+):
+    monkeypatch.setattr("dledger_py.proxy.metadata.OTHERS_WAIT_S", 0.05)
+    await site.create_topic("steps", message_type="FIFO", one_group=True)
+    proxy, table = site.service.proxy, (await other.broker()).client_table
+    await proxy.brokers.exists("broker-b")
+    network.silent["broker-b"] = trio.Event()
+
+    assert await proxy.metadata.body_bytes_max()
+    await site.client().telemetry(subscribing("steppers", "steps"))
+    network.silent.pop("broker-b").set()
+    await other.group.wait_until(lambda: table.consumer_group("steppers"))
+
+    for broker in ("broker-a", "broker-b"):
+        assert (await proxy.metadata.current_group("steppers", broker)).consume_message_orderly
 
 
 async def test_a_push_consumer_receives_only_from_the_assigned_group(site, other, network):

@@ -28,8 +28,10 @@ from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.proxy.callers import Caller
 from dledger_py.proxy.connections import Connections
+from dledger_py.proxy.metadata import Metadata
 from dledger_py.proxy.name_servers import NameServers
 from dledger_py.proxy.sessions import Sessions
+from dledger_py.proxy.statuses import ProxyError
 from dledger_py.remoting.commands.clients import UnregisterClient
 from dledger_py.remoting.commands.heartbeats import (
     ConsumerData,
@@ -62,6 +64,7 @@ class SessionRegistrar:
     _sessions: Sessions
     _name_servers: NameServers
     _connections: Connections
+    _metadata: Metadata
     _active_members: set[tuple[str, str]] = field(factory=set, init=False)
 
     async def run(self) -> None:
@@ -99,6 +102,9 @@ class SessionRegistrar:
                 turn = _one_turn(due, known)
                 for membership in turn:
                     if details := memberships.get(membership):
+                        is_new = membership not in registered
+                        if is_new and not await self._try_prepare_group(broker, details[1]):
+                            continue
                         await self._send_heartbeat(connection, membership, *details)
                         registered[membership] = details
                         due_at[membership] = now + HEARTBEAT_INTERVAL_S
@@ -108,6 +114,16 @@ class SessionRegistrar:
                 if len(turn) == len(due):
                     await _wait_change(change_event)
         self._active_members.remove((broker, address))
+
+    async def _try_prepare_group(self, broker: str, consumer: ConsumerData | None) -> bool:
+        """Create an ordered group that the broker group has missed while it was unavailable."""
+        if consumer is not None:
+            topics = [subscription.topic for subscription in consumer.subscription_data_set]
+            try:
+                await self._metadata.group_for_pop(consumer.group_name, broker, topics)
+            except ProxyError:
+                return False
+        return True
 
     def _memberships(self, broker: str) -> _Memberships:
         memberships: _Memberships = {}
