@@ -172,7 +172,13 @@ class S3Store:
             size_bytes = response.meta["size"]
             return bytes(response.bytes()), size_bytes
 
-        return self._request(action, check_name(name), get)
+        content, size_bytes = self._request(action, check_name(name), get)
+        if len(content) != max(0, min(size, size_bytes - start)):  # The object may be intact.
+            raise ObjectStoreError(
+                f"cannot {action} {name}: the response does not have the length that it states; "
+                "check any gateway in front of the store"
+            )
+        return content, size_bytes
 
     def delete(self, name: str) -> None:
         try:

@@ -58,6 +58,9 @@ class Handler(BaseHTTPRequestHandler):
         body = body if code else b"<html>Default backend</html>"
         self.send_response(status)
         self.send_header("ETag", '"1"')
+        if status == 206:
+            self.send_header("Content-Range", "bytes 0-999/5000")
+            self.send_header("Last-Modified", "Mon, 01 Jan 2024 00:00:00 GMT")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
@@ -167,6 +170,12 @@ def test_no_request_takes_another_404_for_a_missing_object(server: Server, code:
         with pytest.raises(ObjectStoreError) as raised:
             request(*arguments)
         assert type(raised.value) is ObjectStoreError
+
+
+def test_a_shortened_response_does_not_show_that_the_object_is_short(server: Server) -> None:
+    server.script = [(206, "")]
+    with pytest.raises(ObjectStoreError, match="does not have the length that it states"):
+        server.open().read("a", 0, 1000)
 
 
 def test_a_web_page_is_not_the_content_of_an_object(server: Server) -> None:
