@@ -100,7 +100,7 @@ class PopHandler:
             departures=broker.held_pops.departures,
         )
         if is_leader:
-            if (lost := self._sequences.begin(request)) and not request.order:
+            if lost := self._sequences.begin(request):
                 self.owners.release_undelivered(lost)
             if request.hold_time:
                 self.owners.heard_from(consumer, request)

@@ -6,7 +6,7 @@ of the preceding ones went unanswered. Their messages are released immediately, 
 attempt, and an earlier pop that is still waiting receives nothing.
 
 Only the leader keeps this table. If an entry is missing, the messages return when their leases
-expire. An ordered pop releases nothing, because it repeats its attempt id and receives them again.
+expire. An ordered pop also repeats its attempt id, which can recover them from a new leader.
 """
 
 from collections import OrderedDict

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from tests.broker.pop.pop_requests import LONG_MS, popped, populate
+from dledger_py.remoting.commands.topics import CreateTopic
+from tests.broker.pop.pop_requests import LONG_MS, acknowledge, popped, populate
 from tests.broker.running_brokers import brokers, dial, send
 
 pytestmark = pytest.mark.slow
@@ -55,3 +56,30 @@ async def test_a_pop_that_its_consumer_has_given_up_receives_nothing(member):
             await send(new, "orders", b"next")
 
         assert ([], [b"next"]) == (results[0].bodies, (await numbered(new, 3)).bodies)
+
+
+@pytest.mark.parametrize("is_keyed", [False, True])
+async def test_an_ordered_delivery_is_recovered_although_the_repeated_pop_reads_elsewhere(
+    member, is_keyed
+):
+    group, member = member
+    ordered = {"order": True, "by_message_group": is_keyed, "max_msg_nums": 1}
+    async with dial(member) as client:
+        await client.call(
+            CreateTopic(topic="orders", read_queue_nums=2, write_queue_nums=2, perm=6)
+        )
+        for queue_id, body in ((0, b"lost"), (0, b"successor"), (1, b"other")):
+            await send(client, "orders", body, queue_id=queue_id)
+        await group.wait_all_applied()
+        await numbered(client, 1, queue_id=0, attempt_id="x", **ordered)
+        await numbered(client, 2, queue_id=1, attempt_id="x", unanswered=1, **ordered)
+
+        got = await numbered(client, 3, queue_id=0, attempt_id="y", poll_time=2_000, **ordered)
+        assert ([b"lost"], [0]) == (got.bodies, got.counts)
+
+        again = await numbered(client, 4, queue_id=0, attempt_id="y", unanswered=1, **ordered)
+        assert ([b"lost"], [0]) == (again.bodies, again.counts)
+        assert [] == (await numbered(client, 5, queue_id=0, attempt_id="z", **ordered)).bodies
+        await acknowledge(client, *again.handles)
+        got = await numbered(client, 6, queue_id=0, attempt_id="w", poll_time=2_000, **ordered)
+        assert [b"successor"] == got.bodies
