@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from dledger_py.admin import Event
-from dledger_py.client.errors import Unreachable
+from dledger_py.client.errors import CallTimedOut, Unreachable
 from dledger_py.console import bodies, charts, history, sessions
 from dledger_py.console.connections import ConsoleConnections
 from dledger_py.console.pages.cluster import active_warnings
@@ -128,8 +128,10 @@ class HangingPool:
         return self
 
     async def call(self, request, body, timeout_s, accept=()):
-        await self.resumed.wait()
-        return "answer"
+        with trio.move_on_after(timeout_s):
+            await self.resumed.wait()
+            return "answer"
+        raise CallTimedOut("the server did not respond in time")
 
 
 async def test_the_console_waits_for_a_hung_server_only_once(nursery, autojump_clock):
