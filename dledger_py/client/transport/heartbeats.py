@@ -103,6 +103,11 @@ class Heartbeats:
         """Check whether this broker may send notifications, replies or transaction checks."""
         return (self._targets_all_brokers or bool(self._memberships)) and address in self._brokers()
 
+    @property
+    def targets_all_brokers(self) -> bool:
+        """Whether this client expects transaction checks or replies from any broker."""
+        return self._targets_all_brokers
+
     def heartbeat_everywhere(self) -> None:
         """Start sending heartbeats to every broker in the cluster immediately."""
         if not self._targets_all_brokers:

@@ -3,7 +3,8 @@
 Without a stable address, a client is connected to every member, so a new leader can immediately
 send it replies and transaction checks. With a stable address (one load-balanced address for the
 whole broker group), the client has only one connection. This module reopens that connection when it
-closes, and has the pool probe it even if no call is pending.
+closes, and has the pool probe it even if no call is pending. It does the same for all the
+connections of a client that expects checks or replies, since no long poll reveals a dead one.
 
 If a route lists only one address for a broker group, the route does not say whether that address is
 stable. The client queries a name server once to find out. No query is needed for groups with
@@ -42,23 +43,27 @@ class StableConnections:
         self._pool = pool
         self._routes = routes
         self._membership = membership
-        self._checked_addresses: set[str] = set()
+        self._kept_addresses: set[str] = set()
+        self._direct_addresses: set[str] = set()
         membership.on_heartbeat(self._examine)
 
     def _examine(self, address: str) -> None:
-        if address not in self._checked_addresses and self._membership.expects_requests_from(
-            address
-        ):
-            self._checked_addresses.add(address)
+        membership = self._membership
+        if address in self._direct_addresses and not membership.targets_all_brokers:
+            return
+        if address not in self._kept_addresses and membership.expects_requests_from(address):
+            self._kept_addresses.add(address)
             self._tasks.start_soon(self._keep_connected, address, name=f"keep {address} connected")
 
     async def _keep_connected(self, address: str) -> None:
         with suppress(ClientClosed):
-            if await self._is_stable(address):
+            if self._membership.targets_all_brokers or await self._is_stable(address):
                 await self._reconnect_while_needed(address)
-                self._checked_addresses.discard(address)
                 if (connection := self._pool.get_if_open(address)) is not None:
                     connection.expects_requests = False
+            else:
+                self._direct_addresses.add(address)
+            self._kept_addresses.discard(address)
 
     async def _is_stable(self, address: str) -> bool:
         while True:

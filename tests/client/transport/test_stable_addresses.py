@@ -55,10 +55,11 @@ async def test_an_idle_producer_reconnects_even_if_its_heartbeat_was_pending():
                 await cluster.broker.drop_all()
 
 
-async def test_an_idle_producer_disconnects_from_an_unresponsive_member(monkeypatch):
+@pytest.mark.parametrize("stable", [True, False])
+async def test_an_idle_producer_disconnects_from_an_unresponsive_member(monkeypatch, stable):
     monkeypatch.setattr(dead_connections, "CHECK_INTERVAL_S", 0.02)
     monkeypatch.setattr(connection_module, "SILENCE_TIMEOUT_S", 0.02)
-    async with open_cluster() as cluster:
+    async with open_cluster(stable=stable) as cluster:
         cluster.broker.handlers[PROBE] = lambda peer, frame: None
         async with connect_idle_producer(cluster):
             await wait_heartbeats(cluster.broker, 2)
