@@ -252,7 +252,7 @@ async def test_a_half_message_that_ended_during_its_read_does_not_expire(
     harness = checker.harness
     reply = prepared(harness)
 
-    async def read_slowly(_self: Any, read: Any, _owner: str) -> Any:
+    async def read_slowly(_self: Any, read: Any, *_others: object) -> Any:
         harness.ledger.cached = True
         harness.ask(verdict(reply))
         await trio.lowlevel.checkpoint()
