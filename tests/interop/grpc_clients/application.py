@@ -100,8 +100,10 @@ class Application:
             await self.call_once("subscribe", client, lite_topic=name)
 
     async def close(self) -> None:
-        for client in self.clients:
-            await self.call_once("close", client)
+        """Close the clients together, because Go's push consumer waits for its long poll."""
+        async with trio.open_nursery() as nursery:
+            for client in self.clients:
+                nursery.start_soon(self.call_once, "close", client)
 
     async def start(self) -> None:
         await self.schedule.start.wait(self.name)
