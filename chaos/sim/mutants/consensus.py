@@ -305,7 +305,7 @@ CONSENSUS: tuple[Mutant, ...] = (
         name="acknowledgements from an older term counted",
         profile="hell",
         seeds=40,
-        first_seed=760,
+        first_seed=100,
         patches=((STALE, AppendAccepted, count_old_match),),
     ),
     Mutant(
