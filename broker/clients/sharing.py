@@ -23,7 +23,7 @@ import structlog
 import trio
 from attrs import define, evolve, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import SharedNursery, SupervisedTask
 from dledger_py.broker.clients.client_calls import ClientCalls
 from dledger_py.broker.clients.client_table import ConnectedClient
 from dledger_py.broker.clients.group_creation import ensure_groups, group_exists
@@ -104,7 +104,7 @@ class ClientSharing(SupervisedTask):
     _local_connections: dict[str, _LocalConnection] = field(factory=dict, init=False)
     _remote_connections: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
-    _nursery: trio.Nursery | None = field(default=None, init=False)
+    _nursery: SharedNursery = field(factory=SharedNursery, init=False)
     """Set while this task is running."""
     _run_id: str = field(init=False)
 
@@ -143,10 +143,10 @@ class ClientSharing(SupervisedTask):
                     await reactor.sleep(POLL_PAUSE_S)
             respond()
 
-        if self._nursery is None or _is_recorded(self.broker, consumers):
+        if self._nursery.current is None or _is_recorded(self.broker, consumers):
             respond()
         else:
-            self._nursery.start_soon(wait)
+            self._nursery.current.start_soon(wait)
 
     def unregistered(self, connection: Connection, identity: ClientIdentity) -> None:
         """Notify the other members that a client has left a group.
@@ -209,10 +209,10 @@ class ClientSharing(SupervisedTask):
         During shutdown, a member stops reporting changes. The other members therefore keep its
         clients when it closes their connections.
         """
-        if self._nursery is not None and request.after >= self._table.position:
+        if self._nursery.current is not None and request.after >= self._table.position:
             with trio.move_on_after(LONG_POLL_WAIT_S):
                 await self._changed.wait()
-        if self._nursery is None:
+        if self._nursery.current is None:
             raise Refused(
                 "cannot share clients: this member is not running, or stable_address is not set"
             )
@@ -269,8 +269,7 @@ class ClientSharing(SupervisedTask):
 
     async def work(self) -> None:
         polled_members: set[str] = set()
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._nursery.open() as nursery:
             try:
                 while True:
                     for member in self.broker.other_members():
@@ -280,7 +279,6 @@ class ClientSharing(SupervisedTask):
                     await reactor.sleep(CHECK_INTERVAL_S)
                     self._expire()
             finally:
-                self._nursery = None
                 self._wake_polls()
 
     def _expire(self) -> None:
@@ -340,7 +338,8 @@ class ClientSharing(SupervisedTask):
                 # If earlier polls succeeded, a rejection means that the member is shutting down.
                 if has_responded:
                     self.broker.lost_pulls.member_left(planned=isinstance(error, ResponseError))
-                self._mark_unreachable(member)
+            finally:
+                self._mark_unreachable(member)  # Nothing may use the link once `calls` is closed.
                 calls.cancel_scope.cancel()
         raise failure
 

@@ -23,7 +23,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.access.forwarding import FORWARDED_BY
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import SharedNursery, SupervisedTask
 from dledger_py.broker.clients.client_table import ClientTable
 from dledger_py.remoting.commands.clients import NotifyConsumersChanged
 from dledger_py.remoting.commands.heartbeats import ConsumeType
@@ -69,15 +69,12 @@ class LostPulls(SupervisedTask):
     """
 
     client_table: ClientTable
-    _nursery: trio.Nursery | None = field(default=None, init=False)
+    _nursery: SharedNursery = field(factory=SharedNursery, init=False)
     _suppressed_until: float = field(default=-inf, init=False)
 
     async def work(self) -> None:
-        async with trio.open_nursery() as self._nursery:
-            try:
-                await trio.sleep_forever()
-            finally:
-                self._nursery = None
+        async with self._nursery.open():
+            await trio.sleep_forever()
 
     def member_left(self, *, planned: bool) -> None:
         """Record that another member has stopped or failed. Its consumers will reconnect here."""
@@ -100,8 +97,8 @@ class LostPulls(SupervisedTask):
         consumer.stalled_topics.add(topic)
         if not consumer.is_restarting:
             consumer.is_restarting = True
-            assert self._nursery is not None
-            self._nursery.start_soon(_restart, context.connection, group, consumer)
+            assert self._nursery.current is not None
+            self._nursery.current.start_soon(_restart, context.connection, group, consumer)
 
     def is_omitted(self, connection: Connection, group: str) -> bool:
         """Check whether this connection should be sent the placeholder consumer list."""
@@ -114,7 +111,7 @@ class LostPulls(SupervisedTask):
         Return None unless the request comes directly from a push consumer that can lose pulls.
         """
         frame = context.frame
-        if self._nursery is None or frame.language != "GO" or FORWARDED_BY in frame.fields:
+        if self._nursery.current is None or frame.language != "GO" or FORWARDED_BY in frame.fields:
             return None
         group = self.client_table.subscriber(name)
         if (

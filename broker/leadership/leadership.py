@@ -40,7 +40,7 @@ from attrs import define, field, frozen
 from msgspec.structs import replace
 
 from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
-from dledger_py.actors import Inbox
+from dledger_py.actors import Inbox, SharedNursery
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
@@ -136,7 +136,7 @@ class Leadership:
     """Called on an elected member once `in_flight` is zero, which may make the member ready."""
     _handovers: int = field(default=0, init=False)
     _changed: trio.Event = field(factory=trio.Event)
-    _nursery: trio.Nursery | None = None
+    _nursery: SharedNursery = field(factory=SharedNursery, init=False)
     _connections: dict[str, Connection] = field(factory=dict)
     _dial_locks: dict[str, trio.Lock] = field(factory=dict)
     # The member that each request in flight was sent to.
@@ -174,7 +174,7 @@ class Leadership:
         """
         if FORWARDED_BY in context.frame.fields:
             raise NoLeader(f"member {self.node} is not the leader")
-        if self._nursery is None:
+        if self._nursery.current is None:
             raise TooBusy
         size, fields = context.frame.size, context.frame.fields
         # The compact header of a send calls the topic "b".
@@ -200,7 +200,7 @@ class Leadership:
             self._orders[context.connection.id] = ConnectionOrder()
         self._orders[context.connection.id].add(write)
         self._unstarted_writes.append(write)
-        self._nursery.start_soon(self._forward_next)
+        self._nursery.current.start_soon(self._forward_next)
         return write.deferred
 
     def serve_waiting(self) -> None:
@@ -245,7 +245,7 @@ class Leadership:
         Return the response, or None if the member is unreachable or does not respond in time. Even
         if the result is None, the member may have executed the request.
         """
-        if self._nursery is None:
+        if self._nursery.current is None:
             return None
         connection = None
         try:
@@ -332,11 +332,9 @@ class Leadership:
 
     async def run(self, inbox: Inbox[Never]) -> None:
         """Forward requests until the actor is stopped."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+        async with self._nursery.open() as nursery:
             inbox.ready()
             await inbox.wait_closed()
-            self._nursery = None
             nursery.cancel_scope.cancel()
 
     async def _forward_next(self) -> None:
@@ -503,11 +501,11 @@ class Leadership:
 
         **Raises** Unreachable if the connection cannot be opened.
         """
-        assert self._nursery is not None
+        assert self._nursery.current is not None
         async with self._dial_locks.setdefault(member, trio.Lock()):
             connection = self._connections.get(member)
             if connection is None or connection.closed:
-                connection = await self._nursery.start(self._keep_connection, member)
+                connection = await self._nursery.current.start(self._keep_connection, member)
                 self._connections[member] = connection
             return connection
 

@@ -10,7 +10,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.access.cluster_keys import SERVER_USER
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import SharedNursery, SupervisedTask
 from dledger_py.broker.clients.copied_subscriptions import copy_subscriptions
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -48,14 +48,11 @@ class PeerReceiver(SupervisedTask):
 
     broker: BrokerContext
     reporter: PeerReporter
-    _nursery: trio.Nursery | None = field(default=None, init=False)
+    _nursery: SharedNursery = field(factory=SharedNursery, init=False)
 
     async def work(self) -> None:
-        try:
-            async with trio.open_nursery() as self._nursery:
-                await trio.sleep_forever()
-        finally:
-            self._nursery = None
+        async with self._nursery.open():
+            await trio.sleep_forever()
 
     @handles(ReportTopics)
     def report(
@@ -73,10 +70,10 @@ class PeerReceiver(SupervisedTask):
         latest = peer.sequence if peer else 0
         if request.sequence == 0:
             return Response(ReportReply(sequence=latest))
-        if request.sequence != latest + 1 or self._nursery is None:
+        if request.sequence != latest + 1 or self._nursery.current is None:
             raise IllegalOperation(f"report {request.sequence} does not follow report {latest}")
         report, deferred = decode_body(TopicReport, context.frame.body), context.deferred()
-        self._nursery.start_soon(self._serve, request, report, deferred)
+        self._nursery.current.start_soon(self._serve, request, report, deferred)
         return deferred
 
     @handles(RemoveBrokerGroup)

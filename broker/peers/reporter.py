@@ -17,7 +17,7 @@ import structlog
 import trio
 from attrs import define, field
 
-from dledger_py.actors import SupervisedTask
+from dledger_py.actors import SharedNursery, SupervisedTask
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.peers.reports import Reports
 from dledger_py.broker.registration.placements import is_shared
@@ -62,7 +62,7 @@ class PeerReporter(SupervisedTask):
 
     broker: BrokerContext
     _links: dict[str, _Link] = field(factory=dict, init=False)
-    _nursery: trio.Nursery | None = field(default=None, init=False)
+    _nursery: SharedNursery = field(factory=SharedNursery, init=False)
     _term_scope: trio.CancelScope = field(factory=trio.CancelScope, init=False)
     _wake: trio.Event = field(factory=trio.Event, init=False)
 
@@ -97,7 +97,7 @@ class PeerReporter(SupervisedTask):
         """Call `callback` once the linked peers have all changes, or after a short time."""
         links = [link for link in self._links.values() if link.is_established]
         events = [link.caught_up for link in links if not link.caught_up.is_set()]
-        if self._nursery is None or not events:
+        if self._nursery.current is None or not events:
             callback()
             return
 
@@ -110,19 +110,16 @@ class PeerReporter(SupervisedTask):
                 callback()
                 self.broker.flush()
 
-        self._nursery.start_soon(wait)
+        self._nursery.current.start_soon(wait)
 
     async def work(self) -> None:
         broker = self.broker
-        try:
-            async with trio.open_nursery() as self._nursery:
-                while True:
-                    with trio.CancelScope() as self._term_scope:
-                        if broker.leadership.leads and broker.state.feature_level.has(PEERS):
-                            await self._link_to_peers()
-                        await trio.sleep_forever()
-        finally:
-            self._nursery = None
+        async with self._nursery.open():
+            while True:
+                with trio.CancelScope() as self._term_scope:
+                    if broker.leadership.leads and broker.state.feature_level.has(PEERS):
+                        await self._link_to_peers()
+                    await trio.sleep_forever()
 
     async def _link_to_peers(self) -> None:
         broker, pause_s = self.broker, FIRST_LOOKUP_PAUSE_S

@@ -16,7 +16,7 @@ from dledger_py.actors.supervision import (
     Supervisor,
     SupervisorStatistics,
 )
-from dledger_py.actors.tasks import SupervisedTask
+from dledger_py.actors.tasks import SharedNursery, SupervisedTask
 
 __all__ = [
     "Actor",
@@ -29,6 +29,7 @@ __all__ = [
     "Ref",
     "Restart",
     "RestartsExhausted",
+    "SharedNursery",
     "StartChild",
     "StopChild",
     "Strategy",

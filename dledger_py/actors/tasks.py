@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from typing import Never
 
 import trio
+from attrs import define, field
 
 from dledger_py.actors.actors import Inbox
 
@@ -29,3 +32,24 @@ class SupervisedTask:
             inbox.ready()
             await inbox.wait_closed()
             nursery.cancel_scope.cancel()
+
+
+@define(eq=False)
+class SharedNursery:
+    """An actor's nursery, in which code outside the actor starts tasks.
+
+    Request handlers keep running while an actor stops or restarts. Trio closes a nursery one
+    scheduler step before its `async with` block ends, so `current` is cleared inside the block.
+    """
+
+    current: trio.Nursery | None = field(default=None, init=False)
+    """A nursery that accepts tasks, or None while the actor is not running."""
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[trio.Nursery]:
+        async with trio.open_nursery() as nursery:
+            self.current = nursery
+            try:
+                yield nursery
+            finally:
+                self.current = None

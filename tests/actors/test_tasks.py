@@ -6,7 +6,7 @@ import trio
 import trio.testing
 from attrs import define, field
 
-from dledger_py.actors import Child, SupervisedTask, Supervisor
+from dledger_py.actors import Child, SharedNursery, SupervisedTask, Supervisor
 
 
 @define(eq=False)
@@ -54,3 +54,26 @@ async def test_finished_task_waits_for_shutdown() -> None:
         nursery.cancel_scope.cancel()
 
     assert 1 == task.runs
+
+
+async def test_a_shared_nursery_accepts_tasks_for_as_long_as_it_is_offered() -> None:
+    shared, started = SharedNursery(), 0
+
+    async def own(task_status: trio.TaskStatus[trio.CancelScope]) -> None:
+        with trio.CancelScope() as scope:
+            async with shared.open():
+                task_status.started(scope)
+                await trio.sleep_forever()
+
+    for steps in 10 * list(range(5)):  # Trio runs the tasks of one step in a random order.
+        async with trio.open_nursery() as nursery:
+            scope = await nursery.start(own)
+            scope.cancel()
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            if shared.current is not None:
+                shared.current.start_soon(trio.lowlevel.checkpoint)
+                started += 1
+        assert shared.current is None
+
+    assert started >= 10
