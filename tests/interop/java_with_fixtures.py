@@ -11,6 +11,7 @@ from datetime import timedelta
 import pytest
 import trio
 from grpc_clients.application import Application, Schedule
+from grpc_clients.deliveries import Deliveries
 from grpc_clients.libraries import LIBRARIES
 from programs import PROGRAMS
 
@@ -45,6 +46,7 @@ async def app(rocketmq, tmp_path):
                 schedule=Schedule(killed=False),
                 is_lite=False,
                 broker_groups=1,
+                deliveries=Deliveries(),
                 opening=trio.Lock(),
             )
 
