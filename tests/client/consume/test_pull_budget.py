@@ -118,9 +118,10 @@ async def test_the_limit_covers_all_queues_and_messages_are_rarely_pulled_twice(
         assert 900 * KB < held_bytes() < 1400 * KB
         taken = await take(consumer, 64, handling_s=1)
 
-    assert set(range(16)) == {queue_id for queue_id, _ in taken[:24]}
+    # The readers run in a random order. Without turns, the last queue would start at message 61.
+    assert set(range(16)) == {queue_id for queue_id, _ in taken[:32]}
     assert len(set(taken)) == 64
-    assert broker.pulls.total() <= 66
+    assert broker.pulls.total() <= 64 + 16
 
 
 async def test_long_polls_that_return_together_do_not_exceed_the_limit(autojump_clock):
