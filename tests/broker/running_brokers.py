@@ -159,10 +159,15 @@ class BrokerGroup:
     async def wait_leader(self) -> Member:
         return await self.wait_until(lambda: next((m for m in self._running() if m.leads), None))
 
+    async def wait_upgraded(self) -> Member:
+        """Wait until the leader has enabled every feature, and return it."""
+        leader = await self.wait_leader()
+        await self.wait_until(lambda: leader.broker.context.state.feature_level.has(HIGHEST))
+        return leader
+
     async def wait_initialised(self) -> None:
         """Wait until a new broker group has written its initial entries."""
-        context = (await self.wait_leader()).broker.context
-        await self.wait_until(lambda: context.state.feature_level.has(HIGHEST))
+        context = (await self.wait_upgraded()).broker.context
         await self.wait_until(lambda: all(map(context.ledger.members.directory_id_of, self.names)))
 
     async def wait_registered(self) -> None:

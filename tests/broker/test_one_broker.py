@@ -204,7 +204,7 @@ async def test_a_deleted_and_recreated_topic_is_empty(tmp_path) -> None:
     create = CreateTopic(topic="t", read_queue_nums=1, write_queue_nums=1, perm=6)
     async with brokers(tmp_path, 1) as group:
         await group.start()
-        member = await group.wait_leader()
+        member = await group.wait_upgraded()
         async with dial(member) as client:
             await client.call(create)
             await send(client, "t")

@@ -142,7 +142,7 @@ async def test_a_group_without_write_permission_gets_no_more_sends(tmp_path: Pat
         name_server = f"127.0.0.1:{port}"
         async with brokers(tmp_path, 1, namesrv=(name_server,)) as group:
             await group.start()
-            await group.wait_leader()
+            await group.wait_upgraded()
             await group.members["n0"].broker.context.registrar.wait_registered()
             admin = Admin(name_server)
             await admin.update_topic("orders", cluster="DefaultCluster")

@@ -50,7 +50,7 @@ async def send_v2(connection: Connection, topic: str, properties: str) -> int:
 
 async def started(group: BrokerGroup) -> Member:
     await group.start()
-    return await group.wait_leader()
+    return await group.wait_upgraded()
 
 
 async def test_each_setting_takes_effect(tmp_path: Path) -> None:
