@@ -108,6 +108,7 @@ class Tracer:
         self._deliveries: dict[int, _Delivery] = {}
         self._has_records = anyio.Event()
         self._full = anyio.Event()
+        self._flushing = anyio.Lock()
         self._warned = False
 
     # --- recording events ------------------------------------------------------------------------
@@ -230,7 +231,11 @@ class Tracer:
             await self.flush()
 
     async def flush(self) -> None:
-        """Send all records."""
+        """Send all records, after any batch that is already in flight."""
+        async with self._flushing:
+            await self._send_batches()
+
+    async def _send_batches(self) -> None:
         while self._records:
             text, keys = self._batch()
             unique_id = self._new_id()
