@@ -161,20 +161,21 @@ class TransferLeadership(Request[None]):
 
 @frozen(kw_only=True)
 class ChangeMembers(Request[None]):
-    """Add a member to a broker group, or remove one. The response is sent once the change is
-    committed. Code 59001.
+    """Add, move or remove a member of a broker group, or choose its preferred leader. The response
+    is sent once the change is committed. Code 59001.
 
     This is an extension to RocketMQ's protocol. A new member first receives the log, and becomes a
     voter once it has caught up.
     """
 
     code = RequestCode.CHANGE_MEMBERS
-    change: str  # add or remove
+    change: str  # add, remove or prefer
     node: str  # such as n3
     address: str = ""  # For `add`: the host:port on which the member listens for its peers.
     stays_learner: bool = False  # For `add`: never promote the member to a voter.
     only_silent: bool = False  # For `remove`: remove the member only if it is unresponsive.
     site: str | None = None  # For `add`: the member's site, by default that of the voters.
+    replaces: str | None = None  # For `add`: the member to remove once this one has caught up.
 
 
 @frozen(kw_only=True)
