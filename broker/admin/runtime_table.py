@@ -100,6 +100,7 @@ class RuntimeTable:
             | self._levels()
             | self._timers()
             | self._raft()
+            | self._directory()
             | self._disk()
             | self._archive()
             | self._clock()
@@ -167,6 +168,25 @@ class RuntimeTable:
             if lag := self.lag_meter.lag():
                 table["standbyLag"] = encode_body(lag).decode()
         return table
+
+    def _directory(self) -> dict[str, str]:
+        """Identify the data directory and its group, for the commands that move members."""
+        ledger = self.broker.ledger
+        if ledger.statistics() is None:
+            return {}
+        members, parts = ledger.members, ledger.parts
+        log_bytes = parts.log.end_position - parts.log.first_position
+        snapshot_bytes = parts.snapshots.newest_bytes() if parts.snapshots else 0
+        return {
+            "raftPeerAddress": members.own.address,
+            "raftDirectoryId": f"{members.own.directory_id:x}",
+            "raftDirectoryIds": ",".join(
+                f"{name}={members.directory_id_of(name):x}" for name in sorted(members.names)
+            ),
+            "raftConfigurationIndex": str(parts.driver.committed_configuration[0]),
+            "raftFingerprint": members.fingerprint(),
+            "storedBytes": str(log_bytes + snapshot_bytes + self.broker.state.archive.disk_bytes),
+        }
 
     def _disk(self) -> dict[str, str]:
         """Return the state of the disk. RocketMQ does not have these keys."""

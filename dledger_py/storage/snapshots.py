@@ -148,6 +148,13 @@ class Snapshots:
             place=_place(header), body_bytes=header.body_bytes, body_crc=header.body_crc
         )
 
+    def newest_bytes(self) -> int:
+        """Return the size of the newest snapshot's body, or 0 if there is none or it is damaged."""
+        try:
+            return self.newest().body_bytes
+        except (Corrupt, LookupError, OSError):
+            return 0
+
     def read_chunk(self, index: int, offset: int, max_bytes: int) -> bytes:
         """Return an unverified, non-empty chunk of a finished snapshot's body. Safe in any thread.
 

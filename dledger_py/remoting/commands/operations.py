@@ -179,6 +179,20 @@ class ChangeMembers(Request[None]):
 
 
 @frozen(kw_only=True)
+class DiscardMember(Request[None]):
+    """Make a removed member delete its data and wait to be added again. Code 59210.
+
+    This is an extension to RocketMQ's protocol. The response is sent once the decision is on disk.
+    The member then closes its connections, and returns with a new directory id. It refuses if it
+    has another directory id, knows a newer configuration, or leads.
+    """
+
+    code = RequestCode.DISCARD_MEMBER
+    directory_id: str  # The member's `raftDirectoryId`.
+    configuration_index: int  # The index of a committed configuration without that directory.
+
+
+@frozen(kw_only=True)
 class FeatureLevelReply(Reply):
     level: int  # the feature level that the broker group uses
     highest: int  # the highest level that this member supports
