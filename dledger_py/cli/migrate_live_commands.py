@@ -19,7 +19,7 @@ from dledger_py.cli.output import columns, hint, print_json, print_table, printa
 from dledger_py.values.durations import format_duration
 
 if TYPE_CHECKING:
-    from dledger_py.migration.live.backlog import Remainder
+    from dledger_py.admin.backlog import Remainder
     from dledger_py.migration.live.cluster_view import Migration, UserOptions
     from dledger_py.migration.live.ordered_topics import Ordering
     from dledger_py.migration.live.status import Status

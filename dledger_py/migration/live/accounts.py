@@ -15,6 +15,7 @@ from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.policies import Policies, PolicyRule, parse_acl
 from dledger_py.access.users import User
 from dledger_py.admin.access import as_acls
+from dledger_py.admin.broker_group import BrokerGroup
 from dledger_py.admin.plain_acl import PlainAccount
 from dledger_py.admin.requester import decode_response
 from dledger_py.admin.settings import read_settings
@@ -24,7 +25,6 @@ from dledger_py.client.transport.addresses import parse_address
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.client.transport.tls import find_context
 from dledger_py.migration.errors import MigrationRefused, without_java_names
-from dledger_py.migration.live.broker_group import BrokerGroup
 from dledger_py.migration.live.cluster_view import UserOptions
 from dledger_py.migration.live.rights import Dialect, Rights
 from dledger_py.remoting.commands.access import (

@@ -12,13 +12,13 @@ from typing import Final
 from attrs import evolve
 
 from dledger_py.admin import definitions
+from dledger_py.admin.broker_group import RETRY_PREFIX, BrokerGroup
 from dledger_py.admin.requester import map_concurrently
 from dledger_py.admin.units import format_retention
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live import rules
-from dledger_py.migration.live.broker_group import RETRY_PREFIX, BrokerGroup
 from dledger_py.migration.live.cluster_view import ClusterView
 from dledger_py.migration.live.users import copy_users
 from dledger_py.remoting.commands.assignments import (

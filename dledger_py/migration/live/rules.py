@@ -1,17 +1,11 @@
-"""Copies retention rules and quotas between broker groups, and counts the history of a topic."""
+"""Copies retention rules and quotas between broker groups."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from typing import Final
 
-from attrs import evolve
-
-from dledger_py.admin.requester import map_concurrently
-from dledger_py.admin.units import format_retention
+from dledger_py.admin.broker_group import BrokerGroup
 from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS, short_rule_note
-from dledger_py.migration.live.backlog import Remainder
-from dledger_py.migration.live.broker_group import BrokerGroup
 from dledger_py.remoting.commands import attribute_names as keys
-from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.topics import TopicConfig
 
 EXTENSIONS: Final = frozenset(
@@ -49,24 +43,3 @@ def without_extensions(
     for key in sorted(EXTENSIONS.intersection(attributes)):
         report(f"RocketMQ has no attribute {key}, so {name} loses it.")
     return {key: value for key, value in attributes.items() if key not in EXTENSIONS}
-
-
-async def read_history(
-    broker_group: BrokerGroup, topics: Collection[str], abandoned: Collection[str]
-) -> list[Remainder]:
-    """Count the messages that a topic's rule keeps even after they have been consumed."""
-
-    async def read(topic: str) -> Remainder | None:
-        rule = parse_rule(broker_group.all_topics[topic].attributes)
-        if rule is None or rule.until_consumed or topic in abandoned:
-            return None
-        queues = list((await broker_group.queues(topic)).values())
-        if rule.compacted and broker_group.is_apache:
-            # Its minimum offset does not account for its compaction log.
-            queues = [evolve(queue, min_offset=0) for queue in queues]
-        count = sum(queue.count_from(0) for queue in queues)
-        advice = "send every key again" if rule.compacted else "copy them if you need them"
-        detail = f"kept by the rule '{format_retention(rule)}'; {advice}, then use --abandon"
-        return Remainder(kind="history", topic=topic, count=count, detail=detail) if count else None
-
-    return [remainder for remainder in await map_concurrently(topics, read) if remainder]

@@ -6,14 +6,15 @@ from typing import Final
 import anyio
 from attrs import frozen
 
-from dledger_py.admin.requester import map_concurrently
-from dledger_py.migration.live.backlog import (
+from dledger_py.admin.backlog import (
     Backlog,
     Remainder,
     consumed_topics,
     read_backlog,
+    read_history,
     read_pending,
 )
+from dledger_py.admin.requester import map_concurrently
 from dledger_py.migration.live.cluster_view import (
     ClusterView,
     Migration,
@@ -21,7 +22,6 @@ from dledger_py.migration.live.cluster_view import (
     read_cluster,
 )
 from dledger_py.migration.live.ordered_topics import Ordering, find_ordered
-from dledger_py.migration.live.rules import read_history
 from dledger_py.migration.live.users import dependent_proxies, unprepared_users
 
 SAMPLE_INTERVAL_S: Final = 2.0

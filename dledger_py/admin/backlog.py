@@ -9,15 +9,17 @@ Source: RocketMQ's `ScheduleMessageService`, `TimerMessageStore`, `PopReviveServ
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from attrs import frozen
+from attrs import evolve, frozen
 
+from dledger_py.admin.broker_group import DEAD_LETTER_PREFIX, RETRY_PREFIX, BrokerGroup
 from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.units import format_retention
 from dledger_py.client.errors import ClientError
-from dledger_py.migration.live.broker_group import DEAD_LETTER_PREFIX, RETRY_PREFIX, BrokerGroup
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
+from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.remoting.commands.statistics import QueueOffsets
 from dledger_py.remoting.wire.codes import ResponseCode
 
@@ -172,6 +174,27 @@ async def _broadcast_lag(
         }
         lags.append(_lag(queues, offsets))
     return max(lags)
+
+
+async def read_history(
+    broker_group: BrokerGroup, topics: Collection[str], abandoned: Collection[str]
+) -> list[Remainder]:
+    """Count the messages that a topic's rule keeps even after they have been consumed."""
+
+    async def read(topic: str) -> Remainder | None:
+        rule = parse_rule(broker_group.all_topics[topic].attributes)
+        if rule is None or rule.until_consumed or topic in abandoned:
+            return None
+        queues = list((await broker_group.queues(topic)).values())
+        if rule.compacted and broker_group.is_apache:
+            # Its minimum offset does not account for its compaction log.
+            queues = [evolve(queue, min_offset=0) for queue in queues]
+        count = sum(queue.count_from(0) for queue in queues)
+        advice = "send every key again" if rule.compacted else "copy them if you need them"
+        detail = f"kept by the rule '{format_retention(rule)}'; {advice}, then use --abandon"
+        return Remainder(kind="history", topic=topic, count=count, detail=detail) if count else None
+
+    return [remainder for remainder in await map_concurrently(topics, read) if remainder]
 
 
 async def read_pending(broker_group: BrokerGroup) -> list[Remainder]:

@@ -5,7 +5,8 @@ from typing import Any, Final, TypeVar
 
 from attrs import evolve, frozen
 
-from dledger_py.admin import Admin, definitions
+from dledger_py.admin import definitions
+from dledger_py.admin.admin import Admin
 from dledger_py.admin.definition_files import GROUP, TOPIC
 from dledger_py.admin.requester import decode_response, map_concurrently
 from dledger_py.admin.settings import read_settings
