@@ -36,6 +36,7 @@ from dledger_py.broker.components import Components
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.leadership.handover import handover_child
 from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.settings.group_directories import mark_directory
 from dledger_py.broker.settings.group_identity import record_initial_members
 from dledger_py.broker.settings.start_checks import (
     check_start,
@@ -270,6 +271,7 @@ async def _start_proxy(
 def _create_data_directory(config: BrokerConfig) -> None:
     try:
         RealFiles().make_directory(str(config.data_dir))
+        mark_directory(config)
         record_initial_members(config)
     except OSError as error:
         raise FailStop(f"cannot create the data directory: {error}") from error

@@ -14,7 +14,8 @@ import subprocess
 import sys
 import threading
 
-from dledger_py.cluster.child import SERVERS, die_with_parent
+from dledger_py.cluster.child import SERVERS
+from dledger_py.runtime.parent_death import die_with_parent
 
 MESSAGE_MAX_BYTES = 1 << 17
 

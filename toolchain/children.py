@@ -24,7 +24,7 @@ from dledger_py.cluster.servers import describe_exit, log_tail
 from dledger_py.runtime import system
 
 _EXEC_SERVER = (
-    "import os, sys; from dledger_py.cluster.child import die_with_parent;"
+    "import os, sys; from dledger_py.runtime.parent_death import die_with_parent;"
     " die_with_parent(int(sys.argv[1])); os.execvp(sys.argv[2], sys.argv[2:])"
 )
 

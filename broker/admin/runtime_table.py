@@ -140,6 +140,8 @@ class RuntimeTable:
             "raftLeader": view.leader or "",
             "brokerName": broker.config.broker_name,
             "memberAddress": broker.config.advertised,
+            "machineGroups": ",".join(map("=".join, broker.config.machine_groups))
+            or f"{broker.config.broker_name}={broker.config.advertised}",
             "stableAddress": broker.config.stable_address,
             "peerGroups": ",".join(peer.name for peer in broker.state.peers.members()),
         }

@@ -15,6 +15,7 @@ from attrs import Factory, evolve, frozen
 
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.settings import delay_levels
+from dledger_py.broker.settings.group_count import derive_groups
 from dledger_py.broker.settings.membership import (
     LISTEN,
     GroupAddresses,
@@ -25,6 +26,7 @@ from dledger_py.broker.settings.membership import (
 )
 from dledger_py.broker.settings.rules import (
     RANGES,
+    Unwritten,
     check_identity,
     check_name,
     check_range,
@@ -36,8 +38,9 @@ from dledger_py.monitoring.settings import MetricsSettings
 from dledger_py.proxy.config import DEFAULT_PORT, GrpcSettings, ProxyConfig
 from dledger_py.remoting import proxy_protocol
 from dledger_py.runtime.client_tls import TlsSettings
+from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, GROUP_STEP
 from dledger_py.runtime.logs import check_level
-from dledger_py.runtime.settings import setting
+from dledger_py.runtime.settings import derived, setting
 from dledger_py.runtime.tls import TlsFiles
 from dledger_py.storage.archive_settings import ArchiveSettings
 
@@ -48,11 +51,9 @@ The cache has room for four full entries. A leader keeps two copies of each cach
 """
 
 
-class Unwritten(int):
-    """A default that can be told from the same number in a file."""
-
-
 RETENTION_HOURS: Final = Unwritten(72)
+DISK_FLOOR_BYTES: Final = Unwritten(256 * 1024 * 1024)
+METRICS_PORT: Final = 5557  # The same default as in RocketMQ.
 
 
 @frozen(kw_only=True)
@@ -221,6 +222,12 @@ class BrokerConfig:
         doc="how long a member with a stable address keeps serving after SIGTERM, in ms; this "
         "gives the load balancer time to notice the shutdown",
     )
+    group_count: int = setting(
+        1,
+        doc=f"the number of broker groups, at most {GROUP_COUNT_MAX}, each in its own process; "
+        f"each further group adds {GROUP_STEP} to the ports and uses a subdirectory of data_dir; "
+        "must be the same on all machines",
+    )
     groups: tuple[GroupSettings, ...] = setting(
         (),
         doc="the broker groups to run in this process, if there are several; each has its own "
@@ -294,7 +301,7 @@ class BrokerConfig:
         "and 1 GiB",
     )
     disk_floor_bytes: int = setting(
-        256 * 1024 * 1024,
+        DISK_FLOOR_BYTES,
         doc="the free disk space below which sends are rejected; below half of this value, the "
         "member also gives up leadership (RocketMQ: when the disk is 90 % full, regardless of "
         "its size)",
@@ -350,6 +357,10 @@ class BrokerConfig:
     tls: TlsSettings = Factory(TlsSettings)
     grpc: GrpcSettings = Factory(GrpcSettings)
     metrics: BrokerMetricsSettings = Factory(BrokerMetricsSettings)
+    group_number: int | None = derived(None)
+    """Which of the `group_count` processes this is, from 0, if there are several."""
+    machine_groups: tuple[tuple[str, str], ...] = derived(())
+    """The name and the client address of each broker group on this machine, if it has several."""
 
     def __attrs_post_init__(self) -> None:
         if self.flush not in {"sync", "async"}:
@@ -383,6 +394,8 @@ class BrokerConfig:
                 f"listen = {self.listen!r}: the broker needs a fixed port, such as 10911, to "
                 "register with name servers"
             )
+        if self.is_supervisor:
+            derive_groups(self)
 
     def _check_values(self) -> None:
         for name in RANGES:
@@ -402,6 +415,11 @@ class BrokerConfig:
         check_level("log_level", self.log_level)
 
     def _check_groups(self) -> None:
+        if self.group_count > 1:
+            raise ValueError(
+                "group_count runs a process for each group, and [[groups]] runs them in one "
+                "process; use only one of the two"
+            )
         if self.members or self.preferred_leader:
             raise ValueError(
                 "members and preferred_leader cannot be set at the top level together with "
@@ -448,6 +466,8 @@ class BrokerConfig:
 
     def by_group(self) -> tuple["BrokerConfig", ...]:
         """Return a configuration for each of this node's broker groups."""
+        if self.is_supervisor:
+            return derive_groups(self)
         if not self.groups:
             return (self,)
         return tuple(self._config_for(group) for group in self.groups if self.node in group.members)
@@ -459,6 +479,11 @@ class BrokerConfig:
             return evolve(
                 self,
                 groups=(),
+                machine_groups=tuple(
+                    (other.broker_name, other.members[self.node])
+                    for other in self.groups
+                    if self.node in other.members
+                ),
                 broker_name=group.broker_name,
                 listen=group.listen,
                 members=group.members,
@@ -469,6 +494,18 @@ class BrokerConfig:
             )
         except ValueError as error:
             raise ValueError(f"group {group.broker_name!r}: {error}") from error
+
+    @property
+    def is_supervisor(self) -> bool:
+        """Whether these settings describe several processes, one for each of `by_group`."""
+        return self.group_count > 1 and self.group_number is None
+
+    @property
+    def metrics_port(self) -> int:
+        """The HTTP port for metrics and probes."""
+        if self.metrics.listen:
+            return split_address(self.metrics.listen, owner="metrics.listen")[1]
+        return METRICS_PORT + (self.group_number or 0) * GROUP_STEP
 
     @property
     def advertised(self) -> str:

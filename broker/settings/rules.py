@@ -9,6 +9,7 @@ from typing import Final
 
 from dledger_py.broker.state import names
 from dledger_py.broker.state.topics import QUEUES_MAX
+from dledger_py.runtime.group_layout import GROUP_COUNT_MAX
 
 NAME_BYTES_MAX: Final = 64
 """The maximum length of a cluster or broker group name, in UTF-8 bytes.
@@ -42,6 +43,7 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
     "deduplication_messages": (0, 4_000_000),  # 320 MB of memory
     "deduplication_s": (0, 7 * 86_400),
     "default_topic_queues": (1, QUEUES_MAX),
+    "group_count": (1, GROUP_COUNT_MAX),
     "lite_topics_max": (0, 20_000_000),  # about 1 GB of memory
     "max_message_bytes": (1, MESSAGE_BYTES_LIMIT),
     "client_memory_bytes": (0, PETABYTE),
@@ -71,6 +73,10 @@ RANGES: Final[Mapping[str, tuple[int, int]]] = {
 
 An out-of-range value often means that the wrong unit was used.
 """
+
+
+class Unwritten(int):
+    """A default that can be told from the same number in a file."""
 
 
 def check_range(setting: str, value: int) -> None:

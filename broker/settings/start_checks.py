@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 import structlog
 import trio
@@ -39,8 +38,6 @@ from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.s3_store import open_bucket
 
 log = structlog.get_logger()
-
-METRICS_PORT: Final = 5557  # The same default as in RocketMQ.
 
 
 async def wait_for_names(config: BrokerConfig) -> None:
@@ -118,7 +115,7 @@ def open_metrics_port(config: BrokerConfig) -> socket.socket | None:
     clients = [address for group in config.by_group() for address in _client_addresses(group)]
     return config.metrics.open_port(
         clients[0].host,
-        METRICS_PORT,
+        config.metrics_port,
         protected=config.access.mode != "disabled" or config.tls.mode == "enforcing",
         own_ports=[
             listener.port

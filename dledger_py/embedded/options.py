@@ -19,6 +19,7 @@ NODE_COUNTS: Final = (1, 3, 5)
 
 _FIXED_SETTINGS: Final = (
     *("node", "listen", "vip", "data_dir", "namesrv", "members", "learn_members", "groups"),
+    "group_count",
     *("ledger.peers", "ledger.listen", "ledger.join", "grpc.listen", "grpc.enabled"),
 )
 _IN_MEMORY_SETTINGS: Final = {

@@ -57,15 +57,17 @@ EXIT_BY_SIGNAL = 128
 """The offset that shells add to the number of the signal that terminated a process."""
 
 
-def run(main: Callable[[Unpack[Ts]], Awaitable[object]], *args: *Ts) -> int:
+def run(
+    main: Callable[[Unpack[Ts]], Awaitable[object]], *args: *Ts, supervised: bool = False
+) -> int:
     """Run an async main function under Trio and return the exit code.
 
-    Use it as `sys.exit(run(main, config))`.
+    Use it as `sys.exit(run(main, config))`. A `supervised` process ignores a second stop signal.
 
     **Raises** any exception from `main` that has no `exit_code`.
     """
     try:
-        trio.run(_until_signalled, main, args)
+        trio.run(_until_signalled, main, args, supervised)
     except BaseException as error:
         fatal_error = _with_exit_code(error)
         if fatal_error is None:
@@ -134,24 +136,24 @@ def freeze_heap() -> None:
 
 
 async def _until_signalled(
-    main: Callable[[Unpack[Ts]], Awaitable[object]], args: tuple[*Ts]
+    main: Callable[[Unpack[Ts]], Awaitable[object]], args: tuple[*Ts], supervised: bool
 ) -> None:
     trio.socket.set_custom_hostname_resolver(SharedResolver())
     reactor.install()
     with open_signals() as signals:
         async with trio.open_nursery() as nursery:
             scope = trio.CancelScope()
-            nursery.start_soon(_watch, signals, scope)
+            nursery.start_soon(_watch, signals, scope, supervised)
             with scope:
                 await main(*args)
             nursery.cancel_scope.cancel()
 
 
-async def _watch(signals: Signals, scope: trio.CancelScope) -> None:
+async def _watch(signals: Signals, scope: trio.CancelScope, supervised: bool) -> None:
     number = await signals.wait_stop()
     log.info("process.stop_requested", signal=number.name)
     scope.cancel()
-    while (number := await signals.wait_stop()) == signal.SIGHUP:
+    while (number := await signals.wait_stop()) == signal.SIGHUP or supervised:
         pass  # Both the shell and the kernel send SIGHUP when a terminal closes.
     log.warning("process.killed", signal=number.name)
     os._exit(EXIT_BY_SIGNAL + number)

@@ -6,7 +6,7 @@ It loads settings, sets up logging and runs the server.
 import argparse
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
@@ -37,10 +37,14 @@ def run_server(
     serve: Callable[[ConfigT], Awaitable[None]],
     arguments: Sequence[str] | None = None,
     other_format: settings.FileFormat | None = None,
+    *,
+    describe: Callable[[ConfigT], Iterable[str]] = lambda _config: (),
+    run: Callable[[Callable[[ConfigT], Awaitable[None]], ConfigT], int] = process.run,
 ) -> int:
     """Run `NAME [--config F] [--set key=value]… [--print-config]` and return the exit code.
 
-    The configuration file is in TOML or in `other_format`.
+    The configuration file is in TOML or in `other_format`. `describe` yields comments for
+    `--print-config`, and `run` runs `serve` with the settings.
     """
     write_utf8()
     parser = argparse.ArgumentParser(prog=name, description=description)
@@ -61,6 +65,8 @@ def run_server(
             for note in loaded_settings.notes:
                 print(f"{name}: {note}", file=sys.stderr)
             print(settings.print_config(loaded_settings), end="")
+            for line in describe(loaded_settings.config):
+                print(f"# {line}")
             return 0
         logs.configure(level=loaded_settings.config.log_level)
     except ValueError as error:
@@ -77,4 +83,4 @@ def run_server(
     for note in loaded_settings.notes:
         log.warning("settings.noted", reason=note)
     process.raise_file_limit()
-    return process.run(serve, loaded_settings.config)
+    return run(serve, loaded_settings.config)

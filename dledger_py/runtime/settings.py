@@ -101,6 +101,11 @@ def setting(default: T, *, doc: str, reloadable: bool = False) -> T:
     return field(default=default, metadata={"doc": doc, "reloadable": reloadable})
 
 
+def derived(default: T) -> T:
+    """Declare a field of a settings class that only the program sets."""
+    return field(default=default, metadata={"derived": True})
+
+
 @frozen(kw_only=True)
 class LoadedSettings(Generic[T]):
     """The loaded settings, and the source of each value that is not a default."""
@@ -420,7 +425,7 @@ def _leaves(cls: type[Any], prefix: Key = ()) -> Iterator[tuple[Key, attrs.Attri
         key = (*prefix, attribute.name)
         if _is_settings(_type(attribute)):
             yield from _leaves(_type(attribute), key)
-        else:
+        elif "derived" not in attribute.metadata:
             yield key, attribute
 
 
@@ -564,6 +569,8 @@ def _print_class(
         value = getattr(config, attribute.name)
         if attrs.has(type(value)):
             sections.append((attribute.name, value))
+            continue
+        if "derived" in attribute.metadata:
             continue
         doc, key = attribute.metadata.get("doc", ""), (*prefix, attribute.name)
         if attribute.metadata.get("reloadable", False):

@@ -21,6 +21,7 @@ log = structlog.get_logger()
 
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 IGNORED_SIGNALS: Final = (signal.SIGUSR1, signal.SIGUSR2)
+HANDLED_SIGNALS: Final = (*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP, signal.SIGQUIT)
 STDERR: Final = 2
 
 _RELOAD: Final = trio.lowlevel.RunVar[trio.lowlevel.ParkingLot]("tasks that wait for a reload")
@@ -41,7 +42,7 @@ class Signals:
                 return number
             if number != signal.SIGHUP:
                 log.info("process.signal_ignored", signal=number.name)
-            elif self._stops_with_terminal and not _has_terminal():
+            elif self._stops_with_terminal and not has_terminal():
                 _discard_output()
                 return number
             else:
@@ -57,13 +58,14 @@ class Signals:
 @contextmanager
 def open_signals() -> Iterator[Signals]:
     """Receive signals in the main thread's event loop for the duration of the block."""
-    under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    stops = stops_with_terminal()
     _RELOAD.set(trio.lowlevel.ParkingLot())
     # faulthandler dumps the stacks even if the event loop is stuck.
     faulthandler.register(signal.SIGQUIT, file=STDERR)
     try:
         with trio.open_signal_receiver(*STOP_SIGNALS, *IGNORED_SIGNALS, signal.SIGHUP) as receiver:
-            yield Signals(receiver, _has_terminal() and not under_nohup)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, HANDLED_SIGNALS)  # See `supervisor`.
+            yield Signals(receiver, stops)
     finally:
         faulthandler.unregister(signal.SIGQUIT)
 
@@ -73,7 +75,12 @@ async def wait_reload() -> None:
     await _RELOAD.get(trio.lowlevel.ParkingLot()).park()
 
 
-def _has_terminal() -> bool:
+def stops_with_terminal() -> bool:
+    """Check whether this process has a terminal and does not run under nohup."""
+    return has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN
+
+
+def has_terminal() -> bool:
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
     except OSError:

@@ -4,9 +4,9 @@ Each function checks whether the call exists, so a test on Linux can exercise th
 removing the call. On Linux, a call that is missing from this Python build is made through the C
 library (`linux_calls`).
 
-Invariant: outside this module, only `dledger_py.cluster` requires Linux, and it reports an error on
-other systems. The modules that read /proc or /sys (`owner_lookup`, `interfaces`, `machine_memory`)
-also work without these file systems.
+Invariant: outside this module, only `dledger_py.cluster` and `supervisor` require Linux, and other
+systems get an error. The modules that read /proc or /sys (`owner_lookup`, `interfaces`,
+`machine_memory`) also work without these file systems.
 
 See also: `docs/dev.md` describes the differences for users.
 """

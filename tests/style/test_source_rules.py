@@ -59,6 +59,7 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/remoting/router.py",
     "dledger_py/remoting/server.py",
     "dledger_py/runtime/reactor.py",  # The waiting task raises the exception.
+    "dledger_py/runtime/supervisor.py",
     "dledger_py/ledger/assembly.py",
     "dledger_py/ledger/driver.py",
     "dledger_py/ledger/log_writer.py",
