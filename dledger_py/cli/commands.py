@@ -36,6 +36,7 @@ from dledger_py.cli.dev_command import dev
 from dledger_py.cli.events_command import events
 from dledger_py.cli.health_command import health
 from dledger_py.cli.log_commands import log
+from dledger_py.cli.machine_commands import machine
 from dledger_py.cli.migrate_group import migrate
 from dledger_py.cli.send_command import send
 from dledger_py.cli.server_commands import broker, namesrv, proxy
@@ -45,7 +46,7 @@ from dledger_py.cli.worker_command import worker
 
 COMMANDS = (
     *(dev, cluster, send, consume, worker, use, health, events, console, admin, access, log),
-    *(export_definitions, import_definitions, migrate, site, broker, namesrv, proxy),
+    *(export_definitions, import_definitions, migrate, machine, site, broker, namesrv, proxy),
 )
 
 site.add_command(export_messages)

@@ -50,7 +50,7 @@ TOP_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Getting started": ("dev", "cluster", "send", "consume", "worker"),
     "Cluster administration": (
         *("use", "health", "events", "console"),
-        *("admin", "access", "export", "import", "migrate", "site", "log"),
+        *("admin", "access", "export", "import", "migrate", "machine", "site", "log"),
     ),
     "Servers": ("broker", "namesrv", "proxy"),
 }

@@ -21,7 +21,7 @@ DESTRUCTIVE: Final = frozenset(
         *("admin deleteTopic", "admin deleteSubGroup", "admin removeMember", "admin replaceMember"),
         *("admin wipeWritePerm", "admin giveUpChunk", "admin skipAccumulatedMessage"),
         *("admin resetOffsetByTime", "admin cloneGroupOffset", "admin quota clear"),
-        *("admin unsubscribeGroup", "admin removeBrokerGroup"),
+        *("admin unsubscribeGroup", "admin removeBrokerGroup", "machine remove", "machine replace"),
         *("admin cancelJob", "admin purgeQueue", "admin discardDeadLetters"),
         *("access delete-user", "access revoke", "access deny", "dev reset", "log rescue"),
         *("cluster kill-leader", "cluster down", "migrate live switch", "migrate live undo"),

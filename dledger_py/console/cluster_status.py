@@ -7,6 +7,7 @@ from math import inf
 from attrs import frozen
 
 from dledger_py.admin import GroupHealth, Health, MemberState, RaftState, Severity, UnknownName
+from dledger_py.admin.machines.layout import Machine, machines_of
 from dledger_py.admin.records import raft_states
 
 
@@ -131,6 +132,10 @@ class ClusterStatus:
         """The disks of the members that responded."""
         members = (member for group in self.groups for member in group.members)
         return [Disk.of(member) for member in members if member.failure is None]
+
+    @property
+    def machines(self) -> tuple[Machine, ...]:
+        return machines_of(member for group in self.groups for member in group.members)
 
     def group(self, name: str) -> BrokerGroupStatus:
         """Return the named broker group. **Raises** UnknownName if it does not exist."""

@@ -106,6 +106,8 @@ WITH_THEIR_OWN_REPORT = (
     # Without -b, these must not take broker-a for the only group.
     *("admin transferLeader -t n0", "admin addMember -m n9 -a {address_a}"),
     *("admin removeMember -m n9", "admin replaceMember -m n9"),
+    *("machine list", "machine balance", "machine cancel", "machine remove n9"),
+    *("machine add {address_a}", "machine replace n9 {address_a}"),
 )
 
 UNCONCERNED = (

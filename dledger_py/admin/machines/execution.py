@@ -1,0 +1,234 @@
+"""Performs the steps of a plan, one at a time.
+
+A step asks the group's leader for a change, and then watches the group until the change is
+committed. It therefore continues across elections. The group finishes a move by itself, even if
+the command is killed.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+import anyio
+from attrs import define, field
+
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.machines.layout import Group, Layout, has_data
+from dledger_py.admin.machines.steps import Discard, Drop, Lead, Move, Plan, Step
+from dledger_py.admin.machines.survey import query, query_all
+from dledger_py.admin.membership import leader_among
+from dledger_py.admin.records import MemberState
+from dledger_py.client.errors import ClientError, Indefinite, ResponseError, Unreachable
+from dledger_py.remoting.commands.operations import (
+    ChangeMembers,
+    DiscardMember,
+    TransferLeadership,
+)
+from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
+from dledger_py.runtime.progress import ProgressReporter
+from dledger_py.values.durations import format_duration
+
+POLL_INTERVAL_S: Final = 0.25
+
+EXPLAIN_AFTER_S: Final = 3.0
+"""How long a step makes no progress before the operator is told why."""
+
+GIVE_UP_AFTER_S: Final = 600.0
+"""How long a step makes no progress before the command ends."""
+
+OPTIONAL_STEP_S: Final = 15.0
+"""How long a leadership transfer or a deletion is retried. The plan continues without them."""
+
+
+class PlanStopped(ClientError):
+    """Raised when a plan cannot continue. The steps that have finished remain in effect."""
+
+
+@define(eq=False)
+class Execution:
+    """One run of a plan."""
+
+    admin: Admin
+    layout: Layout
+    plan: Plan
+    progress: ProgressReporter
+    on_step: Callable[[Step], None]
+    on_note: Callable[[str], None]
+    _leaders: dict[str, MemberState] = field(factory=dict, init=False)
+    _moved_bytes: int = field(default=0, init=False)
+    _waiting_since: float = field(default=0.0, init=False)
+    _explained: set[str] = field(factory=set, init=False)
+
+    async def run(self) -> None:
+        """Perform all steps. **Raises** PlanStopped, or the error with which a group refused."""
+        if total_bytes := sum(move.size_bytes for move in self.plan.moves):
+            self.progress.begin("Moving members", total_bytes)
+        for step in self.plan.steps:
+            self._waiting_since, self._explained = anyio.current_time(), set()
+            self.on_step(step)
+            match step:
+                case Drop():
+                    await self._drop(step)
+                case Discard():
+                    await self._discard(step.group, step.node)
+                case Move():
+                    await self._move(step)
+                case Lead():
+                    await self._lead(step)
+        self.progress.finish()
+
+    async def _drop(self, step: Step) -> None:
+        # Both requests are refused if the member has become a working voter in the meantime.
+        if step.node in self.layout.groups[step.group].arrivals:
+            request = ChangeMembers(change="cancel", node=step.node)
+        else:
+            request = ChangeMembers(change="remove", node=step.node, only_silent=True)
+        while step.node in (group := await self._settled_group(step.group)).memberships:
+            await self._request(group, request)
+
+    async def _move(self, move: Move) -> None:
+        await self._start(move)
+        process = self._process(move.group, move.node)
+        group = await self._settled_group(move.group)
+        required_index, copied_bytes = group.leader.index("raftCommittedIndex") or 0, 0
+        while True:
+            if move.node not in group.memberships:
+                raise PlanStopped(f"the move of {move.group} to {move.node} was cancelled")
+            process = await query(self.admin, process)
+            if move.node not in group.arrivals and (
+                move.node in group.voters
+                or (process.index("raftAppliedIndex") or 0) >= required_index
+            ):
+                break
+            if (now_copied := min(process.index("raftCopiedBytes") or 0, move.size_bytes)) != (
+                copied_bytes
+            ):
+                copied_bytes, self._waiting_since = now_copied, anyio.current_time()
+            self.progress.update(self._moved_bytes + copied_bytes)
+            await self._wait(
+                move.group,
+                f"{move.node} is not responding"
+                if process.failure
+                else group.leader.runtime.get("raftMoveBlockedBy") or f"{move.node} is catching up",
+            )
+            group = await self._settled_group(move.group)
+        self._moved_bytes += move.size_bytes
+        self.progress.update(self._moved_bytes)
+        if move.replaces is not None:
+            await self._discard(move.group, move.replaces)
+
+    async def _start(self, move: Move) -> None:
+        while move.node not in (group := await self._settled_group(move.group)).memberships:
+            process = await query(self.admin, self._process(move.group, move.node))
+            if process.failure:
+                await self._wait(move.group, f"{move.node} is not responding")
+            elif has_data(process):
+                raise PlanStopped(f"{move.node} still has old data of {move.group}")
+            else:
+                request = ChangeMembers(
+                    change="add",
+                    node=move.node,
+                    address=process.runtime["raftPeerAddress"],
+                    site=move.site,
+                    replaces=move.replaces,
+                )
+                await self._request(group, request)
+
+    async def _discard(self, name: str, node: str) -> None:
+        """Delete the data of a former member, which is safe once its removal is committed."""
+        process = self._process(name, node)
+        was_down = bool(process.failure)
+        deadline = anyio.current_time() + OPTIONAL_STEP_S
+        problem = None
+        while anyio.current_time() < deadline:
+            process = await query(self.admin, process)
+            group = await self._settled_group(name)
+            if node in group.memberships or not (process.failure or has_data(process)):
+                return
+            if process.failure:
+                problem = "it is not responding"
+                if was_down:
+                    break
+            elif problem := group.reason_to_keep_data(process):
+                break
+            else:
+                request = DiscardMember(
+                    directory_id=process.runtime["raftDirectoryId"],
+                    configuration_index=group.configuration_index,
+                )
+                try:
+                    await self.admin.ask(process.address, request)
+                except ClientError as error:
+                    problem = str(error)
+            await anyio.sleep(POLL_INTERVAL_S)
+        command = f"remove {process.address}" if node in self.plan.leaving else "balance"
+        self.on_note(
+            f"{node} still has data of {name} ({problem or 'the deletion is slow'}); "
+            f"`dledger machine {command}` deletes it later"
+        )
+
+    async def _lead(self, step: Step) -> None:
+        group = await self._settled_group(step.group)
+        while not await self._request(group, ChangeMembers(change="prefer", node=step.node)):
+            group = await self._settled_group(step.group)
+        deadline = anyio.current_time() + OPTIONAL_STEP_S
+        while (group := await self._settled_group(step.group)).leader.node != step.node:
+            try:
+                transfer = TransferLeadership(transferee_id=step.node)
+                await self.admin.ask(group.leader.address, transfer)
+            except ClientError as error:
+                if anyio.current_time() >= deadline:
+                    self.on_note(f"{step.node} will lead {step.group} once it can: {error}")
+                    return
+                # A failed transfer interrupts writes, so it must not be repeated quickly.
+                await anyio.sleep(EXPLAIN_AFTER_S)
+
+    async def _request(self, group: Group, request: ChangeMembers) -> bool:
+        """Send a change to the leader. Return False if the caller must look at the group again."""
+        try:
+            await self.admin.ask(group.leader.address, request)
+        except (Unreachable, Indefinite, ResponseError) as error:
+            if isinstance(error, ResponseError) and not _is_leader_change(error):
+                raise PlanStopped(f"{group.name}: {error.remark or error}") from error
+            await self._wait(group.name, str(error))
+            return False
+        return True
+
+    async def _settled_group(self, name: str) -> Group:
+        """Wait until a group has a leader and a committed membership."""
+        while True:
+            last = self._leaders.get(name, self.layout.groups[name].leader)
+            leader = leader_among([await query(self.admin, last)])
+            if leader is None:
+                machines = [m for m in self.layout.machines if name in m.processes]
+                processes = (machine.processes[name] for machine in machines)
+                leader = leader_among(await query_all(self.admin, processes))
+            if leader is None:
+                await self._wait(name, "the group has no leader")
+                continue
+            self._leaders[name] = leader
+            if (group := Group(leader)).is_settled:
+                return group
+            await self._wait(name, "a majority must confirm the new membership")
+
+    def _process(self, name: str, node: str) -> MemberState:
+        machines = (machine for machine in self.layout.machines if machine.node == node)
+        return next(machine.processes[name] for machine in machines if name in machine.processes)
+
+    async def _wait(self, name: str, reason: str) -> None:
+        """Pause before the next attempt, and explain a delay once."""
+        waited_s = anyio.current_time() - self._waiting_since
+        if waited_s >= GIVE_UP_AFTER_S:
+            raise PlanStopped(
+                f"{name} has made no progress for {format_duration(GIVE_UP_AFTER_S)}: {reason}"
+            )
+        kind = "".join(filter(str.isalpha, reason))  # A countdown is the same reason.
+        if waited_s >= EXPLAIN_AFTER_S and kind not in self._explained:
+            self._explained.add(kind)
+            self.on_note(f"{name} is waiting: {reason}")
+        await anyio.sleep(POLL_INTERVAL_S)
+
+
+def _is_leader_change(error: ResponseError) -> bool:
+    return error.code == ResponseCode.SERVICE_NOT_AVAILABLE or OUTCOME_UNKNOWN in (
+        error.remark or ""
+    )

@@ -1,0 +1,197 @@
+"""Describes which members are on which machine. This module does no I/O.
+
+A machine is a node name. It runs a *process* for every broker group, which is either a member of
+that group or waits to become one.
+"""
+
+from collections.abc import Iterable, Mapping
+from functools import cached_property
+
+from attrs import frozen
+
+from dledger_py.admin.membership import parse_pairs
+from dledger_py.admin.records import MemberState, RaftState, raft_states
+
+VOTING = ("voter", "joining", "leaving")
+
+
+@frozen(kw_only=True)
+class Machine:
+    """The processes that have one node name and one host."""
+
+    node: str
+    host: str
+    processes: Mapping[str, MemberState]
+    """The processes by broker group. The `membership` of a waiting process is empty."""
+
+    @property
+    def members(self) -> list[MemberState]:
+        return [process for process in self.processes.values() if process.membership]
+
+    @property
+    def leaders(self) -> list[MemberState]:
+        return [member for member in self.members if not member.failure and member.role == "leader"]
+
+    @property
+    def states(self) -> tuple[RaftState, ...]:
+        return raft_states(self.members)
+
+    @property
+    def site(self) -> str:
+        """The site of the machine's members, or empty if it has none."""
+        return next((member.site for member in self.members), "")
+
+    @property
+    def is_down(self) -> bool:
+        return all(process.failure for process in self.processes.values())
+
+    @property
+    def free_bytes(self) -> int | None:
+        """The disk space above the floor at which sends are rejected, or None if it is unknown."""
+        spaces = [
+            max(0, free - (process.index("diskFloorBytes") or 0))
+            for process in self.processes.values()
+            if (free := process.index("diskFreeBytes")) is not None
+        ]
+        return min(spaces, default=None)
+
+
+@frozen(slots=False)
+class Group:
+    """A broker group, as its leader describes it."""
+
+    leader: MemberState
+
+    @property
+    def name(self) -> str:
+        return self.leader.broker_name
+
+    @cached_property
+    def memberships(self) -> dict[str, str]:
+        return self._pairs("raftMembership", ":")
+
+    @cached_property
+    def sites(self) -> dict[str, str]:
+        return self._pairs("raftSites")
+
+    @cached_property
+    def addresses(self) -> dict[str, str]:
+        return self._pairs("raftClientAddresses")
+
+    @cached_property
+    def directory_ids(self) -> dict[str, str]:
+        ids = self._pairs("raftDirectoryIds")
+        return {node: number for node, number in ids.items() if number.strip("0")}
+
+    @cached_property
+    def permanent_learners(self) -> set[str]:
+        return _names(self.leader.runtime.get("raftPermanentLearners", ""))
+
+    @cached_property
+    def arrivals(self) -> dict[str, str | None]:
+        """The members that are still catching up, each with the member that it replaces."""
+        learners = {node for node, status in self.memberships.items() if status == "learner"}
+        return {
+            **dict.fromkeys(sorted(learners - self.permanent_learners)),
+            **self._pairs("raftReplaces"),
+        }
+
+    @property
+    def voters(self) -> set[str]:
+        return {node for node, status in self.memberships.items() if status in VOTING}
+
+    @property
+    def active_site(self) -> str:
+        return self.sites[self.leader.node]
+
+    @property
+    def preferred_leader(self) -> str:
+        return self.leader.runtime.get("raftPreferredLeader", "")
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.leader.index("storedBytes") or 0
+
+    @property
+    def configuration_index(self) -> int:
+        return self.leader.index("raftConfigurationIndex") or 0
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the membership is committed, and no change of the voters is in progress."""
+        is_joint = not {"joining", "leaving"}.isdisjoint(self.memberships.values())
+        committed = self.leader.index("raftCommittedIndex") or 0
+        return not is_joint and self.configuration_index <= committed
+
+    def reason_to_keep_data(self, process: MemberState) -> str | None:
+        """Return why the data of a process that is not a member may still be needed, or None."""
+        if process.is_outdated:
+            return "it is from before a promotion, and may have messages for `dledger site export`"
+        own_view = Group(process)
+        counts_itself_as_member = process.role == "leader" or (
+            process.runtime.get("raftDirectoryId") in own_view.directory_ids.values()
+        )
+        if counts_itself_as_member and self._fingerprint.isdisjoint(own_view._fingerprint):
+            return f"it may be from another broker group with the name {self.name}"
+        return None
+
+    @property
+    def _fingerprint(self) -> set[str]:
+        return _names(self.leader.runtime.get("raftFingerprint", ""))
+
+    def _pairs(self, key: str, separator: str = "=") -> dict[str, str]:
+        return parse_pairs(self.leader.runtime.get(key, ""), separator)
+
+
+@frozen(kw_only=True, slots=False)
+class Layout:
+    """The machines and the broker groups of a cluster."""
+
+    machines: tuple[Machine, ...]
+    groups: dict[str, Group]
+    leaderless: tuple[str, ...] = ()
+    """The broker groups that are missing from `groups`, because they have no leader."""
+
+    @cached_property
+    def by_node(self) -> dict[str, Machine]:
+        return {machine.node: machine for machine in self.machines}
+
+    def responding(self, group: str, nodes: Iterable[str]) -> set[str]:
+        """Return those of *nodes* whose process for *group* responded."""
+        processes = (self.by_node[node].processes.get(group) for node in nodes)
+        return {process.node for process in processes if process and not process.failure}
+
+    def has_lost_data(self, group: str, node: str) -> bool:
+        """Check whether a member responded, but without the data directory that the log names."""
+        reported = self.by_node[node].processes[group].runtime.get("raftDirectoryId")
+        return reported not in (None, self.groups[group].directory_ids.get(node, reported))
+
+    def is_working(self, group: str, node: str | None) -> bool:
+        """Check whether a member responded and has its data. The result is false for None."""
+        if node is None or not self.responding(group, [node]):
+            return False
+        return not self.has_lost_data(group, node)
+
+
+def machines_of(processes: Iterable[MemberState]) -> tuple[Machine, ...]:
+    """Group processes by machine. Those without a node name are left out."""
+    named = [process for process in processes if process.node]
+    # The address of a new member is unknown until it has connected to its group.
+    known_addresses = {process.node: process.address for process in named if process.address}
+    by_machine: dict[tuple[str, str], dict[str, MemberState]] = {}
+    for process in sorted(named, key=lambda p: (len(p.node), p.node, p.broker_name)):
+        host = (process.address or known_addresses.get(process.node, "")).rpartition(":")[0]
+        by_machine.setdefault((process.node, host), {})[process.broker_name] = process
+    return tuple(
+        Machine(node=node, host=host, processes=processes)
+        for (node, host), processes in by_machine.items()
+    )
+
+
+def has_data(process: MemberState) -> bool:
+    """Check whether a process that responded has received any part of a log."""
+    return bool(process.index("raftLastIndex") or process.index("raftCopiedBytes"))
+
+
+def _names(text: str) -> set[str]:
+    return set(filter(None, text.split(",")))

@@ -1,0 +1,116 @@
+"""Finds the reasons why machines must not be changed now. This module does no I/O.
+
+Each reason is a sentence that also says what the operator can do.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from dledger_py.admin.machines.layout import Group, Layout, Machine
+from dledger_py.admin.machines.steps import Change, Move
+from dledger_py.admin.records import MemberState
+from dledger_py.admin.wording import listing
+from dledger_py.values.sizes import format_size
+
+SPACE_FACTOR: Final = 1.2
+"""The disk space that a copy needs, relative to its size. The member also builds indexes."""
+
+_LOOPBACK: Final = ("127.", "localhost", "[::1]")
+
+
+def obstacles_to_change(layout: Layout, change: Change) -> Iterator[str]:
+    """Yield the reasons why a change cannot be planned."""
+    machines = layout.by_node
+    for name in layout.leaderless:
+        yield f"{name} has no leader; start a majority of its voters"
+    for name, group in layout.groups.items():
+        if "raftReplaces" not in group.leader.runtime:
+            yield f"{name} cannot move members before it runs release 0.10.0 or later"
+        for node in sorted(group.permanent_learners & change.leaving):
+            yield (
+                f"{node} is a permanent learner of {name}; remove it with "
+                f"`dledger admin removeMember -b {name} -m {node}`"
+            )
+    for node, count in Counter(machine.node for machine in layout.machines).items():
+        if count > 1:
+            hosts = listing(machine.host for machine in layout.machines if machine.node == node)
+            yield f"the node name {node} is used on {hosts}, but each machine needs its own name"
+    for node in sorted(change.joining):
+        machine = machines.get(node) or Machine(node=node, host="", processes={})
+        yield from _newcomer_obstacles(layout, change, machine)
+
+
+def _newcomer_obstacles(layout: Layout, change: Change, machine: Machine) -> Iterator[str]:
+    machines, node = layout.by_node, machine.node
+    if missing := layout.groups.keys() - machine.processes.keys():
+        yield (
+            f"{node} runs no process for {listing(sorted(missing))}; give it the same broker_name "
+            "and group_count as the other machines"
+        )
+    for name, process in machine.processes.items():
+        if process.failure:
+            yield f"the process for {name} on {node} is not responding: {process.failure}"
+    if machine.members:
+        sites = {change.site, *(machines[old].site for old in change.leaving & machines.keys())}
+        for site in filter(None, sites - {machine.site}):
+            yield f"{node} has members at the site {machine.site}, so it cannot be used at {site}"
+    else:  # The command is not a repetition, so the machine that it replaces must still exist.
+        for old in change.leaving - machines.keys():
+            yield f"there is no machine {old}; the machines are {listing(machines)}"
+
+
+def obstacles_to_moves(layout: Layout, moves: Sequence[Move]) -> Iterator[str]:
+    """Yield the reasons why moves would endanger a group, or could not finish."""
+    for name, group in layout.groups.items():
+        if own := [move for move in moves if move.group == name]:
+            yield from _voter_obstacles(layout, group, own)
+            yield from _shared_hosts(layout, group, own)
+    for machine in layout.machines:
+        needed = SPACE_FACTOR * sum(
+            max(0, move.size_bytes - (machine.processes[move.group].index("raftCopiedBytes") or 0))
+            for move in moves
+            if move.node == machine.node
+        )
+        if machine.free_bytes is not None and needed > machine.free_bytes:
+            yield (
+                f"{machine.node} needs {format_size(round(needed))} of disk space, but has "
+                f"{format_size(machine.free_bytes)} above its floor"
+            )
+
+
+def _voter_obstacles(layout: Layout, group: Group, moves: Sequence[Move]) -> Iterator[str]:
+    name, leader = group.name, group.leader
+    repaired = {node for move in moves for node in (move.replaces, move.node)}
+    down = [node for node in sorted(group.voters - repaired) if not layout.is_working(name, node)]
+    for move in moves:
+        if move.site != group.active_site or move.node in group.arrivals:
+            continue
+        # The exchange would need every running member, so one more failure would stop the group.
+        if down and layout.is_working(name, move.replaces):
+            yield (
+                f"a running voter of {name} cannot be moved safely while {listing(down)} is down; "
+                f"start, replace or remove {down[0]} first"
+            )
+        # Any voter can be elected, so clients must be able to reach it.
+        process = layout.by_node[move.node].processes[name]
+        if process.stable_address != leader.stable_address:
+            yield f"{move.node} must have the same stable_address as the other machines"
+        elif leader.stable_address and _is_probed(leader) and not _is_probed(process):
+            yield (
+                f"the load balancer does not probe {move.node}; add the machine to its files "
+                "(`dledger machine files`), and reload it"
+            )
+
+
+def _is_probed(process: MemberState) -> bool:
+    return process.runtime.get("isProbed") == "true"
+
+
+def _shared_hosts(layout: Layout, group: Group, moves: Sequence[Move]) -> Iterator[str]:
+    nodes = {*group.memberships, *(move.node for move in moves)}
+    first_on: dict[str, str] = {}
+    for node in sorted(nodes - {move.replaces for move in moves}):
+        host = layout.by_node[node].host
+        if first_on.setdefault(host, node) != node and not host.startswith(_LOOPBACK):
+            yield f"{first_on[host]} and {node} would both be members of {group.name} on {host}"

@@ -1,0 +1,203 @@
+"""Computes the steps that add, replace or remove machines. This module does no I/O.
+
+Invariants:
+- *No group loses redundancy.* A member leaves only in exchange for another one at the same site,
+  unless its data is already gone or it has not finished joining.
+- *A move in progress counts as finished,* so a repeated command continues the earlier plan.
+"""
+
+from collections.abc import Iterator
+from itertools import zip_longest
+from typing import Final
+
+from attrs import define, field
+
+from dledger_py.admin.machines import balancing
+from dledger_py.admin.machines.layout import Group, Layout, has_data
+from dledger_py.admin.machines.obstacles import obstacles_to_change, obstacles_to_moves
+from dledger_py.admin.machines.steps import Change, Discard, Drop, Lead, Move, Plan, Step
+
+MEMBERS_WANTED: Final = 3
+"""A group with fewer members at a site gains one on each further machine there."""
+
+SWAP_S: Final = 3.0
+"""About how long a move takes apart from the copy."""
+
+FORWARDING_S: Final = 30.0
+"""How long a former leader stays in a group without a stable address, for clients' old routes."""
+
+
+def plan(layout: Layout, change: Change) -> Plan:
+    """Return the steps of a change.
+
+    If a machine leaves, only its members move. Otherwise all members are spread evenly.
+    """
+    if obstacles := tuple(obstacles_to_change(layout, change)):
+        return Plan(obstacles=obstacles)
+    return _Planner(layout, change).plan()
+
+
+def plan_cancellation(layout: Layout) -> Plan:
+    """Return the steps that abandon the moves in progress."""
+    arrivals = [(name, node) for name, group in layout.groups.items() for node in group.arrivals]
+    return Plan(steps=tuple(step(*arrival) for arrival in arrivals for step in (Drop, Discard)))
+
+
+@define(eq=False)
+class _Planner:
+    layout: Layout
+    change: Change
+    _dropped: set[tuple[str, str]] = field(factory=set, init=False)
+    _obstacles: list[str] = field(factory=list, init=False)
+    _notes: list[str] = field(factory=list, init=False)
+
+    def plan(self) -> Plan:
+        layout = self.layout
+        drops = list(self._drops())
+        self._dropped = {(drop.group, drop.node) for drop in drops}
+        moves = [
+            _move(group, new, old, group.sites[new])
+            for name, group in layout.groups.items()
+            for new, old in group.arrivals.items()
+            if (name, new) not in self._dropped
+        ]
+        sites = sorted(set(map(self._site_of, layout.by_node)))
+        # A group that lacks a working member is one failure from an outage, so it goes first.
+        moves += sorted(
+            (move for site in sites for move in self._moves_at(site)),
+            key=lambda move: layout.is_working(move.group, move.replaces),
+        )
+        discards = list(self._discards(moves))
+        return Plan(
+            steps=(*drops, *discards, *_with_leaders(layout, moves)),
+            obstacles=tuple(dict.fromkeys((*self._obstacles, *obstacles_to_moves(layout, moves)))),
+            notes=tuple(self._notes),
+            leaving=self.change.leaving,
+        )
+
+    def _site_of(self, node: str) -> str:
+        machines = self.layout.by_node
+        replaced = (machines[old].site for old in self.change.leaving & machines.keys())
+        default = next(iter(self.layout.groups.values())).active_site
+        return machines[node].site or self.change.site or next(replaced, "") or default
+
+    def _drops(self) -> Iterator[Drop]:
+        for name, group in self.layout.groups.items():
+            for node in sorted(group.memberships.keys() - group.permanent_learners):
+                is_lost, leaves = self.layout.has_lost_data(name, node), node in self.change.leaving
+                if node in group.arrivals:
+                    if is_lost or leaves:
+                        yield Drop(name, node)
+                elif is_lost and not leaves and node not in group.arrivals.values():
+                    yield Drop(name, node)  # Its seat remains, so it is added again.
+
+    def _seats(self, group: Group, site: str) -> set[str]:
+        """Return the members at a site once the moves in progress have finished or been dropped."""
+        nodes = {node for node in group.memberships if group.sites[node] == site}
+        for new, old in group.arrivals.items():
+            if old is not None:
+                nodes.discard(new if (group.name, new) in self._dropped else old)
+        return nodes - group.permanent_learners
+
+    def _moves_at(self, site: str) -> Iterator[Move]:
+        groups, joining, leaving = self.layout.groups, self.change.joining, self.change.leaving
+        used = joining.union(machine.node for machine in self.layout.machines if machine.members)
+        staying = {node for node in used - leaving if self._site_of(node) == site}
+        before = {name: self._seats(group, site) for name, group in groups.items()}
+        wanted = {name: max(len(nodes), MEMBERS_WANTED) for name, nodes in before.items()}
+        seats = {name: nodes - leaving for name, nodes in before.items()}
+        allowed = {}
+        for name, group in groups.items():
+            nodes = self.layout.responding(name, staying) - group.permanent_learners
+            replacements = nodes & joining - seats[name] if leaving else None
+            allowed[name] = replacements or nodes
+        kept = {(name, node) for name, nodes in seats.items() for node in nodes}
+        balancing.fill(seats, wanted, allowed)
+        balancing.even_out(seats, allowed, fixed=kept)
+        if not leaving:
+            arriving = {(name, node) for name, group in groups.items() for node in group.arrivals}
+            balancing.even_out(seats, allowed, fixed=arriving | self._dropped)
+        for node in sorted(joining & staying - balancing.loads_of(seats).keys()):
+            self._obstacles.append(
+                f"{node} would get no member, because no machine at the site {site} has more than "
+                "one; raise group_count first, or use `dledger machine replace`"
+            )
+        for name, group in groups.items():
+            yield from self._moves_between(group, before[name], seats[name], site)
+
+    def _moves_between(
+        self, group: Group, before: set[str], after: set[str], site: str
+    ) -> Iterator[Move]:
+        before = {node for node in before if (group.name, node) not in self._dropped}
+        for new, old in zip_longest(sorted(after - before), sorted(before - after)):
+            if new is not None:
+                yield _move(group, new, old, site)
+            else:
+                self._obstacles.append(
+                    f"no running machine at the site {site} can take over the members of {old}; "
+                    f"use `dledger machine replace {old} ADDRESS`"
+                )
+        if len(before) < len(after) == 2:
+            self._notes.append(
+                f"{group.name} will have two members at the site {site}, and needs a third to "
+                "tolerate a failure"
+            )
+
+    def _discards(self, moves: list[Move]) -> Iterator[Discard]:
+        targets = {(move.group, move.node) for move in moves}
+        for node, machine in self.layout.by_node.items():
+            for name, process in machine.processes.items():
+                group = self.layout.groups[name]
+                is_member = node in group.memberships and (name, node) not in self._dropped
+                if is_member or not has_data(process):
+                    continue
+                if (reason := group.reason_to_keep_data(process)) is None:
+                    yield Discard(name, node)
+                else:
+                    (self._obstacles if (name, node) in targets else self._notes).append(
+                        f"{node} has data of {name} that must be deleted by hand, because {reason}"
+                    )
+
+
+def _move(group: Group, new: str, old: str | None, site: str) -> Move:
+    rate = group.leader.index("raftCopyBytesPerSecond")
+    copy_s = group.stored_bytes / rate if rate else 0
+    must_forward = old == group.leader.node and not group.leader.stable_address
+    return Move(
+        group.name,
+        new,
+        replaces=old,
+        site=site,
+        size_bytes=group.stored_bytes,
+        duration_s=copy_s + SWAP_S + must_forward * FORWARDING_S,
+    )
+
+
+def _with_leaders(layout: Layout, moves: list[Move]) -> list[Step]:
+    """Return the moves together with the steps that spread the leaders.
+
+    A leader that can move immediately does so first, because a member that has led recently must
+    stay in its group for a while.
+    """
+    steps: list[Step] = list(moves)
+    if len(layout.groups) == 1:
+        return steps
+    allowed, seats = {}, {}
+    for name, group in layout.groups.items():
+        voters, leader = group.voters, group.preferred_leader or group.leader.node
+        for move in moves:
+            if move.group == name and move.site == group.active_site:
+                voters = voters - {move.replaces} | {move.node}
+                leader = move.node if leader == move.replaces else leader
+        allowed[name] = layout.responding(name, voters)
+        seats[name] = {leader} & allowed[name]
+    balancing.fill(seats, dict.fromkeys(seats, 1), allowed)
+    balancing.even_out(seats, allowed)
+    for name, group in reversed(layout.groups.items()):
+        own = [move for move in moves if move.group == name]
+        for leader in seats[name]:
+            if any(move.node == leader for move in own):
+                steps.insert(steps.index(own[-1]) + 1, Lead(name, leader))
+            elif own or {group.preferred_leader, group.leader.node} != {leader}:
+                steps.insert(0, Lead(name, leader))
+    return steps
