@@ -105,7 +105,6 @@ class ClientSharing(SupervisedTask):
     _remote_connections: dict[ClientIdentity, RemoteConnection] = field(factory=dict, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
-    """Set while this task is running."""
     _run_id: str = field(init=False)
 
     def __attrs_post_init__(self) -> None:

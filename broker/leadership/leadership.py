@@ -501,8 +501,9 @@ class Leadership:
 
         **Raises** Unreachable if the connection cannot be opened.
         """
-        assert self._nursery.current is not None
         async with self._dial_locks.setdefault(member, trio.Lock()):
+            if self._nursery.current is None:
+                raise Unreachable(member, "this member is stopping")
             connection = self._connections.get(member)
             if connection is None or connection.closed:
                 connection = await self._nursery.current.start(self._keep_connection, member)
