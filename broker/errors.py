@@ -95,6 +95,19 @@ class ArchiveShareUsed(Refused):
         )
 
 
+class TopicPaused(Refused):
+    """The topic is being resized."""
+
+    code = ResponseCode.SERVICE_NOT_AVAILABLE
+    fields: ClassVar[Mapping[str, str]] = {PERMANENT_FIELD: "true"}
+
+    def __init__(self, topic: str) -> None:
+        super().__init__(
+            f"topic {topic!r} is paused while resizeTopic changes its queues; nothing was stored, "
+            "so try again later"
+        )
+
+
 class TooManyHalfMessages(Refused):
     """Too many transactions are waiting for a commit or a rollback."""
 

@@ -20,6 +20,7 @@ from dledger_py.broker.admin.quotas import QuotaHandler
 from dledger_py.broker.admin.relays import RelayHandler
 from dledger_py.broker.admin.replication import ReplicationStatusHandler
 from dledger_py.broker.admin.resets import ResetHandler
+from dledger_py.broker.admin.resizes import ResizeHandler
 from dledger_py.broker.admin.runtime_table import RuntimeTable
 from dledger_py.broker.admin.settings import SettingsHandler
 from dledger_py.broker.admin.topics import TopicHandler
@@ -129,6 +130,7 @@ def request_handlers(
                 LiteAdminHandler(broker),
                 BlockedGroupHandler(broker),
                 MessageStateHandler(broker, counter),
+                ResizeHandler(broker, counter),
                 JobListHandler(broker, counter),
                 ResetHandler(broker),
                 JobActionHandler(broker),

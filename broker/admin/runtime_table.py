@@ -22,6 +22,7 @@ from dledger_py.broker.state.names import SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.broker.store.oldest_message import OldestMessage
 from dledger_py.remoting.commands.definitions import SUPPORT_KEY
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.wire.codes import OUR_VERSION
 
 VERSION_TEXT: Final = {479: "V5_3_3"}[OUR_VERSION]
@@ -33,6 +34,7 @@ FREE_BUFFERS_WITHOUT_POOL: Final = 2**31 - 1
 """RocketMQ reports this number of free buffers when it has no buffer pool."""
 
 CHUNKS_MAX: Final = 3  # `dledger health` names this many unreadable chunks.
+PAUSED_TOPICS_MAX: Final = 20  # It names this many paused topics.
 
 _UNITS: Final = "KMGTPE"
 
@@ -65,6 +67,7 @@ class RuntimeTable:
             "brokerVersion": str(OUR_VERSION),
             "dledgerVersion": __version__,
             SUPPORT_KEY: "true",
+            PAUSED_KEY: ",".join(sorted(broker.state.resizes.paused)[:PAUSED_TOPICS_MAX]),
             "hasGrpcClients": str(has_grpc_clients).lower(),
             "brokerActive": "true",
             "bootTimestamp": str(self._started_ms),

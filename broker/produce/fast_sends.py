@@ -133,6 +133,7 @@ class FastSends:
     _settings: LiveSettings = field(init=False)
     _config: BrokerConfig = field(init=False)
     _is_closed: bool = field(init=False)
+    _paused: frozenset[str] = field(init=False)
     _topic_configs: Topics = field(init=False)
     _batch: PutBatch = field(init=False)
     _disk: DiskMonitor = field(init=False)
@@ -160,6 +161,7 @@ class FastSends:
     def _reload_settings(self) -> None:
         self._config = self._settings.config
         self._is_closed = self.broker.state.closure.is_closed
+        self._paused = self.broker.state.resizes.paused
         self._topics.clear()
         self._rules = _Rules(
             store_host=self._store_host,
@@ -191,6 +193,7 @@ class FastSends:
             self._settings.config is not self._config
             or self.broker.state.archive.is_over_limit  # `_add_topic` must check every topic.
             or self.broker.state.closure.is_closed is not self._is_closed
+            or self.broker.state.resizes.paused is not self._paused
             or self._topic_configs.by_name is not self._rules.configs  # A snapshot replaces it.
         ):
             self._reload_settings()
@@ -257,6 +260,7 @@ class FastSends:
         if (
             not config.writable
             or self.broker.state.closure.rejects(config)
+            or name in self.broker.state.resizes.paused
             or config.filter_type != "SINGLE_TAG"
             or not names.producers_may_send(name)
             or is_compacted(config)

@@ -20,6 +20,7 @@ from dledger_py.broker.errors import (
     NotPermitted,
     QueueNotFound,
     TopicNotFound,
+    TopicPaused,
 )
 from dledger_py.broker.produce.placement import creation_of
 from dledger_py.broker.produce.resent_dead_letters import is_resent, pop_retry_topic_for
@@ -119,6 +120,8 @@ class TopicChecks:
 
     def _writable_queue(self, topic: TopicConfig, queue_id: int) -> int:
         """Return the requested queue id, or a random one if the client lets the broker choose."""
+        if topic.name in self.broker.state.resizes.paused:
+            raise TopicPaused(topic.name)
         if not topic.writable:
             raise NotPermitted(
                 f"topic {topic.name!r} is read-only on broker {self.broker.config.broker_name}"

@@ -31,6 +31,7 @@ from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.peers import PlaceTopic, RemovePeer, SetClosed
+from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteTopic,
     EnsureGroups,
@@ -221,7 +222,7 @@ class Proposer:
         def complete(reply: Reply) -> None:
             if isinstance(reply, Declined):
                 failed(_declined_error(reply))
-            elif isinstance(command, PutTopic | PlaceTopic | DeleteTopic):
+            elif isinstance(command, PutTopic | PlaceTopic | DeleteTopic | RecordResize):
                 # This group may stop next, so the others must be able to list its queues.
                 self.when_published(lambda: applied(reply))
             elif isinstance(command, ROUTE_COMMANDS):

@@ -63,6 +63,8 @@ class ResendRules:
         broker, properties = self.broker, message.properties
         if broker.state.closure.is_closed:
             return "the broker group is closed"
+        if topic.name in broker.state.resizes.paused:
+            return "the topic is being resized"
         if not (topic.writable and topic.write_queues):
             return "the topic is read-only"
         try:

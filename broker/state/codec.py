@@ -71,6 +71,7 @@ from dledger_py.broker.state.commands.pops import (
     decode_redelivery,
 )
 from dledger_py.broker.state.commands.quotas import PutUserQuota
+from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
@@ -165,6 +166,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     73: PurgeMessages,
     74: MarkDeadLetters,
     80: InterruptCohort,
+    84: RecordResize,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""
 

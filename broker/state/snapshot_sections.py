@@ -39,6 +39,7 @@ from dledger_py.broker.state.peers import Peer, PeerTopicRow, Plan, peer_topic_r
 from dledger_py.broker.state.quotas import UserQuotaRow
 from dledger_py.broker.state.recalls import split_into_sections
 from dledger_py.broker.state.recorded_settings import Change, MemberFiles
+from dledger_py.broker.state.resizes import ResizeRow
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import TopicConfig
@@ -102,6 +103,7 @@ class SectionKind(IntEnum):
     POP_ERRORS = 47
     PURGES = 48
     DEAD_LETTER_MARKS = 49
+    RESIZES = 52
 
 
 @frozen(kw_only=True)
@@ -465,6 +467,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.dead_letter_marks.rows(),
         lambda tables, row: tables.dead_letter_marks.restore(*row),
         key=itemgetter(0, 1),
+    ),
+    SectionKind.RESIZES: _table_section(
+        ResizeRow,
+        lambda tables: tables.resizes.rows(),
+        lambda tables, row: tables.resizes.put(row),
+        key=attrgetter("topic"),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

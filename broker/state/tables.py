@@ -49,6 +49,7 @@ from dledger_py.broker.state.quotas import UserQuotas
 from dledger_py.broker.state.recorded_settings import RecordedSettings
 from dledger_py.broker.state.request_modes import RequestModes
 from dledger_py.broker.state.resets import Resets
+from dledger_py.broker.state.resizes import Resizes
 from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.state.teams import NO_TEAM, Prefixes, Teams
 from dledger_py.broker.state.topics import TopicConfig, Topics
@@ -97,6 +98,7 @@ class Tables:
     idempotency_keys: IdempotencyKeys = field(factory=IdempotencyKeys)
     purges: Purges = field(factory=Purges)
     dead_letter_marks: DeadLetterMarks = field(factory=DeadLetterMarks)
+    resizes: Resizes = field(factory=Resizes)
     feature_level: FeatureLevel = field(factory=FeatureLevel)
     topic_teams: Teams = field(factory=lambda: Teams(Prefixes("Topic")))
     group_teams: Teams = field(factory=lambda: Teams(Prefixes("Group")))
@@ -260,6 +262,7 @@ class Tables:
             *self.idempotency_keys.state(),
             *self.purges.rows(),
             *self.dead_letter_marks.rows(),
+            *map(list, self.resizes.rows()),
             *filter(None, self.settings.rows()),
             *(["closed"] if self.closure.is_closed else []),
             *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),

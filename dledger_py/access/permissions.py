@@ -367,6 +367,8 @@ RULES: Final[dict[int, tuple[Clause, ...]]] = {
     # Topics and messages
     Code.UPDATE_AND_CREATE_TOPIC: (_topic(CREATE),),
     Code.UPDATE_AND_CREATE_TOPIC_LIST: (_topic_configs,),
+    Code.STEP_RESIZE: (_topic(CREATE),),
+    Code.GET_RESIZE: (_topic(GET),),
     Code.DELETE_TOPIC_IN_BROKER: (_topic(DELETE),),
     Code.GET_ALL_TOPIC_CONFIG: (_all_topics,),
     Code.GET_TOPICS_BY_CLUSTER: (_all_topics,),

@@ -24,6 +24,7 @@ from dledger_py.monitoring.health import (
     evaluate_group,
     voting_members,
 )
+from dledger_py.remoting.commands.resizes import PAUSED_KEY
 
 __all__ = ["LAG_ENTRIES_MAX", "Finding", "GroupHealth", "Health", "Severity", "evaluate_health"]
 
@@ -171,6 +172,7 @@ def evaluate_health(
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
     findings += [_closed_note(group.broker_name) for group in groups if group.closed]
+    findings += _paused_topics(members)
     worst_first = list(Severity)[::-1]
     return Health(
         name_servers=tuple(name_servers),
@@ -339,6 +341,20 @@ def _closed_note(name: str) -> Finding:
         f"-b {name}",
         broker_name=name,
     )
+
+
+def _paused_topics(members: Sequence[MemberState]) -> list[Finding]:
+    leaders = filter(None, map(leader_among, by_group(members).values()))
+    topics = {name for leader in leaders for name in leader.runtime.get(PAUSED_KEY, "").split(",")}
+    return [
+        Finding(
+            severity=Severity.DEGRADED,
+            about="topic",
+            text=f"topic {topic} is paused for a resize; if that command has ended, repeat it, or "
+            f"run dledger admin resizeTopic -t {topic} --abort",
+        )
+        for topic in sorted(topics - {""})
+    ]
 
 
 def _master_among(members: Sequence[MemberState]) -> MemberState | None:

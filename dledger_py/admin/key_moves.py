@@ -83,6 +83,8 @@ class KeyMove:
         yield "A moved key's new messages may be consumed before its older ones."
         if self.is_compacted:
             yield "Its last value also stays in the old queue, so compaction keeps two values."
+        elif self.reason or self.backlogs:
+            yield f"`dledger admin resizeTopic -t {self.topic}` keeps the order, with a pause."
         if ordered := self._backlogs(is_certain=True):
             yield f"Ordered consumer groups with a backlog: {ordered}."
         if others := self._backlogs(is_certain=False):

@@ -174,6 +174,21 @@ async def apply(admin: Admin, spread: Spread) -> None:
         await definitions.apply(admin, Plan(changes=openings, left_out=()))
 
 
+def without_queues(spread: Spread, topic: str) -> Spread:
+    """Return a spread that creates *topic* with no queues, so that none of its keys move."""
+    no_queues = {"readQueueNums": 0, _WRITE_QUEUES: 0}
+    changes = {
+        address: [
+            evolve(change, new={**change.new, **no_queues})
+            if (change.kind, change.name) == (TOPIC, topic)
+            else change
+            for change in at
+        ]
+        for address, at in spread.plan.changes.items()
+    }
+    return evolve(spread, plan=Plan(changes=changes, left_out=()), broadcast=frozenset())
+
+
 async def _put(admin: Admin, address: str, changes: Sequence[Change]) -> None:
     await definitions.apply(admin, Plan(changes={address: changes}, left_out=()))
 
@@ -286,8 +301,12 @@ async def _lacking(admin: Admin, address: str, imported: Sequence[Change]) -> li
             reply = await admin.ask(address, GetTopicStats(topic=change.name))
             queues = decode_response(TopicStats, reply.body, address).offset_table.values()
             if not any(queue.count_from(0) for queue in queues):  # Otherwise, it is being drained.
-                count = min(change.new[_WRITE_QUEUES], change.old["readQueueNums"])
-                changes.append(evolve(change, new={**change.old, _WRITE_QUEUES: count}))
+                read = change.old["readQueueNums"] or change.new["readQueueNums"]  # after a resize
+                counts = {
+                    "readQueueNums": read,
+                    _WRITE_QUEUES: min(change.new[_WRITE_QUEUES], read),
+                }
+                changes.append(evolve(change, new={**change.old, **counts}))
     return changes
 
 

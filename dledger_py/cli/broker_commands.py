@@ -184,7 +184,6 @@ def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
 async def _explain_closure(admin: "Admin", broker: str) -> None:
     """Tell the operator what happens to the keys of a broker group after `wipeWritePerm`."""
     from dledger_py.admin import resizing
-    from dledger_py.admin.requester import preferred_address
     from dledger_py.admin.wording import listing
     from dledger_py.client.errors import ClientError
 
@@ -199,7 +198,7 @@ async def _explain_closure(admin: "Admin", broker: str) -> None:
             return
         hint(
             f"keys stay in {broker}, so their sends now fail instead of moving. To move a topic's "
-            f"keys on purpose, run updateTopicPerm -b {preferred_address(group)} -t TOPIC -p 4"
+            f"keys in order, run resizeTopic -t TOPIC --remove {broker}"
         )
         if topics := await resizing.shared_ordered_topics(admin, group):
             hint(f"ordered topics that span {broker} and other broker groups: {listing(topics)}")

@@ -17,6 +17,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     quota_commands,
     removal_command,
     repair_command,
+    resize_command,
     retention_commands,
     spread_command,
     state_commands,

@@ -12,7 +12,7 @@ CLUSTER: Final = (
 MEMBERS: Final = ("transferLeader", "addMember", "removeMember", "replaceMember")
 TOPICS: Final = (
     *("topicList", "topicRoute", "topicStatus", "topicRetention"),
-    *("updateTopic", "updateTopicPerm", "spreadTopics", "deleteTopic"),
+    *("updateTopic", "updateTopicPerm", "spreadTopics", "resizeTopic", "deleteTopic"),
 )
 GROUPS: Final = (
     *("consumerProgress", "consumerStatus", "consumerConnection", "getConsumerConfig"),

@@ -43,7 +43,7 @@ class Finding:
     severity: Severity
     about: str
     """The kind of problem: name server, group, route, leader, quorum, member, disk, clock, archive,
-    settings, definitions or stable address.
+    settings, definitions, topic or stable address.
     """
     text: str
     broker_name: str = ""

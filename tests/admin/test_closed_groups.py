@@ -44,7 +44,7 @@ async def test_closing_names_the_ordered_topics_and_how_to_move_their_keys(tmp_p
         assert "their sends now fail instead of moving" in advice
         assert advice.endswith("span b and other broker groups: Orders\n")
         command = advice.partition("run ")[2].partition("\n")[0].replace("TOPIC", "Orders")
-        assert "from a:4 + b:4 to a:4 moves 50%" in (await site.run(command)).stderr
+        assert "is open with a:4\n" in (await site.run(f"{command} --route-wait 0")).stdout
 
 
 @pytest.mark.slow

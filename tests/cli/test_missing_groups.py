@@ -63,6 +63,7 @@ SPANNING = {
     # Changes
     "admin updateTopic -t New": "{address_a}",
     "admin spreadTopics -t OnlyA --dry-run": "",
+    "admin resizeTopic -t Both -w 9 --dry-run": "",
     "admin updateTopicPerm -t Spare -p 6": "{address_a}",
     "admin deleteTopic -t Spare": "only from {address_a}",
     "admin deleteTopic -t OnlyB": "",

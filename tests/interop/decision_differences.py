@@ -87,6 +87,8 @@ CODES_WITHOUT_RULE = {
     Code.PREPARE_TO_LEAD: UPDATES,
     Code.GET_BLOCKED_MESSAGE_GROUPS: {("Topic:{topic}", LOOKS_UP), ("Group:{group}", "Get")},
     Code.GET_MESSAGE_COUNTS: {("Group:{group}", "Get")},
+    Code.STEP_RESIZE: {("Topic:{topic}", "Create")},
+    Code.GET_RESIZE: {("Topic:{topic}", "Get")},
     Code.LIST_JOBS: {("Group:{group}", "Get")},
     Code.GET_JOB: {("Group:{group}", "Get")},
     Code.END_WAIT: {("Topic:{topic}", "Update"), ("Group:{group}", "Update")},

@@ -111,6 +111,9 @@ class PutTopic:
         declined = _check(tables, (config,), ())
         if declined is not None:
             return declined
+        if existing and self.name in tables.resizes.paused and _queues(existing) != _queues(config):
+            detail = f"topic {self.name!r} is being resized; finish or abort resizeTopic first"
+            return Applied(Declined(reason=Reason.INVALID_SETTING, detail=detail))
         tables.record_change(TOPIC, self.name, self.stamped_ms)
         previous_rule = tables.retention_rule(self.name)
         changed = tables.topics.put((config,), self.stamped_ms)
@@ -155,6 +158,7 @@ class DeleteTopic:
         tables.resets.drop_topic(name)
         tables.pops.drop_topic(name)
         tables.request_modes.drop_topic(name)
+        tables.resizes.drop_topic(name)
         tables.peers.plans.pop(name, None)
         effects = drop_lite_parent(tables, name)
         if chunk_ids := tables.archive.drop_topic(name):
@@ -250,6 +254,10 @@ def _create(
         effects.append(GroupsChanged(created_groups))
     created = created_topics + created_groups
     return Applied(Done(changed=bool(created), created=created), effects)
+
+
+def _queues(config: TopicConfig) -> tuple[int, int]:
+    return config.read_queues, config.listed_queues
 
 
 def _keep_subscribers(tables: Tables, topic: str) -> None:

@@ -149,7 +149,8 @@ async def _extend_on(
     if queues > config.write_queue_nums:
         logger.warning(
             "topic %r now has %d write queues on %s instead of %d, so message groups move to "
-            "other queues, and their new messages may be consumed before their older ones",
+            "other queues, and their new messages may be consumed before their older ones; "
+            "`dledger admin resizeTopic` keeps the order",
             topic,
             queues,
             group.broker_name,

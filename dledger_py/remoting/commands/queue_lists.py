@@ -24,7 +24,7 @@ def queue_counts(route: TopicRoute) -> dict[str, int]:
     is the only list. Without a valid list, the route's writable queues are used.
     """
     for text in filter(None, (route.queue_list, route.order_topic_conf)):
-        if counts := {name: count for name, count in _parse(text).items() if count}:
+        if counts := {name: count for name, count in parse_queue_list(text).items() if count}:
             return counts
     return dict(
         sorted(
@@ -37,7 +37,7 @@ def queue_counts(route: TopicRoute) -> dict[str, int]:
 
 def listed_hosts(route: TopicRoute) -> set[str] | None:
     """Return all broker groups that have a route's topic, or None if that is unknown."""
-    return set(_parse(route.queue_list)) if route.queue_list else None
+    return set(parse_queue_list(route.queue_list)) if route.queue_list else None
 
 
 def format_queue_list(counts: Mapping[str, int]) -> str:
@@ -59,7 +59,7 @@ def declares_order(order: bool, attributes: Mapping[str, str]) -> bool:
     )
 
 
-def _parse(text: str) -> dict[str, int]:
+def parse_queue_list(text: str) -> dict[str, int]:
     """Parse a list. Operators can write one by hand, and a malformed one counts as empty."""
     counts = {}
     for part in filter(None, text.split(";")):

@@ -64,6 +64,7 @@ from dledger_py.broker.state.commands.pops import (
     SetRequestMode,
     encode_redelivery,
 )
+from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.settings import ChangeSettings, RecordMemberFiles
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteGroup,
@@ -96,6 +97,7 @@ from dledger_py.broker.state.put_messages import (
     with_lite_version,
 )
 from dledger_py.broker.state.recorded_settings import MemberFiles
+from dledger_py.broker.state.resizes import ResizeRow
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.ledger.machine import LOSS_COMMAND
@@ -421,6 +423,12 @@ EXAMPLES: dict[str, Command] = {
     ),
     "52-interrupt-pops": InterruptPops(
         stamped_ms=1_700_000_003_000, pops=(PopHandle("shop", "orders", 1, 0, 1_700_000_003_000),)
+    ),
+    "84-record-resize": RecordResize(
+        stamped_ms=1_700_000_010_084,
+        row=ResizeRow("bills", 2, 2, "a:16", "a:16;b:4"),
+        read_queues=16,
+        listed_queues=16,
     ),
     "80-interrupt-cohort": InterruptCohort(
         stamped_ms=1_700_000_003_000,
@@ -826,6 +834,13 @@ _peering = st.one_of(
     ),
     st.builds(EndPlans, stamped_ms=_times, peer=_peers, topics=_name_lists),
     st.builds(SetClosed, stamped_ms=_times, is_closed=st.booleans()),
+    st.builds(
+        RecordResize,
+        stamped_ms=_times,
+        row=st.builds(ResizeRow, _names, _small, st.integers(1, 6), _peers, _peers),
+        read_queues=_small,
+        listed_queues=_small,
+    ),
 )
 _values = st.lists(st.tuples(_names, _small), max_size=2).map(tuple)
 _member_files = st.builds(MemberFiles, _names, _values, st.none() | _values)

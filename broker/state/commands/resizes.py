@@ -1,0 +1,44 @@
+"""The command that pauses, resizes and reopens a topic. It requires feature level 8."""
+
+from attrs import evolve, frozen
+
+from dledger_py.broker.state.effects import TopicsChanged
+from dledger_py.broker.state.feature_level import PEERS
+from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.resizes import LIST_LENGTH_MAX, ResizeRow
+from dledger_py.broker.state.tables import Tables
+from dledger_py.broker.state.topics import PERM_WRITE, settings_error
+from dledger_py.ledger.machine import Applied
+
+
+@frozen(kw_only=True)
+class RecordResize:
+    """Record a step of a resize together with its queue counts, unless another step came first."""
+
+    stamped_ms: int
+    row: ResizeRow
+    read_queues: int
+    listed_queues: int
+
+    def apply(self, tables: Tables, position: int) -> Applied:
+        row, topic = self.row, tables.topics.get(self.row.topic)
+        previous = tables.resizes.by_topic.get(row.topic)
+        if previous == row or not tables.feature_level.has(PEERS):
+            return Applied(Done(changed=False))
+        if topic is None:
+            detail = f"topic {row.topic!r} does not exist"
+            return Applied(Declined(reason=Reason.UNKNOWN_TOPIC, detail=detail))
+        if previous and previous.version >= row.version:
+            detail = f"another command has changed the resize of {row.topic!r}"
+            return Applied(Declined(reason=Reason.OUTDATED, detail=detail))
+        topic = evolve(topic, read_queues=self.read_queues)
+        if topic.listed_queues != self.listed_queues:
+            topic = evolve(topic, write_queues=self.listed_queues, perm=topic.perm | PERM_WRITE)
+        error = settings_error(topic)
+        if max(len(row.before), len(row.after)) > LIST_LENGTH_MAX:
+            error = f"the queue list of a resize can have at most {LIST_LENGTH_MAX} characters"
+        if error:
+            return Applied(Declined(reason=Reason.INVALID_SETTING, detail=error))
+        tables.resizes.put(row)
+        changed = tables.topics.put((topic,), self.stamped_ms)
+        return Applied(Done(changed=True), [TopicsChanged(changed)] if changed else [])
