@@ -21,6 +21,7 @@ from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import (
     BeginQueues,
     ChunksChanged,
+    ClosureChanged,
     DropEntries,
     DropQueues,
     DueTimeAdvanced,
@@ -125,6 +126,9 @@ class EffectPerformer:
                 broker.ledger.track_losses()
             case PeersEnabled():
                 broker.settings.refresh()  # The group may have been founded.
+                broker.registrar.changed()
+                self.peers.restart()
+            case ClosureChanged():
                 broker.registrar.changed()
                 self.peers.restart()
             case DropEntries(index):

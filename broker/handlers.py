@@ -6,6 +6,7 @@ rejected with an explanation.
 
 from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
+from dledger_py.broker.admin.closing import RetirementHandler
 from dledger_py.broker.admin.definitions import DefinitionHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.job_actions import JobActionHandler
@@ -128,6 +129,7 @@ def request_handlers(
                 StatusHandler(broker, RuntimeTable(broker, redelivery, lag_meter)),
                 QueueStatisticsHandler(broker),
                 LiteAdminHandler(broker),
+                RetirementHandler(broker),
                 BlockedGroupHandler(broker),
                 MessageStateHandler(broker, counter),
                 ResizeHandler(broker, counter),

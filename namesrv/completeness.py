@@ -10,7 +10,8 @@ from dledger_py.remoting.commands.routes import TopicRoute
 
 def lacks_groups(table: RouteTable, *, now_ms: int) -> bool:
     """Check whether there is no broker group, or a known one is absent or stays leaderless."""
-    return bool(not table.has_groups or table.leaderless_groups() or _absent_groups(table, now_ms))
+    leaderless = table.leaderless_groups() - table.removed_groups()
+    return bool(not table.has_groups or leaderless or _absent_groups(table, now_ms))
 
 
 def lacks_hosts(table: RouteTable, route: TopicRoute, *, now_ms: int) -> bool:
@@ -22,4 +23,7 @@ def lacks_hosts(table: RouteTable, route: TopicRoute, *, now_ms: int) -> bool:
 
 def _absent_groups(table: RouteTable, now_ms: int) -> set[str]:
     standby = (name for name in table.sites.groups(now_ms=now_ms) if not table.broker_group(name))
-    return {*standby, *(group.broker_name for group in table.lost_groups())}
+    return {
+        *standby,
+        *(group.broker_name for group in table.lost_groups()),
+    } - table.removed_groups()

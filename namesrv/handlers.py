@@ -248,7 +248,7 @@ class RegistrationHandler:
         return Response()
 
     def _objection(self, name: str, origin: RegistrationOrigin) -> str | None:
-        if self.table.owners.is_owned(name) and self.table.is_removed(name):
+        if self.table.owners.is_owned(name) and name in self.table.removed_groups():
             self.table.owners.release(name)
         return self.table.owners.claim(name, origin)
 
@@ -375,15 +375,22 @@ class RouteQueryHandler:
     @handles(GetClusterInfo)
     def cluster_info(self, request: GetClusterInfo, context: RequestContext) -> Response[None]:
         context.connection.attributes[_IS_TOOL] = True
-        groups = self._reachable(self.table.groups_for_clients(), context)
+        groups = {
+            g.broker_name: g for g in self._reachable(self.table.groups_for_clients(), context)
+        }
+        standby, removed = self.table.sites.groups(now_ms=self.clock()), {}
+        for name in sorted(self.table.removed_groups()):
+            running = filter(None, (groups.pop(name, None), standby.pop(name, None)))
+            removed[name] = tuple(address for g in running for address in g.members.values())
         clusters: dict[str, tuple[str, ...]] = {}
-        for group in groups:
+        for group in groups.values():
             clusters[group.cluster] = (*clusters.get(group.cluster, ()), group.broker_name)
         info = ClusterInfo(
-            broker_addr_table={group.broker_name: group for group in groups},
+            broker_addr_table=groups,
             cluster_addr_table=clusters,
             lost_groups={group.broker_name: group for group in self.table.lost_groups()} or None,
-            standby_groups=self.table.sites.groups(now_ms=self.clock()) or None,
+            standby_groups=standby or None,
+            removed_groups=removed or None,
             name_conflicts=tuple(self.table.owners.conflicts.values()) or None,
         )
         if lacks_groups(self.table, now_ms=self.clock()):

@@ -389,10 +389,10 @@ class RouteTable:
         """Return the groups that have been without a leader for longer than an election takes."""
         return {name for name, g in self._groups.items() if g.leaderless_scans >= LEADERLESS_SCANS}
 
-    def is_removed(self, broker_name: str) -> bool:
-        """Check whether an operator has declared that this absent group will not return."""
-        known = self._queue_lists.known_groups().get(broker_name)
-        return known is not None and known.removed and broker_name not in self._groups
+    def removed_groups(self) -> set[str]:
+        """Return the removed groups without a leader. A member that was down may have returned."""
+        removed = (name for name, g in self._queue_lists.known_groups().items() if g.removed)
+        return {name for name in removed if self.leader_connection(name) is None}
 
     def can_be_closed(self, broker_name: str) -> bool:
         """Check whether a registered group records in its log that it is closed."""

@@ -1,4 +1,4 @@
-"""Closes the broker group to producers, or reopens it, when a name server passes on the request.
+"""Closes the broker group to producers, retires it, or reopens it.
 
 Tools send `wipeWritePerm` and `addWritePerm` to the name servers, which check the permission. The
 request then arrives on the connection over which the leader has registered.
@@ -6,19 +6,27 @@ request then arrives on the connection over which the leader has registered.
 See also: `state.closure` describes the effect.
 """
 
+from typing import Any
+
 import structlog
+from attrs import frozen
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.commands.peers import SetClosed
+from dledger_py.broker.errors import InvalidParameter, UpgradeIncomplete
+from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
+from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.replies import Done, Reply
 from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.commands.json_bodies import decode_body
+from dledger_py.remoting.commands.peers import SetRetirement, Stage
+from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.routing import (
     AddPermReply,
     AddWritePerm,
     WipePermReply,
     WipeWritePerm,
 )
-from dledger_py.remoting.router import refusal
+from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles, refusal
 from dledger_py.remoting.wire import schema
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.frame import Frame
@@ -51,3 +59,33 @@ def serve_name_server(broker: BrokerContext, connection: Connection, frame: Fram
     command = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
     broker.proposer.propose(command, on_applied, on_failed)
     broker.flush()
+
+
+@frozen
+class RetirementHandler:
+    """Handles code 59220."""
+
+    broker: BrokerContext
+
+    @handles(SetRetirement)
+    def set_stage(
+        self, request: SetRetirement, context: RequestContext
+    ) -> Response[None] | DeferredResponse[Any]:
+        broker = self.broker
+        if not broker.leadership.leads:
+            return broker.leadership.relay(context)
+        if not broker.state.feature_level.has(PEERS):
+            raise UpgradeIncomplete("retiring a broker group", PEERS)
+        if not Stage.OPEN <= request.stage <= Stage.RETIRED:
+            raise InvalidParameter(f"invalid stage {request.stage} (expected 0 to {Stage.RETIRED})")
+        if request.stage == Stage.OPEN:
+            reopening = SetClosed(stamped_ms=broker.now_ms(), is_closed=False)
+            return broker.proposer.propose_and_respond([reopening], context)
+        drained = decode_body(TopicList, context.frame.body).topic_list
+        command = AdvanceRetirement(
+            stamped_ms=broker.now_ms(),
+            stage=request.stage,
+            drained=tuple(topic for topic in drained if topic in broker.state.topics),
+            messages_total=request.messages_total,
+        )
+        return broker.proposer.propose_and_respond([command], context)

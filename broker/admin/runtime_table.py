@@ -146,6 +146,7 @@ class RuntimeTable:
             "machineGroups": ",".join(map("=".join, broker.config.machine_groups))
             or f"{broker.config.broker_name}={broker.config.advertised}",
             "stableAddress": broker.config.stable_address,
+            "retirementStage": str(broker.state.closure.stage),
             "peerGroups": ",".join(peer.name for peer in broker.state.peers.members()),
         }
         statistics = broker.ledger.statistics()
@@ -225,9 +226,12 @@ class RuntimeTable:
 
     def _transactions(self) -> dict[str, str]:
         """Return the transaction counts. RocketMQ does not have these keys."""
-        rates = self.broker.rates
+        rates, transactions = self.broker.rates, self.broker.state.transactions
+        age_max_ms = self.broker.config.transaction_hours_max * 3_600_000
+        expiries = (half.stamped_ms + age_max_ms for _, half in transactions.newest_first())
         return {
-            "transactionsPending": str(len(self.broker.state.transactions)),
+            "transactionsPending": str(len(transactions)),
+            "transactionsLastExpiryMs": str(next(expiries, "")),
             "transactionsCommitted": str(rates.transactions_committed.total),
             "transactionsRolledBack": str(rates.transactions_rolled_back.total),
             "transactionsExpired": str(rates.transactions_expired.total),

@@ -81,7 +81,11 @@ class Count:
     def of_topic(self, topic: str) -> MessageCounts:
         """Count the messages that are scheduled for a topic."""
         counts = StateCounts(topic=topic, scheduled=self.delayed.of(topic).total())
-        return MessageCounts(topics=(counts,), is_complete=self.delayed.is_complete)
+        return MessageCounts(
+            topics=(counts,),
+            is_complete=self.delayed.is_complete,
+            last_due_ms=self.delayed.last_due_ms.get(topic),
+        )
 
     async def of_group(self, group: str) -> MessageCounts:
         """Count the messages in the topics that a consumer group reads, and its dead letters."""

@@ -132,6 +132,8 @@ class DelayedCounts:
 
     by_topic: dict[str, Counter[str]] = field(factory=dict)
     is_complete: bool = True
+    last_due_ms: dict[str, int] = field(factory=dict)
+    """The latest delivery time for each destination topic."""
 
     def of(self, topic: str) -> Counter[str]:
         """Return the messages for a topic. The key is empty for those that are not retries."""
@@ -156,6 +158,7 @@ class DelayedMessages:
         if broker.monotonic_ms() < self._cached_until_ms:
             return self._counts
         totals, is_complete, blocks = Counter[Destination](), True, 0
+        last_due_ms = Counter[Destination]()
         for stretch in await self._waiting(pacer):
             summaries, end = await self.summaries.of(stretch[:2], stretch, deadline)
             is_complete &= end == stretch.end
@@ -163,11 +166,15 @@ class DelayedMessages:
             for summary in summaries:
                 for target, entries in summary.entries.items():
                     totals[target] += len(entries)
+                    due_ms = entries[-1] // BLOCK_MESSAGES_MAX
+                    last_due_ms[target] = max(last_due_ms[target], due_ms)
                 await pacer.step(len(summary.entries))
         self._counts = counts = DelayedCounts({}, is_complete)
         for target, count in totals.items():
             if _is_still_valid(state, target):
                 counts.by_topic.setdefault(target.topic, Counter())[target.origin] += count
+                due_ms = counts.last_due_ms.get(target.topic, 0)
+                counts.last_due_ms[target.topic] = max(due_ms, last_due_ms[target])
         self._cached_until_ms = broker.monotonic_ms() + blocks // BLOCKS_PER_CACHE_MS
         return counts
 

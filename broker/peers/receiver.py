@@ -80,12 +80,12 @@ class PeerReceiver(SupervisedTask):
     def remove(
         self, request: RemoveBrokerGroup, context: RequestContext
     ) -> Response[None] | DeferredResponse[Any]:
-        """Remove a broker group from all queue lists, unless it is running."""
+        """Remove a broker group from all queue lists, unless it is running and not retired."""
         broker, name = self.broker, request.broker_name
         if not broker.leadership.leads:
             return broker.leadership.relay(context)
         self._check_peer(name)
-        if self.reporter.is_linked(name):
+        if self.reporter.is_linked(name) and not request.is_retired:
             raise IllegalOperation(f"broker group {name!r} is running; stop it first")
         command = RemovePeer(stamped_ms=broker.now_ms(), name=name)
         return broker.proposer.propose_and_respond([command], context)
@@ -142,6 +142,7 @@ class PeerReceiver(SupervisedTask):
             topics=tuple(rows),
             deleted=report.deleted,
             complete=None if first is None else NameRange(first, report.complete_before),
+            is_retiring=report.is_retiring,
         )
         if isinstance(reply := await broker.proposer.commit(record), Declined):
             raise IllegalOperation(reply.detail)

@@ -29,7 +29,7 @@ from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.peers import ReportTopics
+from dledger_py.remoting.commands.peers import ReportTopics, Stage
 
 log = structlog.get_logger()
 
@@ -75,7 +75,7 @@ class PeerReporter(SupervisedTask):
         return self.is_linked(peer) and self._links[peer].caught_up.is_set()
 
     def restart(self) -> None:
-        """Start or stop reporting, because the role or the feature level has changed."""
+        """Start or stop reporting, because the role, feature level or closure has changed."""
         self._term_scope.cancel()
 
     def heard_from(self, peer: str) -> None:
@@ -117,7 +117,13 @@ class PeerReporter(SupervisedTask):
         async with self._nursery.open():
             while True:
                 with trio.CancelScope() as self._term_scope:
-                    if broker.leadership.leads and broker.state.feature_level.has(PEERS):
+                    # A retired group's report would undo its removal.
+                    has_reports = broker.state.closure.stage != Stage.RETIRED
+                    if (
+                        has_reports
+                        and broker.leadership.leads
+                        and broker.state.feature_level.has(PEERS)
+                    ):
                         await self._link_to_peers()
                     await trio.sleep_forever()
 

@@ -13,7 +13,7 @@ from dledger_py.broker.state.positions import subscription_times
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.topics import PERM_WRITE, TopicConfig
 from dledger_py.broker.wire_records import topic_on_wire
-from dledger_py.remoting.commands.peers import PlannedTopic, ReportedTopic, TopicReport
+from dledger_py.remoting.commands.peers import PlannedTopic, ReportedTopic, Stage, TopicReport
 
 ROWS_MAX: Final = 2_000
 """A report ends once it has this many topics and subscriptions. Its log entry is then below 300 kB.
@@ -61,6 +61,7 @@ class Reports:
             deleted=tuple(deleted),
             complete_from=first,
             complete_before=self._next_name or "",
+            is_retiring=self._state.closure.stage != Stage.OPEN,
         )
 
     def _fill(
@@ -84,7 +85,7 @@ class Reports:
     def _reported(self, config: TopicConfig) -> ReportedTopic:
         is_hosted_there = config.name in self._state.peers.topics.get(self._peer, ())
         return ReportedTopic(
-            write_queues=config.listed_queues,
+            write_queues=self._state.closure.listed_queues(config),
             subscribed_ms=subscription_times(self._state, config.name) if is_hosted_there else None,
         )
 

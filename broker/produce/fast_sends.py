@@ -133,6 +133,7 @@ class FastSends:
     _settings: LiveSettings = field(init=False)
     _config: BrokerConfig = field(init=False)
     _is_closed: bool = field(init=False)
+    _stage: int = field(init=False)
     _paused: frozenset[str] = field(init=False)
     _topic_configs: Topics = field(init=False)
     _batch: PutBatch = field(init=False)
@@ -160,7 +161,8 @@ class FastSends:
 
     def _reload_settings(self) -> None:
         self._config = self._settings.config
-        self._is_closed = self.broker.state.closure.is_closed
+        closure = self.broker.state.closure
+        self._is_closed, self._stage = closure.is_closed, closure.stage
         self._paused = self.broker.state.resizes.paused
         self._topics.clear()
         self._rules = _Rules(
@@ -193,6 +195,7 @@ class FastSends:
             self._settings.config is not self._config
             or self.broker.state.archive.is_over_limit  # `_add_topic` must check every topic.
             or self.broker.state.closure.is_closed is not self._is_closed
+            or self.broker.state.closure.stage != self._stage
             or self.broker.state.resizes.paused is not self._paused
             or self._topic_configs.by_name is not self._rules.configs  # A snapshot replaces it.
         ):

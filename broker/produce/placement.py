@@ -1,7 +1,8 @@
 """Decides where a topic is created by its first send, or by a client's `create_topic`.
 
 It is created in every broker group that allows it. This group records the plan in its log, so a
-group that is down or closed gets the topic too, and is in the topic's queue list from the start.
+group that is down or closed gets the topic too, and is in the topic's queue list from the start. A
+retiring group is left out.
 """
 
 from dledger_py.broker.context import BrokerContext
@@ -22,11 +23,13 @@ def creation_of(
     peers, now_ms = broker.state.peers, broker.now_ms()
     if hosts := peers.hosts(topic.name):
         raise PlacedElsewhere(topic.name, broker.config.broker_name, sorted(hosts))
+    staying = [peer for peer in peers.members() if not peer.is_retiring]
     if is_automatic:  # The producer has chosen its queue from the template's list.
-        planned = tuple(sorted(peers.hosts(names.TEMPLATE_TOPIC)))
+        with_template = peers.hosts(names.TEMPLATE_TOPIC)
+        planned = tuple(peer.name for peer in staying if peer.name in with_template)
     else:
         cluster = broker.config.cluster_name
-        planned = tuple(peer.name for peer in peers.members() if peer.cluster == cluster)
+        planned = tuple(peer.name for peer in staying if peer.cluster == cluster)
     if not planned:
         return EnsureTopics(stamped_ms=now_ms, topics=(topic,))
     return PlaceTopic(

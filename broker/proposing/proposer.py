@@ -30,7 +30,8 @@ from dledger_py.broker.proposing.pacing import Pacer
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
-from dledger_py.broker.state.commands.peers import PlaceTopic, RemovePeer, SetClosed
+from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
+from dledger_py.broker.state.commands.peers import PlaceTopic, RemovePeer
 from dledger_py.broker.state.commands.resizes import RecordResize
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteTopic,
@@ -46,6 +47,7 @@ from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.runtime.alarm import Alarm
 
 ROUTE_COMMANDS: Final = (
+    AdvanceRetirement,
     EnsureGroups,
     EnsureTopics,
     RemovePeer,

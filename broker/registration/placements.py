@@ -9,7 +9,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.tables import Tables
-from dledger_py.broker.state.topics import PERM_WRITE, TopicConfig
+from dledger_py.broker.state.topics import PERM_READ, PERM_WRITE, TopicConfig
 from dledger_py.broker.wire_records import topic_on_wire
 from dledger_py.remoting.commands.registrations import KnownGroup, RegisterBody, TopicPlacement
 
@@ -34,7 +34,7 @@ def with_placements(body: RegisterBody, state: Tables, config: BrokerConfig) -> 
         if not (is_shared(config, topic.name) or names.is_retry_topic(topic.name)):
             placements[topic.name] = TopicPlacement()
     if state.closure.is_closed:
-        read_only = (evolve(topic, perm=topic.perm & ~PERM_WRITE) for topic in topics)
+        read_only = (_closed(state, topic) for topic in topics)
         table = evolve(
             table, topic_config_table={topic.name: topic_on_wire(topic) for topic in read_only}
         )
@@ -54,6 +54,12 @@ def placement_bytes(state: Tables, config: BrokerConfig) -> int:
     return 30 + sum(2 * len(name) + 12 for name in (config.broker_name, *state.peers.by_name))
 
 
+def _closed(state: Tables, topic: TopicConfig) -> TopicConfig:
+    """Return a topic's settings as a closed group registers them."""
+    removed = PERM_WRITE | (PERM_READ if topic.name in state.closure.drained else 0)
+    return evolve(topic, perm=topic.perm & ~removed)
+
+
 def _placement(state: Tables, config: BrokerConfig, topic: TopicConfig) -> TopicPlacement | None:
     """Return a topic's placement, or None if its route says as much."""
     queues = {name: row.write_queues for name, row in state.peers.hosts(topic.name).items()}
@@ -61,5 +67,6 @@ def _placement(state: Tables, config: BrokerConfig, topic: TopicConfig) -> Topic
     planned = tuple(name for name in plan.peers if name not in queues) if plan else ()
     if not (queues or planned or state.closure.is_closed):
         return None
-    queues.update(dict.fromkeys((config.broker_name, *planned), topic.listed_queues))
+    queues.update(dict.fromkeys(planned, topic.listed_queues))
+    queues[config.broker_name] = state.closure.listed_queues(topic)
     return TopicPlacement(queues=queues, planned=planned)

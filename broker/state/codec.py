@@ -22,6 +22,7 @@ from dledger_py.broker.state.commands.archive import (
     ExpireMessages,
     RecordChunk,
 )
+from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers
 from dledger_py.broker.state.commands.delays import (
     MOVE_TAG,
@@ -51,7 +52,6 @@ from dledger_py.broker.state.commands.peers import (
     PlaceTopic,
     RecordPeerTopics,
     RemovePeer,
-    SetClosed,
 )
 from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
@@ -166,6 +166,7 @@ COMMANDS: Final[Mapping[int, type[Command]]] = {
     73: PurgeMessages,
     74: MarkDeadLetters,
     80: InterruptCohort,
+    82: AdvanceRetirement,
     84: RecordResize,
 }
 """The commands that are encoded as CBOR, keyed by tag. All of them have version 1."""

@@ -120,6 +120,13 @@ class PeersEnabled:
 
 
 @frozen
+class ClosureChanged:
+    """The broker group was closed or reopened, or its retirement has advanced."""
+
+    audience: ClassVar[Audience] = Audience.EVERYWHERE
+
+
+@frozen
 class DropEntries:
     """The log entries up to this index can be deleted."""
 
@@ -232,6 +239,7 @@ Effect = (
     | LossCovered
     | GapsEnabled
     | PeersEnabled
+    | ClosureChanged
     | DropEntries
     | ChunksChanged
     | TopicsChanged

@@ -34,6 +34,8 @@ class Peer(NamedTuple):
     """The time, on the peer's clock, at which its rows were last known to be complete."""
     is_removed: bool = False
     """Whether an operator has declared that the peer will not return."""
+    is_retiring: bool = False
+    """Whether the peer is being retired, so that no new topic is planned for it."""
 
 
 class PeerTopic(NamedTuple):

@@ -6,7 +6,7 @@
     FEATURE_LEVEL   [feature level, number of recalls at the last topic deletion]
     ARCHIVE         [highest chunk id, version of the retention rules]
     LOG_LOSSES      [whether a gap is due, lowest new offset, gaps in the positions]
-    CLOSURE         [whether the broker group is closed to producers]
+    CLOSURE         [whether the broker group is closed, stage of its retirement, drained topics]
     SETTINGS        [changes to the settings, the members' files]
     ADOPTION        [time at which the broker group was founded, whether it has yet to adopt]
     all others      the sorted rows of one table; a large table uses several sections
@@ -30,6 +30,7 @@ from dledger_py.broker.state import pop_rows, snapshot_rows
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.cbor import Primitives, converter, encode
 from dledger_py.broker.state.change_times import ChangeTimeRow
+from dledger_py.broker.state.closure import ClosureRow
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.idempotency_keys import BucketRow, generation_rows
 from dledger_py.broker.state.lite_subscriptions import SubscriptionRow, subscription_rows
@@ -429,9 +430,9 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         key=attrgetter("topic"),
     ),
     SectionKind.CLOSURE: _single_value_section(
-        tuple[bool],
-        lambda tables: (tables.closure.is_closed,),
-        lambda tables, row: setattr(tables.closure, "is_closed", row[0]),
+        ClosureRow,
+        lambda tables: tables.closure.row(),
+        lambda tables, row: tables.closure.restore(row),
     ),
     SectionKind.SETTINGS: _single_value_section(
         tuple[tuple[Change, ...], tuple[MemberFiles, ...]],

@@ -264,7 +264,7 @@ class Tables:
             *self.dead_letter_marks.rows(),
             *map(list, self.resizes.rows()),
             *filter(None, self.settings.rows()),
-            *(["closed"] if self.closure.is_closed else []),
+            *([self.closure.row()] if self.closure.is_closed else []),
             *([list(self.adoption.row())] if self.adoption.founded_ms is not None else []),
         ]
 

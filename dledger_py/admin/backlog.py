@@ -17,10 +17,11 @@ from dledger_py.admin.units import format_retention
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.attribute_names import MESSAGE_TYPE
 from dledger_py.remoting.commands.heartbeats import MessageModel
+from dledger_py.remoting.commands.operations import GetConsumeStats
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
 from dledger_py.remoting.commands.retention_rules import parse_rule
-from dledger_py.remoting.commands.statistics import QueueOffsets
+from dledger_py.remoting.commands.statistics import ConsumeStats, QueueOffsets
 from dledger_py.remoting.wire.codes import ResponseCode
 
 SCHEDULE_TOPIC: Final = "SCHEDULE_TOPIC_XXXX"
@@ -51,6 +52,8 @@ class Remainder:
     group: str = ""
     detail: str = ""
     last_due_ms: int | None = None
+    last_expiry_ms: int | None = None
+    """When the last one will have expired, if that is certain."""
 
     def __str__(self) -> str:
         topic = f" in {self.topic}" if self.topic else ""
@@ -112,7 +115,13 @@ async def _unconsumed(
     abandoned: Collection[str],
 ) -> list[Remainder]:
     is_lite = broker_group.all_topics[topic].attributes.get(MESSAGE_TYPE) == "LITE"
-    if is_lite or topic in broker_group.static_topics:
+    if is_lite and not broker_group.is_apache and broker_group.readers_of(topic):
+        return [
+            await _lite_lag(broker_group, topic, group)
+            for group in broker_group.readers_of(topic)
+            if group not in abandoned
+        ]
+    if (is_lite and broker_group.is_apache) or topic in broker_group.static_topics:
         detail = f"the lag of a {'lite' if is_lite else 'static'} topic must be checked by hand"
         return [Remainder(kind="lag", topic=topic, count=None, detail=detail)]
     stored_count = _lag(queues, {})
@@ -138,6 +147,13 @@ async def _unconsumed(
             Remainder(kind=kind, topic=topic, group=group, count=count, detail=detail)
         )
     return remainders
+
+
+async def _lite_lag(broker_group: BrokerGroup, topic: str, group: str) -> Remainder:
+    request = GetConsumeStats(consumer_group=group, topic=topic)
+    rows = (await broker_group.query(request, ConsumeStats)).offset_table.values()
+    count = sum(row.distance_to(row.broker_offset) for row in rows) if rows else None
+    return Remainder(kind="lag", topic=topic, group=group, count=count, detail="in lite topics")
 
 
 def _kind_of(topic: str) -> str:
@@ -192,7 +208,14 @@ async def read_history(
         count = sum(queue.count_from(0) for queue in queues)
         advice = "send every key again" if rule.compacted else "copy them if you need them"
         detail = f"kept by the rule '{format_retention(rule)}'; {advice}, then use --abandon"
-        return Remainder(kind="history", topic=topic, count=count, detail=detail) if count else None
+        times_ms = [queue.last_update_timestamp for queue in queues if queue.count_from(0)]
+        expiry_ms = max(times_ms) + rule.age_ms if rule.age_ms and count and all(times_ms) else None
+        if rule.age_ms is None:
+            detail = f"never expires; {detail}"
+        history = Remainder(
+            kind="history", topic=topic, count=count, detail=detail, last_expiry_ms=expiry_ms
+        )
+        return history if count else None
 
     return [remainder for remainder in await map_concurrently(topics, read) if remainder]
 
@@ -203,9 +226,11 @@ async def read_pending(broker_group: BrokerGroup) -> list[Remainder]:
     if broker_group.is_apache:
         remainders += await _pending_in_apache(broker_group)
     else:
+        halves = _from_runtime(broker_group, "half messages", "transactionsPending")
+        expiry = broker_group.runtime.get("transactionsLastExpiryMs")
         remainders += [
             _from_runtime(broker_group, "timers", "timersPending"),
-            _from_runtime(broker_group, "half messages", "transactionsPending"),
+            evolve(halves, last_expiry_ms=int(expiry) if expiry else None),
             _from_runtime(broker_group, "pops in flight", "popInFlight"),
         ]
     return [remainder for remainder in remainders if remainder.count != 0]

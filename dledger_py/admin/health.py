@@ -172,6 +172,7 @@ def evaluate_health(
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
     findings += [_closed_note(group.broker_name) for group in groups if group.closed]
+    findings += _removed_notes(responsive_servers)
     findings += _paused_topics(members)
     worst_first = list(Severity)[::-1]
     return Health(
@@ -330,6 +331,21 @@ def _name_conflicts(name_servers: Sequence[NameServerState]) -> list[Finding]:
             address=address,
         )
         for (name, address), reason in sorted(conflicts.items())
+    ]
+
+
+def _removed_notes(name_servers: Sequence[NameServerState]) -> list[Finding]:
+    tables = (server.info.removed_groups or {} for server in name_servers if server.info)
+    running = {name: addresses for t in tables for name, addresses in t.items() if addresses}
+    return [
+        Finding(
+            severity=Severity.NOTE,
+            about="group",
+            text=f"{name} was removed, but has data at {', '.join(addresses)}; to delete it, run "
+            f"dledger admin retireBrokerGroup -b {name} --remove --force",
+            broker_name=name,
+        )
+        for name, addresses in sorted(running.items())
     ]
 
 

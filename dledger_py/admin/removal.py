@@ -1,5 +1,6 @@
 """Removes a broker group that will not return from the other groups' and name servers' records."""
 
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import compress
 from typing import Final
@@ -24,7 +25,7 @@ PREVIEWED_TOPICS_MAX: Final = 20  # Each preview takes several requests. Ordered
 
 async def preview(
     admin: Admin, names: frozenset[str], *, is_repeated: bool
-) -> tuple[tuple[KeyMove, ...], list[str]]:
+) -> tuple[tuple[KeyMove, ...], Sequence[str]]:
     """Return how a removal moves the keys of some topics, and the other topics whose keys move.
 
     **Raises** Refused if one of them is running, or if another group is down. Unless the removal
@@ -51,6 +52,13 @@ async def preview(
     routes = dict(zip(topics, await map_concurrently(topics, admin.topic_route), strict=True))
     moved = [topic for topic in topics if names & queue_counts(routes[topic]).keys()]
     moved.sort(key=lambda topic: not routes[topic].order_topic_conf)
+    return await preview_topics(admin, names, moved)
+
+
+async def preview_topics(
+    admin: Admin, names: frozenset[str], moved: Sequence[str]
+) -> tuple[tuple[KeyMove, ...], Sequence[str]]:
+    """Return how the first of these topics change without the groups, and the other topics."""
 
     async def effect(topic: str) -> KeyMove | None:
         return await resizing.preview(admin, topic, dict.fromkeys(names))
@@ -59,7 +67,9 @@ async def preview(
     return tuple(filter(None, moves)), moved[PREVIEWED_TOPICS_MAX:]
 
 
-async def remove(admin: Admin, names: frozenset[str]) -> tuple[str, ...]:
+async def remove(
+    admin: Admin, names: frozenset[str], *, is_retired: bool = False
+) -> tuple[str, ...]:
     """Remove these broker groups, and return the groups and name servers that have recorded it.
 
     **Raises** PartlyChanged if only some groups have confirmed it.
@@ -70,11 +80,14 @@ async def remove(admin: Admin, names: frozenset[str]) -> tuple[str, ...]:
             admin, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
         )
         for name, group in sorted(registered.items())
+        if not (is_retired and name in names)
     ]
 
     async def record(group: GroupEndpoint) -> bool:
         code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers keep no such record.
-        requests = [RemoveBrokerGroup(broker_name=name) for name in sorted(names)]
+        requests = [
+            RemoveBrokerGroup(broker_name=name, is_retired=is_retired) for name in sorted(names)
+        ]
         results = [await group.try_request(code, request) for request in requests]
         return all(results)
 

@@ -19,6 +19,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     repair_command,
     resize_command,
     retention_commands,
+    retire_command,
     spread_command,
     state_commands,
     topic_commands,

@@ -2,7 +2,6 @@
 
 import shlex
 from collections.abc import Awaitable, Callable, Mapping
-from datetime import datetime
 from functools import wraps
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar
@@ -15,11 +14,11 @@ from dledger_py.cli.connection import name_servers_option, security_options
 from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED
 from dledger_py.cli.migrate_group import migrate
-from dledger_py.cli.output import columns, hint, print_json, print_table, printable, program, say
+from dledger_py.cli.output import hint, print_json, printable, program, say
+from dledger_py.cli.remainders import print_remainders
 from dledger_py.values.durations import format_duration
 
 if TYPE_CHECKING:
-    from dledger_py.admin.backlog import Remainder
     from dledger_py.migration.live.cluster_view import Migration, UserOptions
     from dledger_py.migration.live.ordered_topics import Ordering
     from dledger_py.migration.live.status import Status
@@ -382,19 +381,7 @@ def _show(arguments: _Arguments, progress: "Status") -> None:
     if progress.unmoved:
         _report(f"{arguments.source} receives the writes of {listing(progress.unmoved)}.")
     if progress.remainders:
-        print_table(
-            columns("Left", "Topic", "Consumer group", ">Count", "Notes"),
-            [_row(remainder) for remainder in progress.remainders],
-        )
-
-
-def _row(remainder: "Remainder") -> tuple[object, ...]:
-    notes = remainder.detail
-    if remainder.last_due_ms is not None:
-        due = datetime.fromtimestamp(remainder.last_due_ms / 1000).astimezone()
-        notes += f"; the last one is due at {due:%Y-%m-%d %H:%M:%S %Z}"
-    count = "unknown" if remainder.count is None else remainder.count
-    return remainder.kind, remainder.topic, remainder.group, count, notes
+        print_remainders(progress.remainders)
 
 
 def _as_json(progress: "Status") -> dict[str, object]:

@@ -7,7 +7,8 @@ import click
 
 CLUSTER: Final = (
     *("clusterList", "raftStatus", "brokerStatus", "getBrokerConfig", "updateBrokerConfig"),
-    *("wipeWritePerm", "addWritePerm", "removeBrokerGroup", "repairDefinitions"),
+    *("wipeWritePerm", "addWritePerm", "retireBrokerGroup", "removeBrokerGroup"),
+    "repairDefinitions",
 )
 MEMBERS: Final = ("transferLeader", "addMember", "removeMember", "replaceMember")
 TOPICS: Final = (

@@ -132,7 +132,7 @@ UNCONCERNED = (
 NOT_SPANNING = {
     # These name their broker groups, or run a server.
     *("admin wipeWritePerm", "admin addWritePerm", "admin giveUpChunk", "site resend"),
-    *("admin removeBrokerGroup", "admin runJob", "admin cancelJob"),
+    *("admin removeBrokerGroup", "admin retireBrokerGroup", "admin runJob", "admin cancelJob"),
     *("use", "console", "worker"),
 }
 

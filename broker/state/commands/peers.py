@@ -1,4 +1,4 @@
-"""Commands that record the other broker groups, place topics, and close this group to producers.
+"""Commands that record the other broker groups, and place topics.
 
 They require feature level 8.
 """
@@ -9,7 +9,7 @@ from attrs import frozen
 
 from dledger_py.broker.state.change_times import TOPIC
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics
-from dledger_py.broker.state.effects import PeerChanged, TopicsChanged
+from dledger_py.broker.state.effects import PeerChanged
 from dledger_py.broker.state.feature_level import PEERS
 from dledger_py.broker.state.peers import FOREIGN_ROWS_MAX, PEERS_MAX, Peer, PeerTopic, Plan
 from dledger_py.broker.state.replies import Declined, Done, Reason
@@ -45,6 +45,7 @@ class RecordPeerTopics:
 
     A topic that it shared with this group keeps its row, and is planned again, so no key moves.
     """
+    is_retiring: bool = False
 
     def apply(self, tables: Tables, position: int) -> Applied:
         peers = tables.peers
@@ -56,7 +57,9 @@ class RecordPeerTopics:
             return Applied(Declined(reason=Reason.OUTDATED, detail="another report came first"))
         if self.version:
             version = max(self.version, version + 1)
-        peers.by_name[self.peer] = Peer(self.peer, self.cluster, self.sequence, version)
+        peers.by_name[self.peer] = Peer(
+            self.peer, self.cluster, self.sequence, version, is_retiring=self.is_retiring
+        )
         changed = self._store_topics(tables)
         if changed or previous is None or previous.is_removed:
             return Applied(Done(changed=True), [PeerChanged(self.peer, changed)])
@@ -146,22 +149,6 @@ class EndPlans:
     def apply(self, tables: Tables, position: int) -> Applied:
         ended = tuple(topic for topic in self.topics if tables.peers.end_plan(topic, self.peer))
         return Applied(Done(changed=bool(ended)), [PeerChanged(self.peer, ended)] if ended else [])
-
-
-@frozen(kw_only=True)
-class SetClosed:
-    """Close the broker group to producers, or reopen it."""
-
-    stamped_ms: int
-    is_closed: bool
-
-    def apply(self, tables: Tables, position: int) -> Applied:
-        if tables.closure.is_closed == self.is_closed or not tables.feature_level.has(PEERS):
-            return Applied(Done(changed=False))
-        tables.closure.is_closed = self.is_closed
-        # Name servers keep the permissions that they have unless the data version changes.
-        tables.topics.data_version = tables.topics.data_version.next(self.stamped_ms)
-        return Applied(Done(changed=True), [TopicsChanged(tuple(sorted(tables.topics.names())))])
 
 
 def _check_peer(tables: Tables, peer: str) -> Applied | None:

@@ -97,6 +97,8 @@ class MessageCounts:
     """False while the broker has yet to read some of the messages. The counts of scheduled,
     retrying and blocked messages may then be too low.
     """
+    last_due_ms: int | None = None
+    """Without a consumer group, the delivery time of the topic's last scheduled message."""
 
     @property
     def total(self) -> StateCounts:

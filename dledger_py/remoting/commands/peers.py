@@ -1,9 +1,11 @@
-"""Requests with which broker groups learn about each other. They extend RocketMQ's protocol.
+"""Requests with which broker groups learn about each other, or leave the cluster. They extend
+RocketMQ's protocol.
 
 See also: docs/decisions/peer-reports.md.
 """
 
 from collections.abc import Mapping
+from enum import IntEnum
 
 from attrs import Factory, frozen
 
@@ -62,6 +64,7 @@ class TopicReport:
     complete_from: str | None = None
     """If set, the sender has no other topics from this name up to `complete_before`."""
     complete_before: str = ""
+    is_retiring: bool = False
 
 
 @frozen(kw_only=True)
@@ -70,3 +73,30 @@ class RemoveBrokerGroup(Request[None]):
 
     code = RequestCode.REMOVE_BROKER_GROUP
     broker_name: str
+    is_retired: bool | None = None
+    """Whether the group has reached `Stage.RETIRED`, in which case it may still be running."""
+
+
+class Stage(IntEnum):
+    """The stages of a broker group's retirement, in order. Only the last one cannot be undone."""
+
+    OPEN = 0
+    RETIRING = 1
+    """The group is closed and in no queue list, but accepts sends that follow an outdated route."""
+    SEALED = 2
+    """The group accepts only retries and dead letters."""
+    RETIRED = 3
+    """The group sends no reports, and its members may discard their data."""
+
+
+@frozen(kw_only=True)
+class SetRetirement(Request[None]):
+    """Advance this broker group's retirement by one stage, or end it. Code 59220.
+
+    The body is a `TopicList` of the drained topics, which consumers then stop reading here.
+    """
+
+    code = RequestCode.SET_RETIREMENT
+    stage: Int32
+    messages_total: int = 0
+    """For `Stage.RETIRED`, the value of `putMessageTimesTotal` before the group was found empty."""

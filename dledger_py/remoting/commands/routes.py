@@ -95,6 +95,10 @@ class ClusterInfo:
     """Like `TopicRoute.incomplete`, but for any broker group."""
     name_conflicts: tuple[NameConflict, ...] | None = None
     """The running brokers whose broker name belongs to another group."""
+    removed_groups: Mapping[str, tuple[str, ...]] | None = None
+    """The removed groups that have no leader, with the addresses of any members that still run.
+    The other fields omit them.
+    """
 
 
 @frozen(kw_only=True)

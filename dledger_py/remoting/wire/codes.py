@@ -168,6 +168,7 @@ class RequestCode(IntEnum):
     GET_DEAD_LETTER_MARKS = 59184  # extension: from admin tools to brokers
     SEND_ONCE = 59190  # extension: from producers to brokers
     DISCARD_MEMBER = 59210  # extension: from admin tools to brokers
+    SET_RETIREMENT = 59220  # extension: from admin tools to brokers
     STEP_RESIZE = 59225  # extension: from admin tools to brokers
     GET_RESIZE = 59226  # extension: from admin tools to brokers
     POP_MESSAGE = 200050

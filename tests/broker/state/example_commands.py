@@ -16,6 +16,7 @@ from dledger_py.broker.state.commands.archive import (
     ExpireMessages,
     RecordChunk,
 )
+from dledger_py.broker.state.commands.closing import AdvanceRetirement, SetClosed
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers, UserCopy
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
@@ -41,7 +42,6 @@ from dledger_py.broker.state.commands.peers import (
     PlaceTopic,
     RecordPeerTopics,
     RemovePeer,
-    SetClosed,
 )
 from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
@@ -388,6 +388,9 @@ EXAMPLES: dict[str, Command] = {
         users=(_USER_COPY,),
     ),
     "58-set-closed": SetClosed(stamped_ms=1_700_000_010_004, is_closed=True),
+    "82-advance-retirement": AdvanceRetirement(
+        stamped_ms=1_700_000_010_005, stage=2, drained=("bills",), messages_total=7
+    ),
     "60-change-settings": ChangeSettings(
         stamped_ms=1_700_000_011_000, changes=(("retention_hours", 500), ("mixed_topics", None))
     ),
@@ -822,6 +825,7 @@ _peering = st.one_of(
         ).map(tuple),
         deleted=_name_lists,
         complete=st.none() | st.builds(NameRange, _names, _names),
+        is_retiring=st.booleans(),
     ),
     st.builds(RemovePeer, stamped_ms=_times, name=_peers),
     st.builds(
@@ -834,6 +838,13 @@ _peering = st.one_of(
     ),
     st.builds(EndPlans, stamped_ms=_times, peer=_peers, topics=_name_lists),
     st.builds(SetClosed, stamped_ms=_times, is_closed=st.booleans()),
+    st.builds(
+        AdvanceRetirement,
+        stamped_ms=_times,
+        stage=st.integers(0, 4),
+        drained=_name_lists,
+        messages_total=_small,
+    ),
     st.builds(
         RecordResize,
         stamped_ms=_times,

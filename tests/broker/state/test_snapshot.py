@@ -175,6 +175,8 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(EXAMPLES["55-remove-peer"]),
             encode_command(EXAMPLES["56-place-topic"]),
             encode_command(EXAMPLES["58-set-closed"]),
+            encode_command(evolve(EXAMPLES["82-advance-retirement"], stage=1)),
+            encode_command(EXAMPLES["82-advance-retirement"]),
             encode_command(EXAMPLES["84-record-resize"]),
             encode_command(EXAMPLES["60-change-settings"]),
             encode_command(EXAMPLES["61-record-member-files"]),
