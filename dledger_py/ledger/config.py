@@ -154,6 +154,7 @@ class LedgerConfig:
     fetch_max_bytes_per_s: int = 32 << 20
     """The total bandwidth limit for sending data to members that are repairing or copying a log.
 
+    The rate at which the log grows is added to the limit, so that a copy always catches up.
     The default uses a quarter of a gigabit link and a few per cent of the event loop's time. For
     comparison, RocketMQ allows 100 MB/s per replica. The minimum is 64 KiB/s.
     """

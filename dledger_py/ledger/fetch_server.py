@@ -7,6 +7,8 @@ Invariants:
   against the entries' checksum chain.
 - Client traffic has priority. All fetching members share one rate limit, and each connection
   performs one read at a time in a worker thread. Raft messages use separate connections.
+- What the log grows by during a fetch is exempt from the limit. Otherwise a copy would never reach
+  the end of a log that is written faster, and retention would delete what the copy needs next.
 
 See also: `fetch_frames` for the wire format, and `admission` for which peers are accepted.
 """
@@ -96,7 +98,7 @@ class FetchServer:
             )
         self._fetchers += 1
         log.info("fetch.began", peer=hello.sender)
-        sent_bytes = 0
+        sent_bytes, exempt_from = 0, self._applier.applied_position
         try:
             while True:
                 request = None
@@ -105,7 +107,9 @@ class FetchServer:
                 if request is None:
                     break
                 head, body = encode_fetch_response(await self._respond(decode_request(*request)))
-                await self._rate_limiter.wait(len(body))
+                exempt_bytes = min(len(body), self._applier.applied_position - exempt_from)
+                exempt_from += exempt_bytes
+                await self._rate_limiter.wait(len(body) - exempt_bytes)
                 with trio.move_on_after(IDLE_TIMEOUT_S) as timeout:
                     await stream.send(head, body)
                 if timeout.cancelled_caught:

@@ -13,7 +13,7 @@ from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
 from dledger_py.raft.membership import decode
 from dledger_py.runtime.host import RealHost
 from tests.ledger.peer_links import directory_id_of, hello_to, sender_of
-from tests.ledger.proposals import commands, commit_all
+from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded
 from tests.ledger.snapshot_recorder import SnapshotRecorder
 from tests.polling import wait_until
 
@@ -188,3 +188,26 @@ async def test_idle_fetcher_is_disconnected(open_group, monkeypatch):
             await stream.send_all(encode_hello(hello_to(leader)))
 
             assert b"" == await stream.receive_some()
+
+
+async def test_what_the_log_grows_by_is_exempt_from_the_rate_limit(open_group, monkeypatch):
+    charged = []
+
+    async def record(limiter, size_bytes):
+        charged.append(size_bytes)
+
+    monkeypatch.setattr(FetchRateLimiter, "wait", record)
+    async with open_group(3) as group:
+        await group.start()
+        await wait_directory_ids_recorded(group, *group.names)
+        leader = await group.wait_leader()
+        await commit_all(leader, [bytes(100_000)])
+        async with fetch_from(leader) as fetch:
+            start = await fetch.describe()
+            await commit_all(leader, [bytes(100_000)] * 6)
+            charged.clear()
+            position = 0
+            while position < leader.ledger.committed_position:
+                position += len(await fetch.read_log(position))
+
+    assert start.commit_position == pytest.approx(sum(charged), abs=1000)
