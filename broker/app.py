@@ -85,6 +85,7 @@ from dledger_py.broker.handlers import request_handlers
 from dledger_py.broker.heartbeats.handler import HeartbeatHandler
 from dledger_py.broker.leadership.feature_levels import FeatureLevelUpgrader
 from dledger_py.broker.leadership.handover import handover_child
+from dledger_py.broker.leadership.move_guard import MoveGuard
 from dledger_py.broker.leadership.preferred_leader import PreferredLeader
 from dledger_py.broker.leadership.settings_survey import SettingsSurvey
 from dledger_py.broker.leadership.standard_tables import create_standard_tables
@@ -162,6 +163,7 @@ class Broker:
         self.feature_levels = FeatureLevelUpgrader(context, self.settings_survey.run_soon)
         self.adopter = Adopter(context)
         self.preferred_leader = PreferredLeader(context, self.clock_monitor)
+        self.move_guard = MoveGuard(context, ArchiveGuard(context))
         self.pop_queues = PopQueues(context, components.pop_selection(context))
         self.lite_clients = LiteClients(context)
         self.lite_cleanup = components.lite_cleanup(context)
@@ -216,7 +218,7 @@ class Broker:
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
         context.ledger.serve_channel(ARCHIVE_CHANNEL, PeerServer(context).serve)
-        context.ledger.guard_membership(ArchiveGuard(context))
+        context.ledger.guard_membership(self.move_guard)
         context.ledger.guard_standby(self.standby_chunks)
 
     def _is_state_awaited(self) -> bool:
@@ -252,14 +254,13 @@ class Broker:
             Child("key index", lambda: self.key_index),
             Child("check back", lambda: self.check_back),
             Child("feature level", lambda: self.feature_levels),
+            Child("preferred leader", lambda: self.preferred_leader),
         ]
         if config.namesrv:
             children.append(Child("peer receiver", lambda: self.peer_receiver))
             children.append(Child("peer reporter", lambda: self.peer_reporter))
             children.append(Child("new group checks", lambda: NewGroupChecks(context)))
             children.append(Child("adoption", lambda: self.adopter))
-        if config.preferred_leader not in ("", config.node):
-            children.append(Child("preferred leader", lambda: self.preferred_leader))
         if config.stable_address:
             children.append(Child("client sharing", lambda: self.sharing))
             children.append(Child("lost pulls", lambda: context.lost_pulls))
@@ -332,6 +333,8 @@ class Broker:
     def _members_changed(self) -> None:
         self.settings_survey.members_changed()
         self.lag_meter.members_changed()
+        self.move_guard.members_changed()
+        self.preferred_leader.group_changed()
         self.monitor.sites.check()
         self.standby_objects.members_changed()
         self._client_listener.check_admission()
@@ -378,7 +381,7 @@ class Broker:
         self.monitor.role_changed(view)
         context.registrar.changed()
         self.feature_levels.role_changed()
-        self.preferred_leader.role_changed()
+        self.preferred_leader.group_changed()
         self._leading_changed()
 
     def _leading_changed(self) -> None:

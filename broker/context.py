@@ -9,6 +9,7 @@ See also: `app` creates the handlers and tasks, and `effects` reacts to applied 
 
 from collections.abc import Callable
 from functools import partial
+from math import inf
 from typing import Any
 
 import structlog
@@ -116,6 +117,7 @@ class BrokerContext:
         # The address that this member advertises, in the encoding that stored messages use.
         self.store_host = store_host
         self.stopping = False  # Whether a graceful shutdown has started.
+        self.probed_ms = -inf  # The monotonic time of a load balancer's last `/leader` probe.
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
         self.freezes = self._make_freeze_watch()

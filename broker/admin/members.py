@@ -7,7 +7,7 @@ from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import InvalidParameter, NoLeader, OutcomeUnknown, UpgradeIncomplete
-from dledger_py.broker.state.feature_level import HIGHEST, SITES
+from dledger_py.broker.state.feature_level import HIGHEST, MOVES, SITES
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader, TransferFailed
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
@@ -65,9 +65,11 @@ class MemberHandler:
     async def change_members(
         self, request: ChangeMembers, context: RequestContext
     ) -> Response[Any]:
-        """Add or remove a member, and wait until the change is committed."""
-        if request.change not in ("add", "remove"):
-            raise InvalidParameter(f"change must be 'add' or 'remove', got {request.change!r}")
+        """Add, move, remove or prefer a member, and wait until the change is committed."""
+        if request.change not in ("add", "remove", "prefer"):
+            raise InvalidParameter(
+                f"change must be 'add', 'remove' or 'prefer', got {request.change!r}"
+            )
         if not _NODE.fullmatch(request.node):
             raise InvalidParameter(
                 f"invalid node name {request.node!r}: expected a letter followed by a number, "
@@ -77,17 +79,7 @@ class MemberHandler:
         if request.site not in (None, MAIN_SITE) and not self.broker.state.feature_level.has(SITES):
             raise UpgradeIncomplete("a standby site", SITES)
         try:
-            if request.change == "add":
-                await self.broker.ledger.add_member(
-                    request.node,
-                    request.address,
-                    stays_learner=request.stays_learner,
-                    site=request.site,
-                )
-            else:
-                await self.broker.ledger.remove_member(
-                    request.node, only_silent=request.only_silent
-                )
+            await self._change(request)
         except NotLeader as error:
             raise NoLeader(str(error)) from error
         except ValueError as error:
@@ -97,6 +89,35 @@ class MemberHandler:
         except Indefinite as error:
             raise OutcomeUnknown from error
         return Response()
+
+    async def _change(self, request: ChangeMembers) -> None:
+        ledger, node = self.broker.ledger, request.node
+        if request.change == "remove" and request.replaces:
+            await ledger.moves.cancel(node, request.replaces)
+        elif request.change == "remove":
+            await ledger.remove_member(node, only_silent=request.only_silent)
+        elif request.change == "add" and not request.replaces:
+            await ledger.add_member(
+                node, request.address, stays_learner=request.stays_learner, site=request.site
+            )
+        elif not self.broker.state.feature_level.has(MOVES):
+            raise UpgradeIncomplete("moving a member or its leadership", MOVES)
+        elif request.change == "add" and request.replaces:
+            await self._move(request, request.replaces)
+        else:
+            await ledger.moves.prefer(node)
+
+    async def _move(self, request: ChangeMembers, old: str) -> None:
+        ledger = self.broker.ledger
+        site = ledger.members.site_of(old if old in ledger.members.names else request.node)
+        if request.stays_learner or request.site not in (None, site):
+            raise InvalidParameter(f"{request.node} must have the same site and role as {old}")
+        await ledger.moves.start(
+            request.node,
+            request.address,
+            old,
+            configured_leader=self.broker.config.preferred_leader,
+        )
 
     @handles(GetFeatureLevel)
     def feature_level(

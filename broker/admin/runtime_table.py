@@ -13,7 +13,10 @@ from attrs import define, field
 
 from dledger_py import __version__
 from dledger_py.broker.admin.settings_report import settings_report
+from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.move_guard import is_probed
+from dledger_py.broker.leadership.preferred_leader import preferred_leader_of
 from dledger_py.broker.monitoring.archive_monitor import room_warning
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.sites.lag import LagMeter
@@ -170,6 +173,7 @@ class RuntimeTable:
                 "raftAppliedIndex": str(statistics.applied_index),
                 "raftProposalsWaiting": str(statistics.proposals_waiting),
                 "siteState": broker.ledger.sites.state,
+                **self._moves(),
             }
             if lag := self.lag_meter.lag():
                 table["standbyLag"] = encode_body(lag).decode()
@@ -192,6 +196,24 @@ class RuntimeTable:
             "raftConfigurationIndex": str(parts.driver.committed_configuration[0]),
             "raftFingerprint": members.fingerprint(),
             "storedBytes": str(log_bytes + snapshot_bytes + self.broker.state.archive.disk_bytes),
+        }
+
+    def _moves(self) -> dict[str, str]:
+        """Return the progress of a move, and the preferred leader."""
+        broker, ledger = self.broker, self.broker.ledger
+        parts, chunks = ledger.parts, broker.state.archive.chunks.values()
+        log_bytes = parts.log.end_position - parts.log.first_position
+        archive_bytes = broker.state.archive.disk_bytes
+        if broker.config.node not in ledger.members.voters:
+            archive_bytes = sum(c.disk_bytes for c in chunks if file_name(c) in broker.archive.held)
+        return {
+            "raftReplaces": ",".join(f"{new}={old}" for new, old in ledger.members.moves.items()),
+            "raftPreferredLeader": preferred_leader_of(broker),
+            "raftMoveBlockedBy": ledger.moves.blocked_by,
+            "raftCopiedBytes": str(
+                (parts.background_copy.copied_bytes or log_bytes) + archive_bytes
+            ),
+            "isProbed": str(is_probed(broker)).lower(),
         }
 
     def _disk(self) -> dict[str, str]:

@@ -30,7 +30,7 @@ REMOVAL_WAIT_S: Final = 1.0
 
 @define(eq=False)
 class ArchiveGuard:
-    """The ledger's `MembershipGuard`."""
+    """The archive's part of the ledger's `MembershipGuard` (see `leadership.move_guard`)."""
 
     broker: BrokerContext
     _objections: dict[str, tuple[float, str]] = field(factory=dict, init=False)

@@ -1,8 +1,9 @@
 """Transfers leadership to the preferred member when that is safe, and backs off after failures.
 
 A process may run members of several broker groups. Each group has its own preferred leader, so that
-the load is spread evenly again after a node has been down. Leadership is transferred once the
-following conditions have held for a waiting period:
+the load is spread evenly again after a node has been down. The log names that member, or else the
+settings do (see `ledger.moves`). Leadership is transferred once the following conditions have held
+for a waiting period:
 
 - This member is the leader, and another member is preferred.
 - The preferred member is a voter, is connected, and has a correct clock.
@@ -18,10 +19,14 @@ leadership to a faulty preferred member; see DLedger's issue 287.)
 A member with a nearly full disk rejects leadership, and the leader cannot know this in advance. The
 failed transfer blocks writes for an election timeout, which is why the waiting periods are long.
 
+A change of preference resets the back-off. A leader that is being replaced hands over to any voter
+that meets the conditions, with a back-off of its own.
+
 `HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
 performs the transfer.
 """
 
+from math import inf
 from typing import Final
 
 import structlog
@@ -33,6 +38,7 @@ from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.ledger import LedgerStatistics
+from dledger_py.ledger.moves import preferred_leader
 
 log = structlog.get_logger()
 
@@ -142,54 +148,83 @@ def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks
     )
 
 
+def preferred_leader_of(broker: BrokerContext) -> str:
+    """Return the preferred leader of this member's site, or an empty string if it has none."""
+    members = broker.ledger.members
+    return preferred_leader(members, members.own_site, broker.config.preferred_leader)
+
+
 @define(eq=False)
 class PreferredLeader(SupervisedTask):
-    """Transfers leadership to the preferred member. This task runs on all the other members."""
+    """Transfers leadership to the preferred member, and away from one that is being replaced."""
 
     broker: BrokerContext
     clocks: ClockMonitor
-    policy: HandoverPolicy = field(init=False)
+    policy: HandoverPolicy = field(factory=lambda: HandoverPolicy(""), init=False)
+    _is_replaced: bool = field(default=False, init=False)
+    _changed: trio.Event = field(factory=trio.Event, init=False)
 
-    def __attrs_post_init__(self) -> None:
-        self.policy = HandoverPolicy(self.broker.config.preferred_leader)
-
-    def role_changed(self) -> None:
+    def group_changed(self) -> None:
         """Update the policy immediately, because polling alone could miss a leader change."""
-        self.policy.update(self._observe(), trio.current_time())
+        self._due_successor()
+        self._changed.set()
 
     async def work(self) -> None:
         while True:
-            await trio.sleep(CHECK_INTERVAL_S)
-            if self.policy.update(self._observe(), trio.current_time()):
-                await self._hand_over()
+            self._changed = trio.Event()
+            if (successor := self._due_successor()) is not None:
+                await self._hand_over(successor)
+            with trio.move_on_after(CHECK_INTERVAL_S if self._candidates() else inf):
+                await self._changed.wait()
 
-    async def _hand_over(self) -> None:
-        group, preferred = self.broker.config.broker_name, self.policy.preferred
+    async def _hand_over(self, successor: str) -> None:
+        group = self.broker.config.broker_name
         try:
-            await self.broker.leadership.hand_over(preferred)
+            await self.broker.leadership.hand_over(successor)
         except LedgerError as error:
             self.policy.failed()
             log.warning(
                 "leadership.not_handed_over",
                 group=group,
-                preferred=preferred,
+                preferred=successor,
                 reason=str(error),
                 next_try_s=self.policy.pause_s,
             )
         else:
-            log.info("leadership.handed_over", group=group, to=preferred)
+            log.info("leadership.handed_over", group=group, to=successor)
 
-    def _observe(self) -> Observation:
-        view, ledger = self.broker.view(), self.broker.ledger
+    def _due_successor(self) -> str | None:
+        """Update the policy, and return the member that should take over now, if any."""
+        broker, view = self.broker, self.broker.view()
+        preferred = preferred_leader_of(broker)
+        is_replaced = broker.config.node in broker.ledger.members.moves.values()
+        if (preferred, is_replaced) != (self.policy.preferred, self._is_replaced):
+            self.policy, self._is_replaced = HandoverPolicy(preferred), is_replaced
+        ready = list(filter(self._can_take_over, self._candidates()))
         leads = view.role == "leader" and view.ready
-        statistics = ledger.statistics() if leads else None
+        observation = Observation(leader=view.leader, leads=leads, can_take_over=bool(ready))
+        if not self.policy.update(observation, trio.current_time()):
+            return None
+        return ready[self.policy.failures % len(ready)]
+
+    def _candidates(self) -> list[str]:
+        """Return the members to which this one should hand over, starting with the best."""
+        broker, preferred = self.broker, self.policy.preferred
+        if broker.view().role != "leader":
+            return []
+        voters = sorted(broker.ledger.members.voters, key=lambda voter: voter != preferred)
+        return [
+            voter
+            for voter in voters
+            if voter != broker.config.node and (self._is_replaced or voter == preferred)
+        ]
+
+    def _can_take_over(self, voter: str) -> bool:
+        ledger = self.broker.ledger
+        statistics = ledger.statistics()
         silence_ticks_max = ledger.config.election_timeout_ms // ledger.config.tick_ms // 2
-        return Observation(
-            leader=view.leader,
-            leads=leads,
-            can_take_over=statistics is not None
-            and not self.clocks.is_wrong(self.policy.preferred)
-            and can_take_over(
-                statistics, self.policy.preferred, silence_ticks_max=silence_ticks_max
-            ),
+        return (
+            statistics is not None
+            and not self.clocks.is_wrong(voter)
+            and can_take_over(statistics, voter, silence_ticks_max=silence_ticks_max)
         )

@@ -93,6 +93,7 @@ class BrokerMonitor(SupervisedTask):
 
     def serves_as_leader(self) -> bool:
         """Check whether a load balancer should treat this member as the leader."""
+        self._broker.probed_ms = self._broker.monotonic_ms()
         return self._running and self._broker.leadership.leads and not self._broker.stopping
 
     async def collect(self, samples: Samples) -> None:

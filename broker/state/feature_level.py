@@ -123,6 +123,9 @@ UNFINISHED: Final = 8
 PRIORITY_NUMBERS: Final = 8
 """A topic can have the attribute `priority.lowest`."""
 
+MOVES: Final = 8
+"""A new member can replace another, and the log can name the preferred leader."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

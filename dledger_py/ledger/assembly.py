@@ -11,7 +11,7 @@ The supervisor starts the tasks in this order:
 - The links maintain the connections to the other members.
 - The membership updater records member metadata in the log when this member is the leader.
 - The loss watcher tells the core whether this member may have lost acknowledged entries.
-- The background copy fetches a new log for a standby member that has fallen behind.
+- The background copy fetches a new log for a new or standby member that has fallen behind.
 - The snapshotter takes snapshots, if the state machine supports them.
 - The scrubber checks old entries for corruption.
 
@@ -45,6 +45,7 @@ from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine
 from dledger_py.ledger.members import Members, own_details
 from dledger_py.ledger.membership_updater import MembershipGuard, MembershipUpdater
+from dledger_py.ledger.move_control import MoveControl
 from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
 from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals
@@ -90,6 +91,7 @@ class Parts:
     links: Links
     members: Members
     sites: SiteControl
+    moves: MoveControl
     background_copy: BackgroundCopy
     snapshots: Snapshots | None
     snapshotter: Snapshotter | None
@@ -143,7 +145,7 @@ def assemble(
     )
     acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
     links.set_members(members.others())
-    membership_updater = MembershipUpdater(members, driver, guard)
+    membership_updater = MembershipUpdater(members, driver, core, links, guard)
     hooks.member_callbacks.append(membership_updater.wake)
     reader = _entry_reader(log, driver, host)
     ticker = _ticker(config, driver, CatchUpMonitor(core))
@@ -184,6 +186,7 @@ def assemble(
         links=links,
         members=members,
         sites=SiteControl(core, driver, members, log, background_copy),
+        moves=MoveControl(driver, members, membership_updater),
         background_copy=background_copy,
         snapshots=snapshots,
         snapshotter=snapshotter,

@@ -405,7 +405,7 @@ class Driver:
         return not self._standby_guard.accepts(entries)
 
     async def wait_fallen_behind(self) -> None:
-        """Wait until a leader shows that this standby or fenced member needs a copy of the log."""
+        """Wait until a leader shows that this new, standby or fenced member needs a copy."""
         self._fallen_behind = trio.Event()
         self._core.fell_behind_term = 0  # Otherwise the core reports it only once per term.
         await self._fallen_behind.wait()
@@ -614,8 +614,9 @@ class Driver:
 
     def _fell_behind(self, effect: raft.FellBehind) -> None:
         error = outcomes.report_fell_behind(self._node, self._log.last_index, effect)
-        keeps_running = self._core.is_fenced or (self._members.is_standby and not effect.diverged)
-        if keeps_running and self._members.is_recorded:
+        members = self._members
+        keeps_running = self._core.is_fenced or (members.is_standby and not effect.diverged)
+        if members.is_newcomer or (keeps_running and members.is_recorded):
             self._fallen_behind.set()
         else:
             self.fail(error)

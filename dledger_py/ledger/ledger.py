@@ -43,9 +43,18 @@ from dledger_py.ledger.hooks import Hooks
 from dledger_py.ledger.log_opener import LogOpener
 from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, SnapshottingMachine
-from dledger_py.ledger.member_info import Details, encode
+from dledger_py.ledger.member_changes import (
+    CHANGE_RETRY_DELAY_S,
+    commit_change,
+    quorum_loss_reason,
+    recently_active_members,
+    record_sole_member,
+)
+from dledger_py.ledger.member_info import Details
 from dledger_py.ledger.members import Members
 from dledger_py.ledger.membership_updater import MembershipGuard
+from dledger_py.ledger.move_control import MoveControl
+from dledger_py.ledger.moves import addition
 from dledger_py.ledger.peer_acceptor import PeerAcceptor
 from dledger_py.ledger.peer_frames import Hello
 from dledger_py.ledger.peer_listener import RequestServer, open_listener
@@ -72,12 +81,6 @@ from dledger_py.terms import state_version
 log = structlog.get_logger()
 
 _PAYLOAD = itemgetter(0)
-
-CHANGE_WAIT_S = 5.0
-"""How long a membership change waits for the previous one. This is enough for a few elections."""
-
-CHANGE_RETRY_DELAY_S = 0.05
-"""The delay between two attempts at a membership change."""
 
 MISSED_HEARTBEATS_MAX = 3
 """The number of missed heartbeats after which a member is considered unresponsive.
@@ -264,21 +267,21 @@ class Ledger:
         """Return the voter that could take over as leader most quickly.
 
         The result is the voter with the most complete log among those that have responded recently.
-        If `among` is given, only the members in it are considered. Return None if this member is
-        not the leader or if no voter qualifies.
+        If `among` is given, only the members in it are considered. A member that is being replaced
+        comes last. Return None if this member is not the leader or if no voter qualifies.
         """
         statistics = self.statistics()
         if statistics is None:
             return None
-        responsive_members = [
-            name for name in self._recently_active_members() if among is None or name in among
-        ]
+        active, replaced = recently_active_members(self.parts.core), self.members.moves.values()
+        responsive_members = [name for name in active if among is None or name in among]
         candidates = [
             peer
             for peer in statistics.raft.peers
             if peer.peer in responsive_members and peer.peer in self.members.voters
         ]
-        return max(candidates, key=lambda peer: peer.match).peer if candidates else None
+        best = max(candidates, key=lambda p: (p.peer not in replaced, p.match), default=None)
+        return best.peer if best is not None else None
 
     async def add_member(
         self, name: str, address: str, *, stays_learner: bool = False, site: str | None = None
@@ -298,12 +301,8 @@ class Ledger:
         site = self.members.active_site if site is None else site
         check_site(site, [member.site for member in self.members.views()])
         details = Details(address=address, stays_learner=stays_learner, site=site)
-        node = raft.NodeId(self.config.node)
-        if self.members.is_unrecorded_sole_member:
-            # Once the log contains any directory id, a member without a recorded id cannot vote.
-            # This member's id must therefore be recorded first.
-            await self._change(raft.Describe(details=((node, encode(self.members.own)),)))
-        await self._change(raft.AddLearner(node=raft.NodeId(name), details=encode(details)))
+        await record_sole_member(self.parts.driver, self.members)
+        await commit_change(self.parts.driver, lambda: addition(self.members, name, details))
 
     async def remove_member(self, name: str, *, only_silent: bool = False) -> None:
         """Remove a member from the group, and wait until the change is committed.
@@ -327,7 +326,7 @@ class Ledger:
         while True:
             if writer.ended:
                 raise NotLeader(None)
-            if reason := self._quorum_loss_reason(name) or (
+            if reason := quorum_loss_reason(self._parts.core, name) or (
                 self._still_active_reason(name) if only_silent else None
             ):
                 refused_at = ticker.ticks
@@ -340,7 +339,7 @@ class Ledger:
             )  # A new leader may not have heard from all members.
         if self._guard is not None and (objection := await self._guard.removal_objection(name)):
             raise ChangeRefused(objection)
-        await self._change(raft.Remove(node=raft.NodeId(name)))
+        await commit_change(self._parts.driver, lambda: raft.Remove(node=raft.NodeId(name)))
 
     def apply_in_groups(self, *, unless: Callable[[], bool]) -> None:
         """Let a follower stay a few entries behind while appends arrive, which saves CPU time.
@@ -363,67 +362,15 @@ class Ledger:
         """Consult `guard` while this is a standby member. Call this before the ledger runs."""
         self._hooks.standby_guard = guard
 
-    async def _change(self, change: raft.Change) -> None:
-        """Make a membership change, waiting up to `CHANGE_WAIT_S` if another one is in progress."""
-        deadline = trio.current_time() + CHANGE_WAIT_S
-        while True:
-            if self._parts is None:
-                raise NotLeader(None)
-            try:
-                await self._parts.driver.change_members(change)
-                return
-            except ChangeRefused as error:
-                if not error.passing or trio.current_time() >= deadline:
-                    raise
-            await trio.sleep(CHANGE_RETRY_DELAY_S)
-
-    def _quorum_loss_reason(self, name: str) -> str | None:
-        """Return the reason why the group would lose its quorum without `name`, or None."""
-        statistics = self.statistics()
-        if statistics is None or not statistics.raft.peers:
-            return None
-        remaining_voters = [voter for voter in self.members.voters if voter != name]
-        live_voters = [
-            voter
-            for voter in remaining_voters
-            if voter == self.config.node or voter in self._recently_active_members()
-        ]
-        if 2 * len(live_voters) > len(remaining_voters) or name not in self.members.voters:
-            return None
-        unreachable_voters = ", ".join(
-            voter for voter in remaining_voters if voter not in live_voters
-        )
-        return (
-            f"removing {name} would leave the group with no majority, because {unreachable_voters} "
-            "cannot be reached"
-        )
-
     def _still_active_reason(self, name: str) -> str | None:
         """Return the reason not to remove `name` if it is still active, and None otherwise."""
         is_leader = name == self.config.node
-        if not is_leader and name not in self._recently_active_members():
+        if not is_leader and name not in recently_active_members(self.parts.core):
             return None
         role = "the leader" if is_leader else "an active follower"
         return (
             f"{name} is {role} and still has its data directory; to replace the member anyway, "
             "use replaceMember --force"
-        )
-
-    def _recently_active_members(self) -> tuple[str, ...]:
-        """Return the members that have recently acknowledged an append from this leader.
-
-        The time of last contact is not reliable, because a new leader resets that time for every
-        member to avoid stepping down during the first election timeout.
-        """
-        statistics = self.statistics()
-        if statistics is None:
-            return ()
-        timeout_ticks = self.config.election_timeout_ms // self.config.tick_ms
-        peers = statistics.raft.peers
-        return tuple(
-            follower.peer
-            for follower in peers
-            if follower.match and follower.ticks_since_contact < timeout_ticks
         )
 
     def trim(self, index: int) -> None:
@@ -506,6 +453,11 @@ class Ledger:
     def sites(self) -> SiteControl:
         """The operations of a group that has a standby site. The ledger must be open."""
         return self.parts.sites
+
+    @property
+    def moves(self) -> MoveControl:
+        """The operations that move a member or choose a leader. The ledger must be open."""
+        return self.parts.moves
 
     @property
     def has_pending_proposals(self) -> bool:

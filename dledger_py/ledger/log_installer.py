@@ -7,8 +7,8 @@ member. The copy extends from the first retained entry to the last committed ent
 Raft does not run during the copy, so the member never becomes the leader, votes or acknowledges
 entries while its data is incomplete. It keeps its term and its vote. `dledger_py.raft.far_behind`
 defines the condition under which the log may safely be replaced. The condition is checked for each
-source member, and the local log stays unchanged until it is replaced. A standby or fenced member
-keeps running during the copy (see `background_copy`).
+source member, and the local log stays unchanged until it is replaced. A new, standby or fenced
+member keeps running during the copy (see `background_copy`).
 
 That check is impossible if the local log is corrupt. In that case, the copy must extend past the
 furthest position that the corrupt log ever reached. Each old entry then has a committed counterpart
@@ -121,6 +121,12 @@ class LogInstaller:
     _source: tuple[str, int] = field(init=False, default=("", 0))
     """The member from which the copy was completed, and the index of the copied snapshot."""
 
+    @property
+    def copied_bytes(self) -> int:
+        """The size of the log that has been copied so far."""
+        incoming = self._incoming
+        return incoming.next_position - incoming.start.position if incoming is not None else 0
+
     async def run(self) -> None:
         """Copy the log, and return once the copy is installed or turns out to be unnecessary.
 
@@ -187,9 +193,9 @@ class LogInstaller:
         logged_at = trio.current_time()
         while True:
             self._reasons = []
-            outcomes = [Outcome.FAILED]
-            for peer in self.others.names:
-                outcomes.append(await self._try_peer(peer))
+            outcomes, others = [Outcome.FAILED], self.others  # The caller may replace `others`.
+            for peer in others.names:
+                outcomes.append(await self._try_peer(others, peer))
                 if outcomes[-1] is Outcome.COPIED:
                     return True
             results = set(outcomes) - {Outcome.FAILED}
@@ -204,9 +210,9 @@ class LogInstaller:
                 log.warning("log.install_delayed", node=self.config.node, reasons=self._reasons)
             await trio.sleep(RETRY_DELAY_S)
 
-    async def _try_peer(self, peer: str) -> Outcome:
+    async def _try_peer(self, others: FetchSources, peer: str) -> Outcome:
         try:
-            async with self.others.connect_to(peer, self.host) as fetch:
+            async with others.connect_to(peer, self.host) as fetch:
                 return await self._copy_from(fetch)
         except (FetchFailed, BadBatch, BadSnapshot) as error:
             self._reasons.append(f"{peer}: {error}")

@@ -4,12 +4,14 @@ This module does no I/O. Integers are unsigned and big-endian.
 
     offset  size  field
     0       1     version (1)
-    1       1     flags: 1 = the member is a permanent learner, 2 = it has a site, 4 = it has a fork
+    1       1     flags: 1 = the member is a permanent learner, 2 = it has a site, 4 = it has a
+                  fork, 8 = it replaces another member, 16 = it is its site's preferred leader
     2       8     data directory id, or 0 if it is not known yet
     10      2     length of the peer address, followed by host:port in UTF-8
     …       2     length of `contact` (a broker's client address), followed by the UTF-8 text
     …       2     with flag 2: length of the site's name, followed by the UTF-8 text
     …       24    with flag 4: the fork's commit index, last index and last term
+    …       2     with flag 8: length of the replaced member's name, followed by the UTF-8 text
 
 These bytes are stored as the `details` of a configuration entry (see `dledger_py.raft.membership`).
 
@@ -33,6 +35,9 @@ TEXT_BYTES_MAX: Final = 300
 _FLAG_LEARNER: Final = 1
 _FLAG_SITE: Final = 2
 _FLAG_FORK: Final = 4
+_FLAG_REPLACES: Final = 8
+_FLAG_PREFERRED: Final = 16
+_FLAGS: Final = _FLAG_LEARNER | _FLAG_SITE | _FLAG_FORK | _FLAG_REPLACES | _FLAG_PREFERRED
 _FORK: Final = Struct(">QQQ")
 _HEAD: Final = Struct(">BBQ")
 _LENGTH: Final = Struct(">H")
@@ -63,6 +68,10 @@ class Details:
     site: str = MAIN_SITE
     fork: Fork | None = None
     """The fork of the last promotion, if the member belonged to the group at that time."""
+    replaces: str = ""
+    """The member whose place this one is taking, until the move has finished (see `moves`)."""
+    preferred: bool = False
+    """Whether the member is the preferred leader of its site."""
 
 
 def encode(details: Details) -> bytes:
@@ -70,7 +79,7 @@ def encode(details: Details) -> bytes:
 
     **Raises** ValueError if `address` or `contact` is longer than `TEXT_BYTES_MAX`.
     """
-    flags = details.stays_learner * _FLAG_LEARNER
+    flags = details.stays_learner * _FLAG_LEARNER | details.preferred * _FLAG_PREFERRED
     body = _encode_text(details.address) + _encode_text(details.contact)
     if details.site != MAIN_SITE:
         flags |= _FLAG_SITE
@@ -78,6 +87,9 @@ def encode(details: Details) -> bytes:
     if (fork := details.fork) is not None:
         flags |= _FLAG_FORK
         body += _FORK.pack(fork.commit, fork.index, fork.term)
+    if details.replaces:
+        flags |= _FLAG_REPLACES
+        body += _encode_text(details.replaces)
     return _HEAD.pack(VERSION, flags, details.directory_id) + body
 
 
@@ -88,19 +100,21 @@ def decode(data: bytes) -> Details:
     """
     try:
         version, flags, directory_id = _HEAD.unpack_from(data)
-        if version != VERSION or flags & ~(_FLAG_LEARNER | _FLAG_SITE | _FLAG_FORK):
+        if version != VERSION or flags & ~_FLAGS:
             raise ValueError(
                 f"unsupported member metadata format (version {version}, flags {flags}); this "
                 f"release supports version {VERSION}"
             )
         address, offset = _decode_text(data, _HEAD.size)
         contact, offset = _decode_text(data, offset)
-        site, fork = MAIN_SITE, None
+        site, fork, replaces = MAIN_SITE, None, ""
         if flags & _FLAG_SITE:
             site, offset = _decode_text(data, offset)
         if flags & _FLAG_FORK:
             commit, index, term = _FORK.unpack_from(data, offset)
             fork, offset = Fork(commit=commit, index=index, term=term), offset + _FORK.size
+        if flags & _FLAG_REPLACES:
+            replaces, offset = _decode_text(data, offset)
     except struct_error:
         raise ValueError(f"the member metadata is truncated after {len(data)} bytes") from None
     if offset != len(data):
@@ -112,6 +126,8 @@ def decode(data: bytes) -> Details:
         stays_learner=bool(flags & _FLAG_LEARNER),
         site=site,
         fork=fork,
+        replaces=replaces,
+        preferred=bool(flags & _FLAG_PREFERRED),
     )
 
 

@@ -33,6 +33,7 @@ metadata and promoting learners, and `links` for the connections.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import blake2b
 
 import structlog
@@ -178,6 +179,21 @@ class Members:
         return self._configuration.learners
 
     @property
+    def details(self) -> Mapping[str, Details]:
+        """The metadata in the log. An initial member has none until it has connected."""
+        return self._details
+
+    @property
+    def moves(self) -> dict[str, str]:
+        """The member that each new member replaces (see `moves`)."""
+        return {name: value.replaces for name, value in self._details.items() if value.replaces}
+
+    @property
+    def known_peers(self) -> list[str]:
+        """The peers that have connected, whether or not the local log lists them."""
+        return [name for name in self._reported_details if name != self.config.node]
+
+    @property
     def changing(self) -> bool:
         """Whether a change of the voters is in progress."""
         return self._configuration.is_joint
@@ -292,6 +308,7 @@ class Members:
             if self.site_of(name) == site
             and self.directory_id_of(name)
             and not self.stays_learner(name)
+            and self._details[name].replaces not in self.names
         )
 
     @property

@@ -2,7 +2,8 @@
 
 Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent or a
 standby member, it is promoted once it has caught up and its data directory id is in the log (see
-`ledger.members`). An application can delay the promotion with a `MembershipGuard`.
+`ledger.members`). The steps of a move (see `moves`) have the same conditions. An application can
+delay both with a `MembershipGuard`.
 
 In a new group, the metadata of all initial members is recorded in one entry. If a member does not
 connect within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
@@ -10,20 +11,26 @@ connect within `INITIAL_MEMBERS_TIMEOUT_S`, its metadata is recorded later.
 
 from __future__ import annotations
 
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 import structlog
 import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.ledger import moves
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.ledger.member_info import decode, encode
+from dledger_py.ledger.links import Links
+from dledger_py.ledger.member_changes import quorum_loss_reason, recently_active_members
+from dledger_py.ledger.member_info import decode
 from dledger_py.ledger.members import Members
-from dledger_py.raft.types import Describe, NodeId, Promote
+from dledger_py.raft.raft import Raft
+from dledger_py.raft.types import Describe, NodeId, Promote, Remove, Replace
 
 log = structlog.get_logger()
+
+Step: TypeAlias = Describe | Promote | Remove | Replace
 
 POLL_INTERVAL_S: Final = 0.1
 """The interval at which learners are checked and rejected changes are retried."""
@@ -38,7 +45,7 @@ class MembershipGuard(Protocol):
     """Protects data that an application stores on the members outside the log."""
 
     async def promotion_objection(self, learner: str) -> str | None:
-        """Return the reason why `learner` must not become a voter yet, or None."""
+        """Return the reason why `learner` must not become a voter or replace a member, or None."""
         ...
 
     async def removal_objection(self, member: str) -> str | None:
@@ -52,7 +59,11 @@ class MembershipUpdater(SupervisedTask):
 
     members: Members
     driver: Driver
+    core: Raft
+    links: Links
     guard: MembershipGuard | None = None
+    blocked_by: str = field(default="", init=False)
+    """What the new members were waiting for at the last check."""
     _changed: trio.Event = field(factory=trio.Event, init=False)
     _leader_since: float = field(default=_NEVER, init=False)
 
@@ -85,33 +96,85 @@ class MembershipUpdater(SupervisedTask):
     def _must_poll(self) -> bool:
         """Check whether the task is waiting for a condition that only polling can detect."""
         members = self.members
-        return members.learners != members.standbys or bool(members.outdated_details())
+        return members.learners != members.standbys or bool(
+            members.moves or members.outdated_details()
+        )
 
     def _may_record_metadata(self) -> bool:
         members = self.members
         deadline = self._leader_since + INITIAL_MEMBERS_TIMEOUT_S
         return members.completed or members.all_voters_connected or trio.current_time() >= deadline
 
-    async def _next_change(self) -> Describe | Promote | None:
-        if self.members.changing:
+    async def _next_change(self) -> Step | None:
+        members = self.members
+        if members.changing:
             return None
-        outdated = self.members.outdated_details()
+        outdated = members.outdated_details()
         if outdated and self._may_record_metadata():
-            return Describe(details=tuple((node, encode(details)) for node, details in outdated))
-        for name in self.members.learners:
-            may_promote = name in self.members.voters_at(self.members.active_site)
-            if not (may_promote and self.driver.is_caught_up(name)):
-                continue
-            directory_id = self.members.directory_id_of(name)
-            if self.guard is not None and await self.guard.promotion_objection(name):
-                continue
-            if self.members.directory_id_of(name) == directory_id:  # It was not replaced meanwhile.
-                return Promote(node=NodeId(name))
+            return moves.description({str(node): details for node, details in outdated})
+        configuration, view, objections = self.core.configuration, self.driver.view, []
+        for name, step in self._next_steps().items():
+            is_finished = name in members.voters and isinstance(step, Describe)
+            objection = None if is_finished else await self._objection(name)
+            if self.core.configuration is not configuration or self.driver.view != view:
+                return None  # The step is outdated, and the change has woken this task.
+            if objection is None:
+                self.blocked_by = ""
+                return step
+            objections.append(objection)
+        self.blocked_by = "; ".join(objections)
+        return None
+
+    def _next_steps(self) -> dict[str, Step]:
+        """Return the change for which each new member is waiting."""
+        members = self.members
+        steps: dict[str, Step] = {
+            name: Promote(node=NodeId(name))
+            for name in members.learners
+            if name not in members.standbys and not members.stays_learner(name)
+        }
+        return steps | {new: moves.next_step(members, new) for new in members.moves}
+
+    async def _objection(self, name: str) -> str | None:
+        """Return the reason why the new member `name` must wait, or None."""
+        objection = self._replication_objection(name)
+        if objection is None and self.guard is not None:
+            objection = await self.guard.promotion_objection(name)
+        old = self.members.moves.get(name, "")
+        return objection or quorum_loss_reason(self.core, old, added=(name,))
+
+    def _replication_objection(self, name: str) -> str | None:
+        statistics = self.core.statistics()
+        peer = next((peer for peer in statistics.peers if peer.peer == name), None)
+        if peer is None:
+            return None  # It has taken over from a sole voter.
+        link = self.links.by_peer.get(name)
+        if (
+            link is None
+            or not link.statistics().connected
+            or not self.members.directory_id_of(name)
+        ):
+            address = " or ".join(self.members.addresses_of(name))
+            if link is not None and link.refusal:
+                return f"the connection to {name} at {address} is refused: {link.refusal}"
+            return f"{name} does not respond at {address}; it is stopped, starting or unreachable"
+        if peer.state == "too-far-behind":
+            return f"{name} is copying the log"
+        if name not in recently_active_members(self.core) or not self.driver.is_caught_up(name):
+            return (
+                f"{name} is copying the log, and lacks {statistics.last_index - peer.match} entries"
+            )
         return None
 
 
-def _log_fields(change: Describe | Promote) -> dict[str, object]:
+def _log_fields(change: Step) -> dict[str, object]:
     """Return the log fields that describe `change`."""
-    if isinstance(change, Promote):
-        return {"promoted": change.node}
-    return {"described": {node: decode(raw).address for node, raw in change.details}}
+    match change:
+        case Promote(node=node):
+            return {"promoted": node}
+        case Remove(node=node):
+            return {"removed": node}
+        case Replace(old=old, new=new):
+            return {"promoted": new, "removed": old}
+        case Describe(details=details):
+            return {"described": {node: decode(raw).address for node, raw in details}}

@@ -123,7 +123,7 @@ class PeerLink(SupervisedTask):
         self._frames_sent = 0
         self._frames_dropped = 0
         self._dials = 0
-        self._refusal = ""  # The last rejection reason that was logged.
+        self.refusal = ""  # The last rejection reason that was logged.
         self._unreachable_since: float | None = None
         self._unreachable_logged = False
 
@@ -183,7 +183,7 @@ class PeerLink(SupervisedTask):
                 await self._serve(sock)
             if trio.current_time() - started_at > STABLE_CONNECTION_S + self._connect_timeout_s:
                 pause_s = self._redial_max_s / 50
-                self._refusal = ""
+                self.refusal = ""
             self._redial_now = trio.Event()
             # Jitter only shortens the delay, so the maximum is never exceeded.
             with trio.move_on_after(pause_s * (0.5 + 0.5 * self._host.random.random())):
@@ -228,10 +228,10 @@ class PeerLink(SupervisedTask):
     def _log_refusal(self, reason: str) -> None:
         host, port = self._addresses[self._address]
         address = f"{host}:{port}"
-        if reason == self._refusal:
+        if reason == self.refusal:
             log.debug("peer.dial_refused", peer=self.peer, address=address, reason=reason)
             return
-        self._refusal = reason
+        self.refusal = reason
         log.warning("peer.dial_refused", peer=self.peer, address=address, reason=reason)
 
     def _log_unreachable(self, error: OSError) -> None:

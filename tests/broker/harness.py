@@ -309,6 +309,8 @@ class Members:
 
     leadership: FakeLeadership
     own_site: str = "main"
+    details: dict[str, Any] = field(factory=dict)
+    moves: dict[str, str] = field(factory=dict)
 
     @property
     def names(self) -> tuple[str, ...]:

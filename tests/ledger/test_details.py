@@ -34,8 +34,15 @@ def test_member_details_encoding_is_stable():
     assert b"\x01\x01\0\0\0\0\0\0\x01\x02\0\x03h:1\0\x01c" == encode(details)
     with pytest.raises(ValueError, match="version 2"):
         decode(b"\x02" + encode(details)[1:])
-    with pytest.raises(ValueError, match="flags 8"):
-        decode(b"\x01\x08" + encode(details)[2:])
+    with pytest.raises(ValueError, match="flags 32"):
+        decode(b"\x01\x20" + encode(details)[2:])
+
+
+def test_the_replaced_member_comes_last():
+    details = Details(address="", site="west", replaces="n0", preferred=True)
+
+    assert b"\x01\x1a" + bytes(12) + b"\0\x04west\0\x02n0" == encode(details)
+    assert details == decode(encode(details))
 
 
 def test_a_site_and_a_fork_follow_the_addresses():

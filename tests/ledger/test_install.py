@@ -150,7 +150,9 @@ async def test_member_that_cannot_record_that_it_fell_behind_stops(open_group, m
 
 
 @pytest.mark.slow
-async def test_new_member_of_a_trimmed_group_gets_a_log_copy_and_becomes_a_voter(open_group):
+async def test_new_member_of_a_trimmed_group_copies_the_log_though_the_member_it_lists_is_dead(
+    open_group,
+):
     disks = TrimmableDisks()
     async with open_group(4, files=disks, **SETTINGS) as group:
         await start_initial_members(group)
@@ -159,11 +161,14 @@ async def test_new_member_of_a_trimmed_group_gets_a_log_copy_and_becomes_a_voter
         await stop_and_drop(group, disks, INITIAL_MEMBERS, 55)
         await start_initial_members(group)
         leader = await group.wait_leader()
-        await start_joining(group, "n3")
+        dead = others_than(group, leader.name)[0]
+        await group.stop(dead)
+        await group.start("n3", join=True, peers={name: group.peers[name] for name in (dead, "n3")})
         await leader.ledger.add_member("n3", group.peers["n3"])
         await group.members["n3"].ended.wait()
-        assert isinstance(fail_stop_in(group.members["n3"].error), FellBehind)
+        assert isinstance(fail_stop_in(group.members["n3"].error), Reopen)
         await start_joining(group, "n3")
+        await start_initial_members(group, dead)
         await wait_voters(group, group.names, *group.names)
         await check_caught_up(group, disks, "n3", 60)
 

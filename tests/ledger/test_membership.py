@@ -7,6 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader
+from dledger_py.ledger.member_changes import recently_active_members
 from tests.ledger.member_changes import (
     INITIAL_MEMBERS,
     initial_members,
@@ -209,7 +210,7 @@ async def test_removal_that_would_leave_no_reachable_majority_is_rejected(open_g
         await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         gone, running = (name for name in INITIAL_MEMBERS if name != leader.name)
         await group.stop(gone)
-        await wait_until(lambda: gone not in leader.ledger._recently_active_members())
+        await wait_until(lambda: gone not in recently_active_members(leader.ledger.parts.core))
 
         with pytest.raises(ChangeRefused, match=f"no majority, because {gone} cannot be reached"):
             await leader.ledger.remove_member(running)
@@ -245,15 +246,13 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
         await wait_directory_ids_recorded(group, *INITIAL_MEMBERS)
         await group.wait_heard()
         running = next(name for name in INITIAL_MEMBERS if name != leader.name)
-        heard, moments = leader.ledger._recently_active_members, []
+        moments = []
 
-        def held_up():
-            moments.append(heard())
-            return [peer for peer in moments[-1] if peer != running or len(moments) > 4]
+        def held_up(core):
+            moments.append(recently_active_members(core))
+            return [peer for peer in moments[-1] if peer != running or len(moments) > 2]
 
-        monkeypatch.setattr(
-            type(leader.ledger), "_recently_active_members", lambda _self: held_up()
-        )
+        monkeypatch.setattr("dledger_py.ledger.ledger.recently_active_members", held_up)
         with pytest.raises(ChangeRefused, match=f"{running} is an active follower"):
             await leader.ledger.remove_member(running, only_silent=True)
 

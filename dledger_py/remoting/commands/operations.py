@@ -175,7 +175,9 @@ class ChangeMembers(Request[None]):
     stays_learner: bool = False  # For `add`: never promote the member to a voter.
     only_silent: bool = False  # For `remove`: remove the member only if it is unresponsive.
     site: str | None = None  # For `add`: the member's site, by default that of the voters.
-    replaces: str | None = None  # For `add`: the member to remove once this one has caught up.
+    # For `add`: the member to remove once this one has caught up. For `remove`: cancel that move,
+    # and refuse if it has already happened.
+    replaces: str | None = None
 
 
 @frozen(kw_only=True)

@@ -207,12 +207,13 @@ class Member:
 
     def __attrs_post_init__(self) -> None:
         broker = SimpleNamespace(
-            config=SimpleNamespace(broker_name="broker-a", preferred_leader="n0"),
+            config=SimpleNamespace(broker_name="broker-a", node="n1", preferred_leader="n0"),
             view=lambda: self.view,
             leadership=SimpleNamespace(hand_over=self._transfer),
             ledger=SimpleNamespace(
                 config=SimpleNamespace(election_timeout_ms=500, tick_ms=10),
                 statistics=figures,
+                members=SimpleNamespace(voters=("n0", "n1"), own_site="main", details={}, moves={}),
             ),
         )
         self.actor = PreferredLeader(
@@ -231,7 +232,7 @@ class Member:
         self.view = RoleView(
             role=role, term=self.view.term + 1, leader=leader, ready=leader == "n1"
         )
-        self.actor.role_changed()
+        self.actor.group_changed()
 
     async def lives(self, seconds: float) -> None:
         supervisor = Supervisor("test", (Child("preferred leader", lambda: self.actor),))
@@ -286,6 +287,20 @@ async def test_leadership_lost_between_two_checks_is_counted(autojump_clock) -> 
     assert 20 <= third - second <= 28
 
 
+async def test_a_change_of_preference_is_not_a_failure(autojump_clock) -> None:
+    member = Member([None])
+    config = member.actor.broker.config
+    config.preferred_leader = "n2"
+    member.become("n2")
+    config.preferred_leader = "n1"
+    member.become("n1")
+    config.preferred_leader = "n0"
+    start_s = trio.current_time()
+    await member.lives(FAILURE_PAUSE_S)
+
+    assert [("n0", pytest.approx(start_s + INITIAL_PAUSE_S, abs=0.6))] == member.transfers
+
+
 # --- a real group --------------------------------------------------------------------------------
 
 
@@ -293,13 +308,8 @@ async def test_the_preferred_member_eventually_becomes_the_leader(tmp_path) -> N
     async with brokers(tmp_path, 3, preferred_leader="n2") as group:
         await group.start()
         await group.wait_until(lambda: group.members["n2"].leads)
-        watching = [
-            name
-            for name, member in group.members.items()
-            if "preferred leader" in [child.name for child in member.broker.tree().children]
-        ]
 
-    assert ["n0", "n1"] == watching
+        assert "n2" == (await group.wait_leader()).node
 
 
 @pytest.mark.slow

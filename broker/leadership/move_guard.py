@@ -1,0 +1,127 @@
+"""Decides whether a learner that has the log may become a voter or take another member's place.
+
+Any voter may be elected, so the learner must be able to serve clients first. The member that it
+replaces must not be the leader, and must have forwarded requests for as long as clients cache its
+address.
+"""
+
+from math import ceil, inf
+from typing import Final
+
+import trio
+from attrs import define, field
+
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.leadership.preferred_leader import LAG_ENTRIES_MAX
+from dledger_py.client.errors import ClientError
+from dledger_py.ledger.config import split_address
+from dledger_py.ledger.membership_updater import MembershipGuard
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.operations import GetBrokerRuntime
+from dledger_py.remoting.commands.statistics import KeyValueTable
+
+FORWARDING_S: Final = 32.0
+"""How long clients may use a former leader's address: their refresh interval, and a margin."""
+
+PROBE_INTERVAL_MAX_S: Final = 10.0
+"""A member whose `/leader` probe has been requested within this time is behind a load balancer."""
+
+QUERY_TIMEOUT_S: Final = 2.0
+RETRY_INTERVAL_S: Final = 0.5
+
+
+@define(eq=False)
+class MoveGuard:
+    """The ledger's `MembershipGuard`."""
+
+    broker: BrokerContext
+    archive: MembershipGuard
+    _leader: str | None = field(default=None, init=False)
+    _led_until: dict[str, float] = field(factory=dict, init=False)
+    """When the successor of each former leader became known."""
+    _objections: dict[str, tuple[float, str]] = field(factory=dict, init=False)
+    """For each waiting learner, the time of the next check and the last objection."""
+
+    def members_changed(self) -> None:
+        """Note a change of leader, and forget the members that have been removed."""
+        ledger = self.broker.ledger
+        if ledger.view.leader not in (None, self._leader):
+            if self._leader is not None:
+                self._led_until[self._leader] = trio.current_time()
+            self._leader = ledger.view.leader
+        for table in (self._led_until, self._objections):
+            for name in table.keys() - set(ledger.members.names):
+                del table[name]
+
+    async def promotion_objection(self, learner: str) -> str | None:
+        retry_at, objection = self._objections.get(learner, (-inf, None))
+        if trio.current_time() < retry_at:
+            return objection
+        objection = (
+            await self._serving_objection(learner)
+            or await self.archive.promotion_objection(learner)
+            or self._forwarding_objection(learner)
+        )
+        if objection is not None:
+            self._objections[learner] = (trio.current_time() + RETRY_INTERVAL_S, objection)
+        return objection
+
+    async def removal_objection(self, member: str) -> str | None:
+        return await self.archive.removal_objection(member)
+
+    async def _serving_objection(self, learner: str) -> str | None:
+        """Return the reason why the learner could not serve clients as the leader, or None."""
+        broker, members = self.broker, self.broker.ledger.members
+        address = broker.client_address_of(learner)
+        if address is None:
+            return f"the client address of {learner} is not known yet"
+        host, port = split_address(address, owner=learner)
+        checks_stable_address = members.moves.get(learner) in members.voters and bool(
+            broker.config.stable_address
+        )
+        applied_index = broker.ledger.applied_index
+        try:
+            runtime = await self._runtime(host, port, name=host)
+            if checks_stable_address and broker.tls is not None:
+                name, _ = split_address(broker.config.stable_address, owner="stable_address")
+                await self._runtime(host, port, name=name)
+        except (ClientError, MalformedBody, trio.TooSlowError) as error:
+            return f"{learner} does not serve clients at {address}: {str(error) or 'no response'}"
+        if runtime.get("raftNode") != learner:
+            return f"another broker is at {address}, the client address of {learner}"
+        if (lag := applied_index - int(runtime.get("raftAppliedIndex", 0))) > LAG_ENTRIES_MAX:
+            return f"{learner} has the log, but has yet to apply {lag} entries"
+        if runtime.get("diskRefusesSends") == "true":
+            return f"the disk of {learner} is nearly full"
+        if checks_stable_address and is_probed(broker) and runtime.get("isProbed") != "true":
+            return f"the load balancer does not probe {learner}; add it to the load balancer"
+        return None
+
+    async def _runtime(self, host: str, port: int, *, name: str) -> dict[str, str]:
+        """Return a member's runtime table. Its certificate must be valid for `name`."""
+        with trio.fail_after(QUERY_TIMEOUT_S):
+            async with self.broker.dialer.open_as_server(name, port, ip=host) as connection:
+                reply = await connection.call(GetBrokerRuntime())
+        return dict(decode_body(KeyValueTable, reply.body).table)
+
+    def _forwarding_objection(self, learner: str) -> str | None:
+        """Return the reason why clients still need the member that is replaced, or None."""
+        broker, members = self.broker, self.broker.ledger.members
+        old = members.moves.get(learner)
+        if old == broker.config.node:
+            # A sole voter needs the learner as its successor.
+            return f"{old} has not handed over leadership yet" if members.voters != (old,) else None
+        if old is None or broker.config.stable_address or not broker.ledger.is_connected_to(old):
+            return None
+        remaining_s = self._led_until.get(old, -inf) + FORWARDING_S - trio.current_time()
+        if remaining_s <= 0:
+            return None
+        return (
+            f"{old} was the leader, and forwards its clients' requests for {ceil(remaining_s)} "
+            "more seconds"
+        )
+
+
+def is_probed(broker: BrokerContext) -> bool:
+    """Check whether a load balancer asks this member whether it is the leader."""
+    return broker.monotonic_ms() - broker.probed_ms < PROBE_INTERVAL_MAX_S * 1000
