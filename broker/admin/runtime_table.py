@@ -208,6 +208,10 @@ class RuntimeTable:
             archive_bytes = sum(c.disk_bytes for c in chunks if file_name(c) in broker.archive.held)
         return {
             "raftReplaces": ",".join(f"{new}={old}" for new, old in ledger.members.moves.items()),
+            "raftPermanentLearners": ",".join(
+                filter(ledger.members.stays_learner, ledger.members.learners)
+            ),
+            "raftCopyBytesPerSecond": str(ledger.config.fetch_max_bytes_per_s),
             "raftPreferredLeader": preferred_leader_of(broker),
             "raftMoveBlockedBy": ledger.moves.blocked_by,
             "raftCopiedBytes": str(

@@ -77,17 +77,20 @@ class Execution:
         self.progress.finish()
 
     async def _drop(self, step: Step) -> None:
-        # Both requests are refused if the member has become a working voter in the meantime.
-        if step.node in self.layout.groups[step.group].arrivals:
-            request = ChangeMembers(change="cancel", node=step.node)
-        else:
-            request = ChangeMembers(change="remove", node=step.node, only_silent=True)
+        # The group refuses if the member has replaced another or has come back in the meantime.
+        arrivals = self.layout.groups[step.group].arrivals
+        request = ChangeMembers(
+            change="remove",
+            node=step.node,
+            replaces=arrivals.get(step.node),
+            only_silent=step.node not in arrivals,
+        )
         while step.node in (group := await self._settled_group(step.group)).memberships:
             await self._request(group, request)
 
     async def _move(self, move: Move) -> None:
         await self._start(move)
-        process = self._process(move.group, move.node)
+        process = self.layout.by_node[move.node].processes[move.group]
         group = await self._settled_group(move.group)
         required_index, copied_bytes = group.leader.index("raftCommittedIndex") or 0, 0
         while True:
@@ -113,12 +116,13 @@ class Execution:
             group = await self._settled_group(move.group)
         self._moved_bytes += move.size_bytes
         self.progress.update(self._moved_bytes)
-        if move.replaces is not None:
+        # A member that left just before this command started may have been its machine's last.
+        if move.replaces is not None and self.layout.process(move.group, move.replaces):
             await self._discard(move.group, move.replaces)
 
     async def _start(self, move: Move) -> None:
         while move.node not in (group := await self._settled_group(move.group)).memberships:
-            process = await query(self.admin, self._process(move.group, move.node))
+            process = await query(self.admin, self.layout.by_node[move.node].processes[move.group])
             if process.failure:
                 await self._wait(move.group, f"{move.node} is not responding")
             elif has_data(process):
@@ -135,7 +139,7 @@ class Execution:
 
     async def _discard(self, name: str, node: str) -> None:
         """Delete the data of a former member, which is safe once its removal is committed."""
-        process = self._process(name, node)
+        process = self.layout.by_node[node].processes[name]
         was_down = bool(process.failure)
         deadline = anyio.current_time() + OPTIONAL_STEP_S
         problem = None
@@ -209,10 +213,6 @@ class Execution:
             if (group := Group(leader)).is_settled:
                 return group
             await self._wait(name, "a majority must confirm the new membership")
-
-    def _process(self, name: str, node: str) -> MemberState:
-        machines = (machine for machine in self.layout.machines if machine.node == node)
-        return next(machine.processes[name] for machine in machines if name in machine.processes)
 
     async def _wait(self, name: str, reason: str) -> None:
         """Pause before the next attempt, and explain a delay once."""

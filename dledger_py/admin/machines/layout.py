@@ -156,9 +156,12 @@ class Layout:
     def by_node(self) -> dict[str, Machine]:
         return {machine.node: machine for machine in self.machines}
 
+    def process(self, group: str, node: str) -> MemberState | None:
+        return self.by_node[node].processes.get(group) if node in self.by_node else None
+
     def responding(self, group: str, nodes: Iterable[str]) -> set[str]:
         """Return those of *nodes* whose process for *group* responded."""
-        processes = (self.by_node[node].processes.get(group) for node in nodes)
+        processes = (self.process(group, node) for node in nodes)
         return {process.node for process in processes if process and not process.failure}
 
     def has_lost_data(self, group: str, node: str) -> bool:
