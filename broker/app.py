@@ -19,6 +19,7 @@ log, and a command that this release does not understand. Tasks marked * work on
     ├─ standby chunks       fetches the chunks that a standby member's log waits for
     ├─ standby objects      looks for the recorded objects at a standby member's endpoint
     ├─ standby lag          measures what a promotion of this member's site would lose
+    ├─ group watch          finds out whether a process without a leader is still a member
     ├─ server               listens for clients once the log has been replayed
     ├─ registrar            registers this member with the name servers
     ├─ retention            * trims the log, archives what must stay, and enforces topics' rules
@@ -102,6 +103,7 @@ from dledger_py.broker.retention.unread_losses import UnreadLosses
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.shared_listeners import SharedListeners, listeners_of
 from dledger_py.broker.sites.lag import LagMeter
+from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.ticker import Ticker
 from dledger_py.ledger.credentials import PeerCredentials
@@ -157,7 +159,7 @@ class Broker:
         losses = UnreadLosses(context, self.monitor.events)
         self.retention = components.retention(context, self.deliveries, self.redelivery, losses)
         self.clock_monitor = ClockMonitor(context, self._check_readiness, self._clock_stepped)
-        self.key_index = KeyIndex(context, context.config.data_dir / "keyindex")
+        self.key_index = KeyIndex(context, context.config.data_dir / KEY_INDEX_DIRECTORY)
         self.check_back = components.check_back(context)
         self.settings_survey = SettingsSurvey(context)
         self.feature_levels = FeatureLevelUpgrader(context, self.settings_survey.run_soon)
@@ -214,6 +216,7 @@ class Broker:
         context.leadership.on_handover = self._leading_changed
         context.leadership.on_forwarding_ended = self._check_readiness
         context.registrar.claim.on_change = self._claim_changed
+        context.watch.on_change = self._members_changed
         context.ledger.after_turn(context.flush)
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
         context.ledger.serve_channel(CLOCK_CHANNEL, partial(serve_clock, context.clock))
@@ -245,6 +248,7 @@ class Broker:
             Child("standby chunks", lambda: self.standby_chunks),
             Child("standby objects", lambda: self.standby_objects),
             Child("standby lag", lambda: self.lag_meter),
+            Child("group watch", lambda: context.watch),
             Child("server", lambda: self._client_listener),
             Child("registrar", lambda: context.registrar),
             Child("retention", lambda: self.retention),
@@ -278,11 +282,12 @@ class Broker:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Run the member until it is cancelled, which triggers a graceful shutdown.
 
-        `task_status.started` is called once the member is serving clients.
+        `task_status.started` is called once the member is serving clients. The method returns if
+        the member is discarded, and the next `Broker` with these settings is a waiting process.
 
         **Raises** FailStop after a fatal error, and RestartsExhausted if a task keeps crashing.
         """
-        with self._cleanup_on_exit():
+        with self._cleanup_on_exit(), self.context.restart_scope:
             await self.supervisor.serve(task_status=task_status)
 
     async def live(self, inbox: Inbox[Never]) -> None:
@@ -331,6 +336,7 @@ class Broker:
         self._role_changed()
 
     def _members_changed(self) -> None:
+        self.context.watch.members_changed()
         self.settings_survey.members_changed()
         self.lag_meter.members_changed()
         self.move_guard.members_changed()

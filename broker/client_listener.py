@@ -17,8 +17,9 @@ the first two steps. With a stable address, a member also drains its connections
 is cut off from its broker group.
 
 A member that knows of a promotion which its log lacks may have messages that the group has lost. It
-serves only the requests with which operators inspect and recover it. An empty group whose name
-belongs to another group serves no requests, so that tools cannot mistake it for that group.
+serves only the requests with which operators inspect and recover it, and so does a process that is
+not a member. An empty group whose name belongs to another group serves no requests, so that tools
+cannot mistake it for that group.
 """
 
 from collections.abc import Callable
@@ -74,8 +75,9 @@ _LONG_POLL_CODES: Final = frozenset(
     }
 )
 
-_CODES_WHILE_FENCED: Final = frozenset(
+_OPERATOR_CODES: Final = frozenset(
     {
+        RequestCode.DISCARD_MEMBER,
         RequestCode.GET_BROKER_CONFIG,
         RequestCode.GET_BROKER_RUNTIME_INFO,
         RequestCode.GET_EVENTS,
@@ -107,14 +109,17 @@ class ClientListener:
     on_ready: Callable[[], None]
     """Called once, when the member first starts serving clients."""
     _ready_reported: bool = False
-    _is_fenced: bool = False
+    _refusal: str | None = None
     _name_conflict: str | None = None
 
     async def run(self, inbox: Inbox[Never]) -> None:
         broker = self.broker
         await broker.ledger.wait_replayed()
         with trio.move_on_after(broker.config.join_wait_ms / 1000):
-            await broker.ledger.wait_current()
+            if broker.watch.is_waiting:
+                await broker.watch.has_looked.wait()
+            else:
+                await broker.ledger.wait_current()
         await broker.users.read_unapplied(broker.environment.host)
         broker.renew_server()
         self._use_routes()
@@ -137,18 +142,24 @@ class ClientListener:
             nursery.cancel_scope.cancel()
 
     def check_admission(self) -> None:
-        """Stop or resume serving clients if a fence or a name conflict has started or ended."""
-        if self._restrictions() != (self._is_fenced, self._name_conflict):
+        """Stop or resume serving clients if a restriction has started or ended."""
+        if self._restrictions() != (self._refusal, self._name_conflict):
             self._use_routes()
             self._end_long_polls()
 
-    def _restrictions(self) -> tuple[bool, str | None]:
-        return self.broker.ledger.sites.is_fenced, self.broker.registrar.claim.conflict
+    def _restrictions(self) -> tuple[str | None, str | None]:
+        """Return the reason to serve only operators, and the reason to serve nobody."""
+        broker, config, refusal = self.broker, self.broker.config, None
+        if broker.ledger.sites.is_fenced:
+            refusal = f"a site was promoted, and the log of {config.node} is outdated"
+        elif broker.watch.is_waiting:
+            refusal = f"{config.node} is not a member of {config.broker_name}"
+        return refusal, broker.registrar.claim.conflict
 
     def _use_routes(self) -> None:
         routes = self.broker.routes
-        self._is_fenced, self._name_conflict = self._restrictions()
-        if self._is_fenced or self._name_conflict:
+        self._refusal, self._name_conflict = self._restrictions()
+        if self._refusal or self._name_conflict:
             routes = evolve(routes, admit=self._admit, bulk=None)
         self.broker.server.use_routes(routes)
 
@@ -196,8 +207,8 @@ class ClientListener:
             broker.routes.admit(connection, frame)
         if self._name_conflict:
             raise NoLeader(self._name_conflict)
-        if self._is_fenced and frame.code not in _CODES_WHILE_FENCED:
-            raise NoLeader(f"a site was promoted, and the log of {broker.config.node} is outdated")
+        if self._refusal and frame.code not in _OPERATOR_CODES:
+            raise NoLeader(self._refusal)
 
     def _admit_while_draining(self, connection: Connection, frame: Frame) -> None:
         broker = self.broker
@@ -217,6 +228,8 @@ def is_isolated(broker: BrokerContext) -> bool:
     At a site that is not active, closing connections would only interrupt a promotion or an export.
     """
     ledger = broker.ledger
+    if broker.watch.is_waiting:
+        return ledger.applied_index > 0  # It has been removed, and may still have clients.
     is_active = ledger.sites.state in ("active", "switching")
     return is_active and broker.view().leader is None and ledger.alone
 

@@ -13,6 +13,7 @@ from math import inf
 from typing import Any
 
 import structlog
+import trio
 from attrs import evolve
 
 from dledger_py.access.accounts import Accounts
@@ -63,6 +64,9 @@ from dledger_py.broker.store.message_reader import (
 from dledger_py.broker.store.queue_files import DIRECTORY_NAME, QueueFiles
 from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.broker.transaction.half_messages import HalfMessages
+from dledger_py.broker.waiting.discarding import finish_discarding
+from dledger_py.broker.waiting.founding import is_founded
+from dledger_py.broker.waiting.watch import GroupWatch
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
@@ -118,6 +122,7 @@ class BrokerContext:
         self.store_host = store_host
         self.stopping = False  # Whether a graceful shutdown has started.
         self.probed_ms = -inf  # The monotonic time of a load balancer's last `/leader` probe.
+        self.restart_scope = trio.CancelScope()  # Cancel it to restart the member gracefully.
         self.on_timed_work: Callable[[], None] | None = None  # Set while the ticker is idle.
         self.limits = ReachedLimits()
         self.freezes = self._make_freeze_watch()
@@ -168,12 +173,14 @@ class BrokerContext:
             freezes=self.freezes,
             dialer=self.dialer,
         )
+        self.watch = GroupWatch(self)
         self.registrar = Registrar(
             config=config,
             state=state,
             users=self.users,
             broker=self,
             dialer=self.dialer,
+            is_member=lambda: not (self.watch.is_waiting or ledger.members.is_newcomer),
         )
         self.disk = DiskMonitor(settings, environment.files, ledger, state.archive)
 
@@ -228,7 +235,10 @@ class BrokerContext:
             self.config.access,
             keys,
             self.users,
-            is_current=lambda: self.has_caught_up() and not self.ledger.sites.is_fenced,
+            is_current=lambda: (
+                self.users.are_borrowed
+                or (self.has_caught_up() and not self.ledger.sites.is_fenced)
+            ),
             monotonic_ns=self.environment.host.monotonic_ns,
             awaits_users=self._awaits_users,
         )
@@ -399,11 +409,16 @@ def open_context(
 ) -> BrokerContext:
     """Create the context of a production member.
 
-    `perform` executes the effects of applied entries. This function blocks on one DNS lookup, so
-    call it before starting other tasks.
+    `perform` executes the effects of applied entries. This function blocks on the disk and on one
+    DNS lookup, so call it before starting other tasks.
 
-    **Raises** FailStop if the advertised host cannot be resolved.
+    **Raises** FailStop if the advertised host cannot be resolved, or the disk fails.
     """
+    finish_discarding(environment.files, config.data_dir)
+    try:
+        joins = config.ledger.join or is_founded(environment.files, config)
+    except OSError as error:
+        raise FailStop(f"cannot open the data directory of {config.node}: {error}") from error
     state = ReplicatedState()
     settings = LiveSettings(
         start=config,
@@ -423,7 +438,7 @@ def open_context(
         queue_files=QueueFiles(config.data_dir / DIRECTORY_NAME, queue_files_max()),
         make_ledger=partial(
             Ledger,
-            config.ledger_config(),
+            evolve(config.ledger_config(), join=joins),
             perform=perform,
             files=environment.files,
             host=environment.host,

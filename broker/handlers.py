@@ -8,6 +8,7 @@ from dledger_py.broker.admin.blocked_groups import BlockedGroupHandler
 from dledger_py.broker.admin.cleanup import CleanupHandler
 from dledger_py.broker.admin.closing import RetirementHandler
 from dledger_py.broker.admin.definitions import DefinitionHandler
+from dledger_py.broker.admin.discarding import DiscardHandler
 from dledger_py.broker.admin.groups import GroupHandler
 from dledger_py.broker.admin.job_actions import JobActionHandler
 from dledger_py.broker.admin.lite_topics import LiteAdminHandler
@@ -138,6 +139,7 @@ def request_handlers(
                 JobActionHandler(broker),
                 SettingsHandler(broker),
                 MemberHandler(broker),
+                DiscardHandler(broker),
                 SiteHandler(broker, lag_meter),
                 ExportHandler(broker),
                 ResendHandler(broker, topic_checks, encoder),

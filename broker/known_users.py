@@ -4,17 +4,20 @@ They are normally those of the replicated state. After a crash, however, a membe
 its log only once a leader confirms it, and a standby site may never hear from one again. Such a
 member uses the users that a promotion would give it, so that an operator who has just been added
 can promote it, and one who has just been deleted cannot.
+
+A process that is not a member borrows the users of a member until it has caught up (see `waiting`).
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from sys import maxsize
 from typing import Final
 
 from attrs import define, field
 
 from dledger_py.access.accounts import Account, Accounts
-from dledger_py.access.users import User
+from dledger_py.access.users import User, Users
 from dledger_py.broker.state.codec import COMMANDS, decode_command
 from dledger_py.broker.state.commands.copies import AdoptDefinitions, ReplaceUsers
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
@@ -54,10 +57,21 @@ class KnownUsers:
         self._follow_state()
         return iter(self._accounts.users)
 
+    @property
+    def are_borrowed(self) -> bool:
+        self._follow_state()
+        return self._logged_index == maxsize
+
+    def borrow(self, users: Iterable[User]) -> None:
+        """Use another process's users until this one has caught up with a leader."""
+        self._accounts.users, self._logged_index = Users(), maxsize
+        for user in users:
+            self._accounts.users.put(user)
+
     async def read_unapplied(self, host: Host) -> None:
         """Include the changes in the unapplied entries, unless this member's site is active."""
         ledger, state = self._ledger, self._state
-        if not ledger.sites.is_at_inactive_site:
+        if not ledger.sites.is_at_inactive_site or self.are_borrowed:
             return
         tables = Tables(
             users=deepcopy(state.users),
@@ -83,5 +97,6 @@ class KnownUsers:
                         command.apply(tables, entry.payload_position)
 
     def _follow_state(self) -> None:
-        if self._ledger.applied_index >= self._logged_index or self._ledger.current:
+        ledger = self._ledger
+        if ledger.applied_index >= self._logged_index or (ledger.current and ledger.view.leader):
             self._accounts.users, self._logged_index = self._state.users, 0

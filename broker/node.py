@@ -45,6 +45,7 @@ from dledger_py.broker.settings.start_checks import (
     wait_for_names,
 )
 from dledger_py.broker.store.descriptors import reserve_for_members
+from dledger_py.broker.waiting.discarding import finish_discarding
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.errors import Reopen
@@ -110,6 +111,9 @@ class Node:
             )
             for group_config in groups
         )
+        self._restart_scope = trio.CancelScope()
+        for broker in self.brokers:
+            broker.context.restart_scope = self._restart_scope
         members = [
             _child(member.context.config.broker_name, _Member(member)) for member in self.brokers
         ]
@@ -119,13 +123,22 @@ class Node:
             members = [acceptor, *members, handover]
         self.supervisor = Supervisor("node", members)
 
-    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until cancelled, then shut down gracefully. **Raises** FailStop on a fatal error."""
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> bool:
+        """Run until cancelled, then shut down gracefully.
+
+        If a member is discarded, shut down too, delete its data, and return True to ask for a new
+        node. **Raises** FailStop on a fatal error.
+        """
         try:
-            await self.supervisor.serve(task_status=task_status)
+            with self._restart_scope:
+                await self.supervisor.serve(task_status=task_status)
         finally:
             if self.peer_acceptor is not None:
                 self.peer_acceptor.listener.close()
+        for context in (broker.context for broker in self.brokers):
+            files, directory = context.environment.files, context.config.data_dir
+            await context.run_in_thread(finish_discarding, files, directory)
+        return self._restart_scope.cancel_called
 
     def tree(self) -> TreeNode:
         """Return the current supervision tree."""
@@ -162,7 +175,7 @@ async def live(
     *,
     groups: int = 1,
 ) -> None:
-    """Run a node until cancelled, and replace it whenever a ledger must be reopened.
+    """Run a node until cancelled, and replace it if it discards a member or must reopen a ledger.
 
     A new node is needed because neither the replicated state nor the consume queue files can be
     rewound.
@@ -172,8 +185,8 @@ async def live(
     reopened_at: deque[float] = deque(maxlen=REOPENINGS_MAX * groups)
     while True:
         try:
-            await create_node().run(task_status)
-            return
+            if not await create_node().run(task_status):
+                return
         except Reopen as error:
             if (
                 len(reopened_at) == reopened_at.maxlen
@@ -182,7 +195,7 @@ async def live(
                 raise
             reopened_at.append(trio.current_time())
             log.warning("broker.reopened", reason=str(error))
-            task_status = trio.TASK_STATUS_IGNORED
+        task_status = trio.TASK_STATUS_IGNORED
 
 
 async def serve(config: BrokerConfig) -> None:
@@ -224,6 +237,9 @@ async def serve(config: BrokerConfig) -> None:
         endpoint.groups = {
             broker.context.config.broker_name: broker.monitor.serves_as_leader
             for broker in node.brokers
+        }
+        endpoint.waiting = {
+            broker.context.config.broker_name: broker.monitor.is_waiting for broker in node.brokers
         }
         return node
 

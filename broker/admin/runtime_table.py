@@ -193,7 +193,7 @@ class RuntimeTable:
             "raftDirectoryIds": ",".join(
                 f"{name}={members.directory_id_of(name):x}" for name in sorted(members.names)
             ),
-            "raftConfigurationIndex": str(parts.driver.committed_configuration[0]),
+            "raftConfigurationIndex": str(parts.core.log.configuration_index),
             "raftFingerprint": members.fingerprint(),
             "storedBytes": str(log_bytes + snapshot_bytes + self.broker.state.archive.disk_bytes),
         }

@@ -73,6 +73,9 @@ class ClockMonitor(SupervisedTask):
         try:
             while True:
                 self._wakeup = trio.Event()
+                if broker.watch.is_waiting and not clock.initialised:
+                    await self._wakeup.wait()
+                    continue
                 await self._run_round()
                 await self._hand_over_if_wrong()
                 if clock.initialised and trio.current_time() >= self._save_at:

@@ -91,6 +91,9 @@ class BrokerMonitor(SupervisedTask):
             return [f"{config.node} of {config.broker_name} is starting or stopping"]
         return readiness.why_not_ready(self._broker, ledger)
 
+    def is_waiting(self) -> bool:
+        return self._running and self._broker.watch.is_waiting
+
     def serves_as_leader(self) -> bool:
         """Check whether a load balancer should treat this member as the leader."""
         self._broker.probed_ms = self._broker.monotonic_ms()
@@ -105,6 +108,10 @@ class BrokerMonitor(SupervisedTask):
             member=config.node,
         )
         collect_server(out, broker.server.statistics(), ready=not self.why_not_ready())
+        is_waiting = self.is_waiting()
+        out.gauge("dledger_waiting", "1 if this process is not a member of its group.", is_waiting)
+        if is_waiting:
+            return
         for key in LEVELS:
             out.counter(
                 "dledger_events_total",
@@ -161,7 +168,7 @@ class BrokerMonitor(SupervisedTask):
             await metrics.add_states(self._state_survey.rows, self._state_survey.is_complete)
 
     async def _check(self, second: int) -> None:
-        if (ledger := self._ledger()) is None:
+        if self.is_waiting() or (ledger := self._ledger()) is None:
             return
         up = readiness.followers_up(self._broker, ledger)
         if second < STARTUP_CHECKS:

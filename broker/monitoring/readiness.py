@@ -21,12 +21,14 @@ def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
     A standby member that follows the leader is ready, because it forwards writes.
     """
     config, sites = broker.config, broker.ledger.sites
+    if broker.watch.is_waiting:
+        return _why_not_ready_while_waiting(broker)
     if sites.state in ("fenced", "superseded"):
         return [f"{config.node} of {config.broker_name} {describe_outdated(sites.state)}"]
     if conflict := broker.registrar.claim.conflict:
         return [conflict]
     if config.node not in broker.ledger.members.names:
-        return [f"{config.node} has not been added to {config.broker_name} yet, or was removed"]
+        return [f"{config.node} is joining or leaving {config.broker_name}"]
     reasons = [
         finding.text
         for finding in findings(broker, ledger)
@@ -35,6 +37,16 @@ def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
     if not reasons and not broker.has_caught_up():
         return [f"{config.node} of {config.broker_name} is catching up with its group"]
     return reasons
+
+
+def _why_not_ready_while_waiting(broker: BrokerContext) -> list[str]:
+    """A waiting process is ready, unless its group misses it or that would attract clients."""
+    config = broker.config
+    if broker.watch.is_listed:
+        return [f"{config.broker_name} has a member {config.node}, but this process lacks its data"]
+    if config.stable_address and not config.machine_groups:
+        return [f"{config.node} has not been added to {config.broker_name} yet, or was removed"]
+    return []
 
 
 def findings(broker: BrokerContext, ledger: LedgerStatistics) -> tuple[Finding, ...]:

@@ -18,6 +18,9 @@ members' addresses.
 A standby member registers with a request of its own, so that no name server can put it in a route.
 The response to either request tells a member if it has missed the promotion of another site.
 
+A process that is not a member does not connect. Its log may describe members that have long left,
+so a name server would take it for another group with the same name.
+
 Source: docs/development/protocol/name-servers.md.
 """
 
@@ -112,6 +115,7 @@ class Registrar:
     dialer: Dialer
     on_request: OnRequest | None = None
     """Handles the requests that name servers send."""
+    is_member: Callable[[], bool] = lambda: True
     claim: NameClaim = field(init=False)
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
@@ -134,6 +138,7 @@ class Registrar:
     _updates: dict[NameServerAddress, TopicUpdates] = field(factory=dict)  # One per connection.
     _is_routed: bool | None = None  # None until the ledger is open.
     _fingerprint: str = ""
+    _was_member: bool = True
 
     def __attrs_post_init__(self) -> None:
         self.claim = NameClaim(self.state, set(self.config.namesrv))
@@ -149,8 +154,8 @@ class Registrar:
         is_routed = state in ("active", "switching") or (
             state == "standby" and bool(self._is_routed) and awaits_leader
         )
-        if is_routed != self._is_routed:
-            self._is_routed = is_routed
+        if (is_routed, self.is_member()) != (self._is_routed, self._was_member):
+            self._is_routed, self._was_member = is_routed, self.is_member()
             self.changed()
         if (fingerprint := ledger.members.fingerprint()) != self._fingerprint:
             self._fingerprint = fingerprint
@@ -302,6 +307,9 @@ class Registrar:
         connection closes, because clients may still be using that name server.
         """
         while name_server in name.addresses:
+            while not self.is_member():
+                self.claim.responded(name_server, None)
+                await self._changed.wait()
             try:
                 connection_manager = self.dialer.open_as_server(
                     name.host, name.port, ip=name_server.ip, on_request=self.on_request
@@ -344,7 +352,7 @@ class Registrar:
         updates = TopicUpdates(self.state.topics, self.config.register_period_s)
         self._updates[name_server] = updates
         is_claimed = False
-        while not connection.closed:
+        while not connection.closed and self.is_member():
             changes, changed = self._changes, self._changed
             is_claimed = is_claimed or await self._claim_name(name_server, connection)
             wait_s: float = self.config.register_period_s

@@ -47,6 +47,7 @@ assert HEADER.size + _CRC.size == HEADER_BYTES
 RANGE: Final = struct.Struct(">QqqI")
 assert RANGE.size == 28
 
+KEY_INDEX_DIRECTORY: Final = "keyindex"
 _TEMPORARY_SUFFIX: Final = ".new"
 
 

@@ -144,7 +144,8 @@ def assemble(
         members, driver, fetch_server, new_directory=recovered.created, channels=hooks.channels
     )
     acceptor, links = _connections(config, listener, peer_acceptor, driver, admission, host)
-    links.set_members(members.others())
+    if not config.join or log.last_index:  # Otherwise, wait for a leader to connect.
+        links.set_members(members.others())
     membership_updater = MembershipUpdater(members, driver, core, links, guard)
     hooks.member_callbacks.append(membership_updater.wake)
     reader = _entry_reader(log, driver, host)

@@ -34,7 +34,7 @@ class LedgerConfig:
     """The peer address of each initial member, including this one: `{"n0": "host:port", ...}`.
 
     All initial members must have the same list. Members that are added later are recorded in the
-    log. A member that sets `join` needs only its own address and the address of one other member.
+    log. A member that sets `join` needs only its own address, because the leader connects to it.
     """
 
     join: bool = False
@@ -235,8 +235,6 @@ class LedgerConfig:
                 f"fetch_max_bytes_per_s must be at least {FETCH_MIN_BYTES_PER_S}, got "
                 f"{self.fetch_max_bytes_per_s}; at a lower rate, fetches would time out"
             )
-        if self.join and len(self.peers) < 2:
-            raise ValueError("join requires peers to list at least one other member")
         for name, address in self.peers.items():
             split_address(address, owner=name)
         if self.tls is not None:

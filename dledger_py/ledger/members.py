@@ -162,7 +162,9 @@ class Members:
     @property
     def has_vote(self) -> bool:
         """Whether this member's data directory allows it to vote and to stand for election."""
-        return self._admitted or not (self.completed or self._peers_have_directory_ids)
+        is_founder = self._index > 0 or not self.config.join
+        has_ids = self.completed or self._peers_have_directory_ids
+        return self._admitted or (is_founder and not has_ids)
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -13,6 +13,9 @@ from dledger_py.raft.raft import Raft
 from dledger_py.runtime.host import Host
 from dledger_py.storage import RecoveryResult
 
+UNKNOWN_MEMBER = "unknown"
+"""Stands for the group until a joining member that knows no other member receives the log."""
+
 
 def start_core(
     config: LedgerConfig,
@@ -66,7 +69,7 @@ def initial_hard_state(
 def raft_config(config: LedgerConfig) -> RaftConfig:
     """Convert the ledger's settings to the core's, which use ticks instead of milliseconds."""
     election_timeout_ticks = -(-config.election_timeout_ms // config.tick_ms)
-    names = config.others if config.join else config.peers
+    names = (config.others or (UNKNOWN_MEMBER,)) if config.join else config.peers
     return RaftConfig(
         node=raft.NodeId(config.node),
         members=tuple(raft.NodeId(name) for name in sorted(names)),

@@ -51,13 +51,15 @@ class _Scrape:
 class Endpoint:
     """The HTTP endpoint for metrics and probes.
 
-    `sources` and `groups` may be replaced while the endpoint is running.
+    `sources`, `groups` and `waiting` may be replaced while the endpoint is running.
     """
 
     sources: Sequence[Source] = ()
     groups: Mapping[str, Callable[[], bool]] = field(factory=dict)
     """Maps each broker group's name to a function that reports whether this member is the leader.
     """
+    waiting: Mapping[str, Callable[[], bool]] = field(factory=dict)
+    """Maps each group's name to a function that reports whether this process is not a member."""
     _scrape: _Scrape | None = field(default=None, init=False)
 
     async def serve(self, listener: socket.socket) -> None:
@@ -88,6 +90,11 @@ class Endpoint:
                 return 503, [
                     f"{reason}\n".encode() for reason in reasons or ["the server is starting"]
                 ]
+            case _ if path.startswith("/readyz/"):
+                is_waiting = self.waiting.get(unquote(path.removeprefix("/readyz/")))
+                if self.waiting and (is_waiting is None or is_waiting()):
+                    return 404, [b"this process is not a member of that broker group\n"]
+                return await self.respond("/readyz")
             case "/leader":
                 return self._leadership(self.groups)
             case _ if path.startswith("/leader/"):
