@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 816e3ebd4177).
+# `make manifest` generates this file from deploy/helm/dledger (digest 456b51d032fa).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}
@@ -36,7 +36,10 @@ spec:
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: settings, namespace: "dledger"}
+metadata:
+  name: settings
+  namespace: "dledger"
+  annotations: {dledger/group-count: "1"}
 data:
   namesrv.toml: |
     listen = "0.0.0.0:9876"

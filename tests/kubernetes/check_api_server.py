@@ -116,6 +116,32 @@ def test_the_number_of_members_cannot_change_by_accident(cluster):
     assert "broker-a has 3 members, but the values specify 1" in refused.stderr
 
 
+def test_the_preferred_leaders_of_all_groups_are_spread_over_the_nodes(cluster):
+    cluster.create_namespace("leaders")
+    cluster.helm("install", "leaders", {"groupCount": 6, "groups": [{"name": "a", "members": 2}]})
+
+    def leaders():
+        pods = cluster.items("leaders", "pods")
+        nodes = {name: pod["spec"].get("nodeName") for name, pod in pods.items() if name[0] == "a"}
+        if 12 == len(nodes) and all(nodes.values()):
+            return Counter(node for name, node in nodes.items() if name.endswith("-0"))
+        return None
+
+    assert dict.fromkeys(WORKERS, 3) == block_until(leaders, "all pods are scheduled", **POLLING)
+
+
+def test_the_count_cannot_be_lowered_while_the_last_group_exists(cluster):
+    cluster.create_namespace("lowered")
+    values = {"groups": [{"name": "broker-a", "members": 1}]}
+    cluster.helm("install", "lowered", values | {"groupCount": 2})
+
+    refused = cluster.helm("upgrade", "lowered", values, "--no-hooks", check=False)
+    cluster.run("kubectl", "delete", "statefulset/broker-b", "--namespace=lowered")
+
+    assert "would remove broker-b" in refused.stderr
+    cluster.helm("upgrade", "lowered", values, "--no-hooks")
+
+
 def test_a_namespace_has_only_one_release_so_it_identifies_the_installation(cluster):
     cluster.create_namespace("shared")
     cluster.helm("install", "shared", {"groups": [{"name": "broker-a", "members": 1}]})

@@ -6,6 +6,7 @@ import pytest
 import yaml
 
 from dledger_py.namesrv.config import NamesrvConfig
+from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, numbered_groups
 from dledger_py.runtime.settings import load
 from tests.docs.pages import read
 from tests.kubernetes.manifest import (
@@ -68,6 +69,41 @@ def test_adding_a_group_does_not_restart_the_other_servers():
 
     for name in ("broker", "namesrv"):
         assert before["StatefulSet", name] == after["StatefulSet", name]
+
+
+@pytest.mark.parametrize("first", ["broker-a", "east"])
+def test_the_count_adds_the_groups_that_the_setting_would_run(first, tmp_path):
+    names = numbered_groups(first, 3)
+    listed = [group(first, host="mq", port=30911) | {"members": 5, "join": True}]
+    listed.append(group(names[2], host="other", port=32000))
+
+    objects = render({"groupCount": 3, "groups": listed, "external": NODE_PORTS})
+
+    sets = [name for kind, name in objects if kind == "StatefulSet" and name != "namesrv"]
+    configs = [broker_config_of(objects, name, tmp_path) for name in sets]
+    assert {
+        (names[0], "mq:30911", 5, True, "n0"),
+        (names[1], "mq:31011", 5, False, "n0"),
+        (names[2], "other:32000", 3, False, "n0"),
+    } == {
+        (c.broker_name, c.stable_address, len(c.members), c.ledger.join, c.preferred_leader)
+        for c in configs
+    }
+
+
+def test_raising_the_count_keeps_the_volumes_and_restarts_only_a_single_group():
+    one, two, twelve = (render({"groupCount": count}) for count in (1, 2, 12))
+
+    assert one.keys() < two.keys() < twelve.keys()
+    assert all(two[key] == twelve[key] for key in two if key[0] == "StatefulSet")
+    before, after = (objects["StatefulSet", "broker"]["spec"] for objects in (one, two))
+    assert before | {"template": None} == after | {"template": None}
+
+
+def test_a_configured_preferred_leader_replaces_that_of_the_chart(tmp_path):
+    objects = render({"groupCount": 2} | broker(settings={"preferred_leader": ""}))
+
+    assert "" == broker_config_of(objects, "broker-b", tmp_path).preferred_leader
 
 
 def test_a_load_balancer_exposes_the_stable_port_and_its_vip_port(tmp_path):
@@ -149,7 +185,7 @@ def test_the_optional_values_may_be_missing_as_with_reuse_values():
     names = ("extraEnv", "extraEnvFrom", "extraVolumes", "extraVolumeMounts")
     values = {"broker": dict.fromkeys([*names, "serviceAccount"]), "namesrv": dict.fromkeys(names)}
 
-    assert render({}) == render(values | {"site": None, "userIds": None})
+    assert render({}) == render(values | dict.fromkeys(["site", "userIds", "groupCount"]))
 
 
 @pytest.mark.parametrize(
@@ -205,6 +241,12 @@ NODE_PORTS = {"type": "NodePort"}
 BAD_VALUES = [
     ({"brokers": {}}, "'brokers' not allowed"),
     ({"groups": []}, "/groups"),
+    ({"groupCount": GROUP_COUNT_MAX + 1}, "/groupCount"),
+    (broker(settings={"group_count": 2}), "Use groupCount"),
+    (
+        {"groupCount": 2, "groups": [group(host="mq")], "external": {"type": "LoadBalancer"}},
+        "broker-b needs external.host",
+    ),
     ({"groups": [{"name": "Broker_A"}]}, "Broker_A"),
     ({"groups": [{"name": "broker-a", "members": 0}]}, "/groups/0/members"),
     ({"groups": [{"name": "east"}, {"name": "east"}]}, '"east" is already used'),

@@ -29,7 +29,7 @@ WAIT_S = 300
 POLL_S = 0.2
 POLLING = {"timeout_s": WAIT_S, "interval_s": POLL_S}
 WORKERS = ("worker-1", "worker-2")
-VOLUMES = 110  # This is enough for the claims of all checks.
+VOLUMES = 130  # This is enough for the claims of all checks.
 CONTROLLERS = (
     *("statefulset", "deployment", "replicaset", "endpointslice", "serviceaccount", "disruption"),
     *("persistentvolume-binder", "garbagecollector"),

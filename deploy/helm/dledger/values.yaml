@@ -12,7 +12,11 @@ clusterName: DefaultCluster
 # auto means assigned for a new installation on OpenShift, and fixed otherwise.
 userIds: auto
 
-# Each broker group is a StatefulSet, with a Service as its stable address.
+# The number of broker groups: broker-a, broker-b and so on. Each can use one core on its leader's node.
+groupCount: 1
+
+# Each broker group is a StatefulSet, with a Service as its stable address. List a group here if it
+# needs its own values. Those that groupCount adds have as many members as the first one.
 groups:
   - name: broker-a
     # members: 3

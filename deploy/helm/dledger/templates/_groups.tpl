@@ -1,3 +1,32 @@
+{{/* Renders groupCount, with a default for `helm upgrade --reuse-values`. */}}
+{{- define "dledger.groupCount" -}}
+{{ .Values.groupCount | default 1 | int }}
+{{- end }}
+
+{{/* Renders the name that the setting group_count gives a further group. The argument is a dict with the keys root and number. */}}
+{{- define "dledger.numberedGroup" -}}
+{{ (first .root.Values.groups).name | trimSuffix "-a" }}-{{ substr .number (add1 .number | int) "abcdefghijklmnopqrstuvwxyz" }}
+{{- end }}
+
+{{/*
+Renders the values under groups as a JSON array, followed by the groups that groupCount adds. These
+do not inherit join, because a new group with that value would never be founded.
+*/}}
+{{- define "dledger.groupValues" -}}
+{{- $groups := .Values.groups }}
+{{- $first := first $groups }}
+{{- $listed := list }}
+{{- range $groups }}{{ $listed = append $listed .name }}{{ end }}
+{{- range $number := untilStep 1 (include "dledger.groupCount" . | int) 1 }}
+  {{- $group := dict "name" (include "dledger.numberedGroup" (dict "root" $ "number" $number)) "members" $first.members }}
+  {{- if and (eq $.Values.external.type "NodePort") ($first.external).port }}
+    {{- $_ := set $group "external" (merge (dict "port" (add $first.external.port (mul 100 $number))) $first.external) }}
+  {{- end }}
+  {{- if not (has $group.name $listed) }}{{ $groups = append $groups $group }}{{ end }}
+{{- end }}
+{{- toJson $groups }}
+{{- end }}
+
 {{/*
 Renders the broker groups as a JSON array, with defaults and derived names filled in.
 
@@ -6,7 +35,7 @@ of its volumes and members, and its selector is immutable, so these names must n
 */}}
 {{- define "dledger.groups" -}}
 {{- $groups := list }}
-{{- range .Values.groups }}
+{{- range include "dledger.groupValues" . | fromJsonArray }}
   {{- $first := eq .name "broker-a" }}
   {{- $external := .external | default dict }}
   {{- $host := printf "%s.%s.svc" .name $.Release.Namespace }}

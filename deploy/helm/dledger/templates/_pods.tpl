@@ -122,13 +122,25 @@ spec:
       serviceAccountName: {{ quote . }}
       {{- end }}
       {{- with include "dledger.placement" $server | trim }}{{ nindent 6 . }}{{ end }}
-      {{- if $server.onePerNode }}
+      {{- $spreadsLeaders := and (eq .server "broker") (ne (include "dledger.groupCount" .root) "1") }}
+      {{- if or $server.onePerNode $spreadsLeaders }}
       affinity:
         podAntiAffinity:
+          {{- if $server.onePerNode }}
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app: {{ .app }}}
+          {{- end }}
+          {{- if $spreadsLeaders }}
+          # A spread constraint for zones would disable the one for leaders on nodes without a zone.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: topology.kubernetes.io/zone
+                labelSelector:
+                  matchLabels: {app: {{ .app }}}
+          {{- end }}
       {{- end }}
       topologySpreadConstraints:
         - maxSkew: 1
@@ -137,12 +149,23 @@ spec:
           nodeTaintsPolicy: Honor # Otherwise a tainted control plane counts as an empty node.
           labelSelector:
             matchLabels: {app: {{ .app }}}
+        {{- if $spreadsLeaders }}
+        # This spreads the pods that have the same index, and therefore the preferred leaders.
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          nodeTaintsPolicy: Honor
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: dledger, app.kubernetes.io/component: broker}
+          matchLabelKeys: [apps.kubernetes.io/pod-index]
+        {{- else }}
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           nodeTaintsPolicy: Honor
           labelSelector:
             matchLabels: {app: {{ .app }}}
+        {{- end }}
       containers:
         - name: {{ .server }}
           {{- include "dledger.containerFields" .root | nindent 10 }}

@@ -64,6 +64,10 @@ node = "{{ $site.prefix }}0" # For `dledger health`. Each broker's arguments ove
 {{- if $join }}
 ledger.join = true
 {{- end }}
+{{- /* dledger.servers spreads the first pods of all groups over the nodes. */}}
+{{- if and (ne (include "dledger.groupCount" .root) "1") (not (hasKey $values.broker.settings "preferred_leader")) }}
+preferred_leader = "{{ $site.prefix }}0"
+{{- end }}
 {{ include "dledger.toml" (dict "table" $values.broker.settings "prefix" "") }}
 [members]
 {{- range until (int .group.members) }}

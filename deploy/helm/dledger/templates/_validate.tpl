@@ -1,6 +1,7 @@
 {{/* These checks involve several values or installed objects. values.schema.json checks the rest. */}}
 {{- define "dledger.validate" -}}
 {{- include "dledger.validateGroups" . }}
+{{- include "dledger.validateGroupCount" . }}
 {{- include "dledger.validateSite" . }}
 {{- include "dledger.validateExternal" . }}
 {{- include "dledger.validateSettings" . }}
@@ -25,6 +26,19 @@
   {{- $replicas := dig "spec" "replicas" 0 $installed | int }}
   {{- if and $replicas (ne $replicas (int .members)) (not .join) }}
     {{- fail (printf (include "dledger.membersChanged" .) .name $replicas (int .members)) }}
+  {{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Helm would delete the StatefulSets of the last groups, and their messages would be unreachable. */}}
+{{- define "dledger.validateGroupCount" -}}
+{{- $names := list }}
+{{- range include "dledger.groups" . | fromJsonArray }}{{ $names = append $names .name }}{{ end }}
+{{- $installed := lookup "v1" "ConfigMap" .Release.Namespace "settings" | dig "metadata" "annotations" "dledger/group-count" "1" }}
+{{- range untilStep 1 (int $installed) 1 }}
+  {{- $name := include "dledger.numberedGroup" (dict "root" $ "number" .) }}
+  {{- if and (not (has $name $names)) (lookup "apps/v1" "StatefulSet" $.Release.Namespace $name) }}
+    {{- fail (printf "groupCount was %s, and the new values would remove %s with its messages. Retire that group and delete its StatefulSet first." $installed $name) }}
   {{- end }}
 {{- end }}
 {{- end }}
@@ -56,7 +70,7 @@ groups: %s has %d members, but the values specify %d. Membership is stored in th
     {{- $_ := set $owners $key (print "external." $name) }}
   {{- end }}
 {{- end }}
-{{- range $group := .Values.groups }}
+{{- range $group := include "dledger.groupValues" . | fromJsonArray }}
   {{- $own := .external | default dict }}
   {{- if eq $external.type "None" }}
     {{- if $own }}
@@ -84,6 +98,7 @@ groups: %s has %d members, but the values specify %d. Membership is stored in th
 {{- $fixed := "The chart's Services, probes and volumes depend on it." }}
 {{- $managed := dict
   "(node|members|groups|broker_name|ledger\\.peers|ledger\\.join)" "Use groups instead."
+  "group_count" "Use groupCount instead."
   "stable_address" "Use external.type and the group's external.host instead."
   "drain_ms" "Use rollout.drainSeconds instead."
   "cluster_name" "Use clusterName instead."

@@ -1,7 +1,10 @@
 {{- include "dledger.validate" . -}}
 apiVersion: v1
 kind: ConfigMap
-metadata: {name: settings, namespace: {{ quote .Release.Namespace }}}
+metadata:
+  name: settings
+  namespace: {{ quote .Release.Namespace }}
+  annotations: {dledger/group-count: {{ include "dledger.groupCount" . | quote }}}
 data:
   namesrv.toml: |
     {{- include "dledger.namesrvSettings" . | trim | nindent 4 }}
