@@ -1,6 +1,7 @@
 # Alert rules for dledger-py. `make monitoring` tests them by triggering each alert.
 # DledgerServerDown relies on the job name that prometheus.yml sets.
 # The labels job, namespace and cluster identify an installation, so every aggregation keeps them.
+# A machine's processes share its disk, clock and certificates, so those alerts combine them by host.
 groups:
   - name: dledger
     rules:
@@ -107,18 +108,26 @@ groups:
           description: Search the member's log for registrar.failed or registrar.refused.
 
       - alert: DledgerDiskFilling
-        expr: dledger_disk_free_bytes < 4 * dledger_disk_floor_bytes
+        expr: |
+          min without (instance, node_id) (label_replace(
+            dledger_disk_free_bytes < 4 * dledger_disk_floor_bytes,
+            "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
+          ))
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.node_id }} has {{ $value | humanize1024 }}B of disk space left"
+          summary: "{{ $labels.member }} on {{ $labels.host }} has {{ $value | humanize1024 }}B of disk space left"
           description: Add disk space, or reduce retention_hours, retention_bytes or the topics' retention rules.
 
       - alert: DledgerDiskFull
-        expr: dledger_disk_low == 1
+        expr: |
+          max without (instance, node_id) (label_replace(
+            dledger_disk_low == 1,
+            "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
+          ))
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.node_id }} has too little disk space to accept messages"
+          summary: "{{ $labels.member }} on {{ $labels.host }} has too little disk space to accept messages"
           description: Add disk space, or reduce retention_hours, retention_bytes or the topics' retention rules.
 
       - alert: DledgerArchiveFailing
@@ -172,22 +181,30 @@ groups:
         expr: increase(dledger_loop_stalls_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "The event loop of {{ $labels.member }} stalled"
+          summary: "The event loop of {{ $labels.member }} of {{ $labels.node_id }} stalled"
           description: Check for swapping, CPU throttling, or a paused machine.
 
       - alert: DledgerClockWrong
-        expr: dledger_clock_wrong == 1
+        expr: |
+          max without (instance, node_id) (label_replace(
+            dledger_clock_wrong == 1,
+            "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
+          ))
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.member }} of {{ $labels.node_id }} has an incorrect clock"
+          summary: "{{ $labels.member }} on {{ $labels.host }} has an incorrect clock"
           description: Repair the machine's time synchronisation. Run 'dledger health' to see how far off the clock is.
 
       - alert: DledgerCertificateExpiring
-        expr: dledger_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          min without (instance, node_id) (label_replace(
+            dledger_certificate_expiry_timestamp_seconds - time() < 14 * 86400,
+            "host", "$1", "instance", "(.+?)(?::[0-9]+)?"
+          ))
         labels: {severity: warning}
         annotations:
-          summary: "The certificate that {{ $labels.instance }} uses for {{ $labels.used_for }} expires in {{ $value | humanizeDuration }}"
+          summary: "The certificate that {{ $labels.host }} uses for {{ $labels.used_for }} expires in {{ $value | humanizeDuration }}"
           description: Replace the certificate file. The server does not need a restart.
 
       - alert: DledgerConsumerStuck

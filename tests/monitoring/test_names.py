@@ -33,7 +33,8 @@ def test_every_aggregation_in_the_rules_keeps_installations_apart() -> None:
     )
 
     assert aggregations
-    assert [] == [text for text in aggregations if "by (job, namespace, cluster, " not in text]
+    keeping = ("by (job, namespace, cluster, ", "without (instance, node_id)")
+    assert [] == [text for text in aggregations if not any(form in text for form in keeping)]
 
 
 def test_every_selector_in_the_dashboard_selects_one_installation() -> None:

@@ -106,7 +106,7 @@ class Faults:
 
     async def certificate_expiring(self) -> None:
         write_certificate(self.certificate, days=3)
-        await self.prometheus.fires("CertificateExpiring", instance="n0")
+        await self.prometheus.fires("CertificateExpiring", host="n0")
         await self._wait_event("tls.certificate_expiring", str(self.certificate))
         write_certificate(self.certificate, days=365)
 

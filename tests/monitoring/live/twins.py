@@ -63,6 +63,7 @@ PAIRS = {
 def check_twins(dashboard: dict[str, Any], folder: Path) -> None:
     """Check that the alerts and the dashboard report exactly the sick installation of each pair."""
     tests = [_test(name, *pair, dashboard) for name, pair in PAIRS.items()]
+    tests.append(_shared_machines_test(dashboard))
     rules = str(ROOT / "deploy/prometheus/alerts.yml")
     (folder / "twins.yml").write_text(yaml.safe_dump({"rule_files": [rules], "tests": tests}))
     subprocess.run(["promtool", "test", "rules", folder / "twins.yml"], check=True)
@@ -98,9 +99,35 @@ def _test(
     }
 
 
+def _shared_machines_test(dashboard: dict[str, Any]) -> dict[str, Any]:
+    """Check that a machine with two processes counts once, and that two pods count twice."""
+    processes = [("10.0.0.1:5557", "a"), ("10.0.0.1:5657", "b"), ("a-0", "a"), ("b-0", "b")]
+    shared = "Dledger(DiskFilling|DiskFull|ClockWrong|CertificateExpiring)"
+    (full_disks,) = (query for query in queries(dashboard) if "disk_low" in query)
+    expected = {
+        f'count by (host) (ALERTS{{alertstate="firing",alertname=~"{shared}"}})': [
+            {"labels": _braces({"host": host}), "value": 4} for host in ("10.0.0.1", "a-0", "b-0")
+        ],
+        VARIABLE.sub(lambda found: PRODUCTION.get(found[2], ".*"), full_disks): [{"value": 3}],
+    }
+    return {
+        "name": "several processes on a machine",
+        "interval": "1m",
+        "input_series": [
+            _series(series, PRODUCTION | {"instance": instance, "node_id": group}, sick)
+            for series, (sick, _) in VALUES.items()
+            for instance, group in processes
+        ],
+        "promql_expr_test": [
+            {"expr": query, "eval_time": f"{MINUTES}m", "exp_samples": samples}
+            for query, samples in expected.items()
+        ],
+    }
+
+
 def _series(series: str, installation: dict[str, str], value: int | str) -> dict[str, str]:
     name, _, own_labels = series.partition(",")
-    labels = _braces(installation | {"instance": "broker-0", "node_id": "broker-a"})
+    labels = _braces({"instance": "broker-0", "node_id": "broker-a"} | installation)
     return {"series": f"{name}{labels[:-1]},{own_labels}}}", "values": f"{value}x{MINUTES}"}
 
 
