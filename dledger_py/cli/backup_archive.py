@@ -3,7 +3,6 @@
 See also: `dledger_py.broker.archive.backup_chunks` does the work.
 """
 
-import os
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -14,12 +13,11 @@ from attrs import define, evolve, field
 
 from dledger_py.broker.archive import backup_chunks
 from dledger_py.broker.archive.bucket import object_name
-from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.feature_level import CLAIMS
+from dledger_py.cli.broker_settings import load_broker_config
 from dledger_py.cli.exits import USAGE, fail
 from dledger_py.runtime.progress import ProgressReporter
-from dledger_py.runtime.settings import SettingsError, load
 from dledger_py.storage import Corrupt, Identity, RealFiles
 from dledger_py.storage.archive_backup import archive_files
 from dledger_py.storage.archive_folder import ArchiveFolder
@@ -170,10 +168,7 @@ def check_archive(backup: str, config: Path | None, progress: ProgressReporter) 
 
 
 def _load_settings(config: Path) -> ArchiveSettings:
-    try:
-        settings = load(BrokerConfig, config, os.environ).archive
-    except SettingsError as error:
-        fail(str(error), USAGE)
+    settings = load_broker_config(config).archive
     if not settings.bucket:
         fail(f"{config} does not set archive.bucket", USAGE)
     return settings

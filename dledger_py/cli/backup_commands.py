@@ -14,12 +14,13 @@ from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from secrets import randbits
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, Self
 
 import click
+from attrs import frozen
 
 from dledger_py.cli.durations import Duration
-from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, USAGE, fail
+from dledger_py.cli.exits import FAILED, UNREACHABLE, USAGE, fail
 from dledger_py.cli.output import columns, print_json, print_table, program, say
 from dledger_py.cli.progress import progress_reporter
 from dledger_py.values.sizes import format_size
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from dledger_py.ledger.group_recovery import LogExtent
     from dledger_py.ledger.log_source import LogSource
     from dledger_py.storage import Identity
+    from dledger_py.storage.backup import BackupResult
     from dledger_py.storage.manifest import BackupFile, Manifest
 
 COMMIT_WAIT_TIMEOUT_S = 5.0
@@ -39,8 +41,15 @@ A member writes its commit index to disk once per second.
 
 POLL_INTERVAL_S = 0.1
 
-_json = click.option(
+json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
+)
+
+accept_missing_chunks_option = click.option(
+    "--accept-data-loss",
+    "accept_data_loss",
+    is_flag=True,
+    help="Restore even if archived messages are missing, or the bucket cannot be checked.",
 )
 
 config_option = click.option(
@@ -69,7 +78,7 @@ config_option = click.option(
     help="Include entries that are not known to be committed. Use this on a stopped member to "
     "recover a lost broker group.",
 )
-@_json
+@json_option
 def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json: bool) -> None:
     """Back up a member's log and archive from the data directory DIR to TO.
 
@@ -78,51 +87,94 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
 
     Objects in a bucket are not copied. The command shows the time until which they are kept.
     """
+    with _reported_errors(directory):
+        copy = take_backup(directory, to, patience_s, whole_log=whole_log, as_json=as_json)
+    document = copy.report(to, as_json=as_json)
+    if as_json:
+        print_json(document)
+    mention_other_groups(directory)
+    if copy.damage:
+        fail("\n  ".join((f"{to} is incomplete: {copy.damage[0]}", *copy.damage[1:])), FAILED)
+
+
+@frozen(kw_only=True)
+class TakenBackup:
+    """A backup that has just been taken."""
+
+    result: "BackupResult"
+    archive: "BackupArchive"
+    source: "LogSource"
+    damage: tuple[str, ...]
+
+    def report(self, path: str, *, as_json: bool) -> dict[str, Any]:
+        """Print the warnings and, unless `as_json`, a summary. Return the JSON document."""
+        manifest, archive, source = self.result.manifest, self.archive, self.source
+        _print_warning(source.limitation(manifest.identity.member))
+        if not self.damage:
+            # The objects are kept whether or not this command has access to the bucket.
+            _print_warning(archive.failure or archive.warning)
+        if not (self.damage or as_json):
+            if archive.summary:
+                say(archive.summary)
+            if self.result.left_out:
+                _print_warning(
+                    f"{self.result.left_out} later entries were left out because they are not "
+                    "known to be committed"
+                )
+            _print_summary("outdated" if source.is_outdated else "complete", manifest, source)
+        document = _as_document(path, manifest, self.damage) | source_document(source)
+        return document | archive.as_document() | {"leftOut": self.result.left_out}
+
+
+def take_backup(
+    directory: str,
+    to: str,
+    patience_s: float = COMMIT_WAIT_TIMEOUT_S,
+    *,
+    whole_log: bool = False,
+    as_json: bool,
+) -> TakenBackup:
+    """Back up one member. **Raises** the same errors as `back_up` and `check_archive`."""
     from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.group_recovery import members_of
     from dledger_py.ledger.log_source import backup_source, source_note
     from dledger_py.storage import RealFiles
     from dledger_py.storage.backup import back_up
 
-    with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
+    directory, to = _without_trailing_slash(directory), _without_trailing_slash(to)
+    with progress_reporter(as_json=as_json) as progress:
         result = back_up(
             RealFiles(),
-            _without_trailing_slash(directory),
-            _without_trailing_slash(to),
+            directory,
+            to,
             taken=datetime.now(UTC).isoformat(timespec="seconds"),
             members_of=members_of,
-            source_note=partial(source_note, RealFiles(), _without_trailing_slash(directory)),
+            source_note=partial(source_note, RealFiles(), directory),
             keep_waiting=_waiter(0 if whole_log else patience_s),
             on_file=_file_reporter("copied", as_json=as_json),
             progress=progress,
             whole=whole_log,
         )
-        archive = check_archive(_without_trailing_slash(to), None, progress)
-    source = backup_source(RealFiles(), _without_trailing_slash(to), result.manifest)
-    _print_warning(source.limitation(result.manifest.identity.member))
+        archive = check_archive(to, None, progress)
     damage = _incompleteness(result.missing_chunks) + (archive.problems if archive.missing else ())
-    if as_json:
-        document = _as_document(to, result.manifest, damage) | source_document(source)
-        print_json(document | archive.as_document() | {"leftOut": result.left_out})
-    if damage:
-        fail("\n  ".join((f"{to} is incomplete: {damage[0]}", *damage[1:])), FAILED)
-    # The objects are kept whether or not this command has access to the bucket.
-    _print_warning(archive.failure or archive.warning)
-    if as_json:
-        return
-    if archive.summary:
-        say(archive.summary)
-    if result.left_out:
-        print(
-            f"dledger: {result.left_out} later entries were left out because they are not known "
-            "to be committed",
-            file=sys.stderr,
+    source = backup_source(RealFiles(), to, result.manifest)
+    return TakenBackup(result=result, archive=archive, source=source, damage=damage)
+
+
+def mention_other_groups(directory: str) -> None:
+    """Warn if the directory contains those of other broker groups, which a command left out."""
+    from dledger_py.storage import RealFiles
+    from dledger_py.storage.nested_groups import nested_groups
+
+    if names := nested_groups(RealFiles(), directory):
+        _print_warning(
+            f"this covers only one broker group, not those in the subdirectories {', '.join(names)}"
+            f"; `{program()} machine backup` backs up all groups"
         )
-    _print_summary("outdated" if source.is_outdated else "complete", result.manifest, source)
 
 
-def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> NoReturn:
-    """Run `dledger log verify` on a backup."""
+def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> dict[str, Any]:
+    """Verify a backup, and print the result unless `as_json`. Return the JSON document."""
     from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.log_source import backup_source
     from dledger_py.storage import RealFiles
@@ -138,10 +190,7 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
     if archive is not None:
         damage += archive.problems
         _print_warning(archive.warning)
-    if as_json:
-        document = _as_document(directory, result.manifest, damage) | source_document(source)
-        print_json(document | (archive.as_document() if archive else {}))
-    else:
+    if not as_json:
         manifest = result.manifest
         say(f"backup of {manifest.identity}, taken at {manifest.taken}")
         members = ", ".join(manifest.members) or "not recorded in the log"
@@ -153,7 +202,8 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
             if archive and archive.summary:
                 say(archive.summary)
             _print_summary("sound", manifest, source)
-    raise click.exceptions.Exit(FAILED if damage else DONE)
+    document = _as_document(directory, result.manifest, damage) | source_document(source)
+    return document | (archive.as_document() if archive else {})
 
 
 def source_document(source: "LogSource") -> dict[str, Any]:
@@ -189,13 +239,8 @@ def _incompleteness(missing_chunks: tuple[str, ...]) -> tuple[str, ...]:
     "--group", help="The broker_name of the new broker group. Defaults to the value in the backup."
 )
 @config_option
-@click.option(
-    "--accept-data-loss",
-    "accept_data_loss",
-    is_flag=True,
-    help="Restore even if archived messages are missing, or the bucket cannot be checked.",
-)
-@_json
+@accept_missing_chunks_option
+@json_option
 def restore(
     source: str,
     directory: str,
@@ -215,60 +260,103 @@ def restore(
     The command first looks for every archived chunk that the backup needs. It keeps the objects in
     a bucket from being deleted, and copies them if the new group has another name.
     """
-    from dledger_py.cli.backup_archive import check_archive
-    from dledger_py.ledger.group_recovery import restore_member
-    from dledger_py.ledger.log_source import backup_source
-    from dledger_py.storage import RealFiles
-    from dledger_py.storage.backup import check_empty, read_manifest
-
-    names = [name.strip() for name in members.split(",")]
-    with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
-        check_empty(RealFiles(), _without_trailing_slash(directory))
-        archive = check_archive(_without_trailing_slash(source), config, progress)
-        _print_warning(archive.warning)
-        _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
-        original = archive.identity
-        manifest = read_manifest(RealFiles(), _without_trailing_slash(source))
-        origin = backup_source(RealFiles(), _without_trailing_slash(source), manifest)
-        _print_warning(origin.limitation(original.member))
-        archive.copy_to(cluster or original.cluster, group or original.group, progress)
-        result = restore_member(
-            RealFiles(),
-            _without_trailing_slash(source),
-            _without_trailing_slash(directory),
-            member=member,
-            members=names,
-            cluster=cluster,
-            group=group,
-            random_bits=randbits,
-            on_file=_file_reporter("checked", as_json=as_json),
-            progress=progress,
-        )
-    problems = _claim_objects(archive, result.identity, directory)
-    _check_complete(problems, accept_data_loss, f"Remove {directory} before you try again")
-    end = result.end
-    if as_json:
-        print_json(
-            {
-                "directory": directory,
-                "member": member,
-                "members": list(result.voters),
-                "cluster": result.identity.cluster,
-                "group": result.identity.group,
-                "lastIndex": end.index,
-                "lastTerm": end.term,
-            }
-            | source_document(origin)
-        )
-        return
-    say(
-        f"restored: {directory} belongs to {result.identity}; members "
-        f"{', '.join(result.voters)}; {end.index} entries, term {end.term}",
-        style="green",
+    job = Restore.prepare(
+        source, directory, config, accept_data_loss=accept_data_loss, as_json=as_json
     )
-    for other in result.voters:
+    document = job.run(member, [name.strip() for name in members.split(",")], cluster, group)
+    if as_json:
+        print_json(document)
+        return
+    for other in document["members"]:
         if other != member:
             say(f"  restore {other} from the same backup, with the same --members")
+
+
+@frozen(kw_only=True)
+class Restore:
+    """The restore of one member, whose target and chunks have been checked. Errors exit."""
+
+    source: str
+    directory: str
+    archive: "BackupArchive"
+    origin: "LogSource"
+    accept_data_loss: bool
+    as_json: bool
+
+    @classmethod
+    def prepare(
+        cls,
+        source: str,
+        directory: str,
+        config: Path | None,
+        *,
+        accept_data_loss: bool,
+        as_json: bool,
+    ) -> Self:
+        """Check the restore without changing anything."""
+        from dledger_py.cli.backup_archive import check_archive
+        from dledger_py.ledger.log_source import backup_source
+        from dledger_py.storage import RealFiles
+        from dledger_py.storage.backup import read_manifest
+        from dledger_py.storage.restore import check_unused
+
+        source = _without_trailing_slash(source)
+        with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
+            check_unused(RealFiles(), _without_trailing_slash(directory))
+            archive = check_archive(source, config, progress)
+            _print_warning(archive.warning)
+            _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
+            origin = backup_source(RealFiles(), source, read_manifest(RealFiles(), source))
+            _print_warning(origin.limitation(archive.identity.member))
+        return cls(
+            source=source,
+            directory=directory,
+            archive=archive,
+            origin=origin,
+            accept_data_loss=accept_data_loss,
+            as_json=as_json,
+        )
+
+    def run(
+        self, member: str, members: Sequence[str], cluster: str | None, group: str | None
+    ) -> dict[str, Any]:
+        """Restore the member, and print the result unless `as_json`. Return the JSON document."""
+        from dledger_py.ledger.group_recovery import restore_member
+        from dledger_py.storage import RealFiles
+
+        directory, original = self.directory, self.archive.identity
+        with _reported_errors(self.source), progress_reporter(as_json=self.as_json) as progress:
+            self.archive.copy_to(cluster or original.cluster, group or original.group, progress)
+            result = restore_member(
+                RealFiles(),
+                self.source,
+                _without_trailing_slash(directory),
+                member=member,
+                members=members,
+                cluster=cluster,
+                group=group,
+                random_bits=randbits,
+                on_file=_file_reporter("checked", as_json=self.as_json),
+                progress=progress,
+            )
+        problems = _claim_objects(self.archive, result.identity, directory)
+        outcome = f"Remove this group's files from {directory} before you try again"
+        _check_complete(problems, self.accept_data_loss, outcome)
+        if not self.as_json:
+            say(
+                f"restored: {directory} belongs to {result.identity}; members "
+                f"{', '.join(result.voters)}; {result.end.index} entries, term {result.end.term}",
+                style="green",
+            )
+        return {
+            "directory": directory,
+            "member": member,
+            "members": list(result.voters),
+            "cluster": result.identity.cluster,
+            "group": result.identity.group,
+            "lastIndex": result.end.index,
+            "lastTerm": result.end.term,
+        } | source_document(self.origin)
 
 
 def _claim_objects(archive: "BackupArchive", identity: "Identity", directory: str) -> list[str]:
@@ -298,7 +386,7 @@ def _check_complete(problems: Sequence[str], accept_data_loss: bool, outcome: st
     is_flag=True,
     help="Perform the rescue. Without this option, nothing is changed.",
 )
-@_json
+@json_option
 def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
     """Recover a broker group from one stopped member.
 

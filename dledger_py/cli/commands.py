@@ -8,6 +8,7 @@ from dledger_py.cli import (  # noqa: F401 (importing them registers their comma
     group_commands,
     job_action_commands,
     job_commands,
+    machine_backup_commands,
     member_commands,
     message_commands,
     migrate_import_command,
@@ -56,3 +57,6 @@ site.add_command(resend_messages)
 
 for command in (backup, restore, rescue):
     log.add_command(command)
+
+for command in machine_backup_commands.COMMANDS:
+    machine.add_command(command)

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from dledger_py.cli.backup_commands import config_option, source_document, verify_backup
+from dledger_py.cli.backup_commands import (
+    config_option,
+    mention_other_groups,
+    source_document,
+    verify_backup,
+)
 from dledger_py.cli.exits import DONE, FAILED, UNREACHABLE, fail
 from dledger_py.cli.output import columns, hint, print_json, print_table, say
 from dledger_py.cli.progress import progress_reporter
@@ -64,7 +69,10 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
     from dledger_py.storage.inspection import inspect, inspect_archive
 
     if is_backup(RealFiles(), directory):
-        verify_backup(directory, config, as_json=as_json)
+        document = verify_backup(directory, config, as_json=as_json)
+        if as_json:
+            print_json(document)
+        raise click.exceptions.Exit(DONE if document["sound"] else FAILED)
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         inspection = inspect(RealFiles(), directory.rstrip("/") or "/", progress)
         archive_damage = inspect_archive(RealFiles(), inspection.directory, progress)
@@ -84,6 +92,7 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
             say(f"DAMAGED: {line}", style="bold red")
         if archive_damage:
             say("  This does not prevent a start. The member fetches these files from the others.")
+    mention_other_groups(directory)
     raise click.exceptions.Exit(DONE if is_sound else FAILED)
 
 

@@ -36,7 +36,7 @@ See also: `restore` turns a backup into a data directory.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from hashlib import sha256
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -200,10 +200,13 @@ def back_up(
         return job.run(keep_waiting, whole=whole)
 
 
-def check_empty(files: FileSystem, directory: str) -> None:
-    """Raise NotEmpty unless the directory is empty or does not exist."""
+def check_empty(files: FileSystem, directory: str, ignored: Collection[str] = ()) -> None:
+    """Raise NotEmpty unless the directory is empty or does not exist.
+
+    The `ignored` names do not count, with or without a suffix.
+    """
     try:
-        names = files.list(directory)
+        names = [n for n in files.list(directory) if not {n, n.rpartition(".")[0]} & {*ignored}]
     except FileNotFoundError:
         return
     except NotADirectoryError as error:

@@ -43,6 +43,7 @@ from dledger_py.storage.formats import (
 from dledger_py.storage.hard_state import create_hard_state
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 from dledger_py.storage.manifest import BackupFile, BadBackup, Manifest
+from dledger_py.storage.nested_groups import nested_groups
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.retention import mark_start
 from dledger_py.storage.scan import (
@@ -78,7 +79,7 @@ def restore(
     **Raises** BadBackup if the backup is damaged, NotEmpty if the target directory is not empty,
     NoLog if the backup does not exist, and OSError if I/O fails.
     """
-    check_empty(files, directory)
+    check_unused(files, directory)
     verification = check_backup(files, backup, on_file, progress)
     if verification.damage:
         raise BadBackup("; ".join(verification.damage))
@@ -103,6 +104,11 @@ def restore(
         create_directory_id(files, directory, DirectoryId(directory_id, predates_id=False))
         create_hard_state(files, directory, identity, HardState(end.term, None, end.index))
     return end
+
+
+def check_unused(files: FileSystem, directory: str) -> None:
+    """Raise NotEmpty if the directory contains anything but what belongs to other groups."""
+    check_empty(files, directory, nested_groups(files, directory))
 
 
 def _copy_log(

@@ -11,8 +11,8 @@ ALL = ("n0", "n1", "n2")
 WHOSE = Identity(cluster="shop", group="broker-a", member="n1")
 
 
-def made(directory: Path, *, last: int, commit: int) -> Path:
-    running = opened(directory)
+def made(directory: Path, *, last: int, commit: int, whose: Identity = WHOSE) -> Path:
+    running = opened(directory, whose)
     for index in range(1, last + 1):
         payload = encode(Configuration(voters=ALL)) if index == 2 else b"x" * 300
         entry = Entry(index, 1 if index < 4 else 2, 2 if index == 2 else 1, payload)
@@ -22,8 +22,8 @@ def made(directory: Path, *, last: int, commit: int) -> Path:
     return directory
 
 
-def opened(directory: Path) -> RecoveryResult:
-    return recover(RealFiles(), str(directory), WHOSE, 700)
+def opened(directory: Path, whose: Identity = WHOSE) -> RecoveryResult:
+    return recover(RealFiles(), str(directory), whose, 700)
 
 
 def flip(path: Path, offset: int) -> None:

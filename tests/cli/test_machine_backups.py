@@ -1,0 +1,118 @@
+"""Tests of `dledger machine backup`, `verify` and `restore`, and of nested data directories."""
+
+import json
+import os
+
+import pytest
+
+from dledger_py.ledger.group_recovery import log_extent
+from dledger_py.storage import Identity, RealFiles
+from dledger_py.storage.chunk_format import chunk_name
+from dledger_py.storage.formats import HEADER_BLOCK_BYTES
+from tests.cli.data_directories import flip, made
+
+GROUPS = ["broker-a", "broker-b", "broker-c"]
+SETTINGS = """
+node = "{node}"
+cluster_id = "shop"
+data_dir = "{data}"
+group_count = {count}
+members = {{ n0 = "10.0.0.1:10911", n1 = "10.0.0.2:10911", n2 = "10.0.0.3:10911" }}
+"""
+
+
+@pytest.fixture
+def machine(tmp_path):
+    """Return a function that installs a machine with members of some groups. The others wait."""
+
+    def install(folder, node, member_of=None, count=3):
+        data, config = tmp_path / folder, tmp_path / f"{folder}.toml"
+        config.write_text(SETTINGS.format(node=node, data=data, count=count))
+        for name in GROUPS if member_of else ():
+            last = 5 if name in member_of else 0
+            whose = Identity(cluster="shop", group=name, member=node)
+            made(data if name == "broker-a" else data / name, last=last, commit=last, whose=whose)
+        return f"--config={config}"
+
+    return install
+
+
+@pytest.mark.slow
+def test_machines_that_each_lack_a_group_complete_one_backup_together(dledger, machine, tmp_path):
+    root = str(tmp_path / "backup")
+    first, second = machine("first", "n0", GROUPS[1:]), machine("second", "n1", GROUPS[:2])
+
+    partial = dledger("machine", "backup", first, root)
+    assert (1, 1) == (partial.code, dledger("machine", "verify", first, root).code)
+    assert "lacks broker-a" in partial.err
+    assert 1 == dledger("machine", "restore", machine("new", "n2"), root).code
+    assert not (tmp_path / "new").exists()
+    assert 0 == dledger("machine", "verify", first, root, "--without=broker-a").code
+
+    assert 0 == dledger("machine", "backup", second, root).code
+    report = json.loads(dledger("machine", "verify", first, root, "--json").out)
+    assert (True, GROUPS) == (report["sound"], sorted(os.listdir(root)))
+    assert ["n1", "n0", "n0"] == [group["identity"]["member"] for group in report["groups"]]
+    assert "choose a new directory" in dledger("machine", "backup", second, root).err
+
+
+def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, machine, tmp_path):
+    root = str(tmp_path / "backup")
+    dledger("machine", "backup", machine("old", "n0", GROUPS), root)
+
+    too_few = dledger("machine", "restore", machine("new", "n2", count=2), root)
+    assert (2, False) == (too_few.code, (tmp_path / "new").exists())
+    assert 0 == dledger("machine", "restore", machine("new", "n2"), root).code
+
+    logs = [log_extent(RealFiles(), f"{tmp_path}/new/{name}") for name in ("", *GROUPS[1:])]
+    assert [(name, "n2") for name in GROUPS] == [
+        (x.identity.group, x.identity.member) for x in logs
+    ]
+    assert {("n0", "n1", "n2")} == {log.members for log in logs}
+
+
+def test_a_damaged_group_fails_the_verification_and_the_restore(dledger, machine, tmp_path):
+    root, config = tmp_path / "backup", machine("old", "n0", GROUPS)
+    dledger("machine", "backup", config, str(root))
+    flip(min((root / "broker-b").glob("*.log")), HEADER_BLOCK_BYTES + 50)
+
+    verified = dledger("machine", "verify", config, str(root))
+    restored = dledger("machine", "restore", machine("new", "n2"), str(root))
+
+    assert (1, 1) == (verified.code, restored.code)
+    assert "no sound backup of broker-b" in verified.err
+    assert not (tmp_path / "new").exists()
+
+
+def test_an_outdated_or_incomplete_member_leaves_its_group_to_others(dledger, machine, tmp_path):
+    root, config = tmp_path / "backup", machine("old", "n0", GROUPS[:2])
+    removed = Identity(cluster="shop", group="broker-c", member="n7")
+    (tmp_path / "old/broker-c").rename(tmp_path / "unused")
+    made(tmp_path / "old/broker-c", last=5, commit=5, whose=removed)
+    (tmp_path / "old/broker-b/archive").mkdir()
+    (tmp_path / "old/broker-b/archive/missing").write_text(f"{chunk_name((2, 1))}\n")
+
+    ended = dledger("machine", "backup", config, str(root))
+
+    assert (1, ["broker-a"]) == (ended.code, os.listdir(root))
+    assert "had been removed" in ended.err
+    assert chunk_name((2, 1)) in ended.err
+
+
+def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, machine, tmp_path):
+    machine("data", "n0", GROUPS)
+    data, to = tmp_path / "data", str(tmp_path / "backup")
+    restore = ("log", "restore", to, str(data), "--member=n0", "--members=n0")
+
+    for arguments in (("verify", str(data)), ("backup", str(data), to)):
+        ended = dledger("log", *arguments)
+        assert 0 == ended.code
+        assert "not those in the subdirectories broker-b, broker-c" in ended.err
+    assert "is not empty" in dledger(*restore).err
+    for path in data.iterdir():
+        if path.is_file():
+            path.unlink()
+    (data / "broker-b.founded").touch()
+
+    assert 0 == dledger(*restore).code
+    assert 5 == log_extent(RealFiles(), str(data / "broker-b")).last_index
