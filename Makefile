@@ -17,7 +17,7 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
-.PHONY: manifest test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
+.PHONY: manifest deploy-files test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
 .PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby
@@ -150,6 +150,9 @@ test-container: $(READY) image  ## Test the container image with clients in othe
 
 manifest: $(READY)  ## Generate deploy/kubernetes/dledger.yaml from the Helm chart (needs helm)
 	$(BIN)/python -m tests.kubernetes.manifest
+
+deploy-files: $(READY)  ## Generate the load balancer's and Prometheus's files in deploy/ from their templates
+	$(BIN)/python -m chaos.machines.guide
 
 test-kubernetes: $(READY)  ## Test the Helm chart on a real control plane, running pods as processes (needs root, nft, and helm, Kubernetes and etcd from conda-forge)
 	$(BIN)/python -m tests.kubernetes $(PYTEST_OPTIONS)

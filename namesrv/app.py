@@ -12,6 +12,7 @@ from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
 from dledger_py.monitoring.endpoint import Endpoint, open_name_waiter
 from dledger_py.monitoring.limit_reports import LimitEvents
+from dledger_py.monitoring.settings import NAMESRV_METRICS_PORT
 from dledger_py.namesrv.apache_clients import JavaClients
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.namesrv.handlers import (
@@ -41,7 +42,6 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, check_li
 log = structlog.get_logger()
 
 ROUTE_CODES = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
-METRICS_PORT = 5558  # The broker's default is 5557, so both can run on one machine.
 
 
 @define(eq=False)
@@ -185,7 +185,9 @@ async def _serve(config: NamesrvConfig) -> None:
 def _open_metrics_port(config: NamesrvConfig) -> socket.socket | None:
     host, port = config.listen_address
     protected = config.access.mode != "disabled" or config.tls.mode == "enforcing"
-    return config.metrics.open_port(host, METRICS_PORT, protected=protected, own_ports=[port])
+    return config.metrics.open_port(
+        host, NAMESRV_METRICS_PORT, protected=protected, own_ports=[port]
+    )
 
 
 def _first(group: BaseExceptionGroup[AddressUnavailable]) -> BaseException:

@@ -2,18 +2,31 @@
 
 import re
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
+
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.broker.settings.machine_files import generate_files
+from dledger_py.runtime.settings import load
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 ADDRESSES: Final = {"n0": "10.0.0.1", "n1": "10.0.0.2", "n2": "10.0.0.3"}
-PRIORITIES: Final = {"n0": 150, "n1": 100, "n2": 50}
 VIRTUAL_ADDRESS: Final = "10.0.0.10"
 STABLE_PORT: Final = 10901
 NAMESRV: Final = f"{VIRTUAL_ADDRESS}:9866"
 """The name server address for applications, as given in the guide."""
 
 DIRECT_NAMESRV: Final = ";".join(f"{address}:9876" for address in ADDRESSES.values())
+
+FOLDERS: Final = {
+    "haproxy.cfg": "haproxy",
+    "keepalived.conf": "keepalived",
+    "clients.nft": "keepalived",
+    "prometheus.yml": "prometheus",
+}
+"""The folder of each generated file, both in /etc and in `deploy/`."""
 
 
 def write_configuration(node: str, etc: Path) -> None:
@@ -23,11 +36,17 @@ def write_configuration(node: str, etc: Path) -> None:
     (etc / "dledger").mkdir(parents=True)
     (etc / "dledger/broker.toml").write_text(broker)
     (etc / "dledger/namesrv.toml").write_text(namesrv)
-    for program in ("haproxy", "keepalived"):
-        shutil.copytree(ROOT / "deploy" / program, etc / program)
     _edit(etc / "dledger/broker.toml", 'node = "n0"', f'node = "{node}"')
-    _edit(etc / "haproxy/haproxy.cfg", "localpeer n0", f"localpeer {node}")
-    _edit(etc / "keepalived/keepalived.conf", "priority 150", f"priority {PRIORITIES[node]}")
+    write_balancer_files(etc, {})
+
+
+def write_balancer_files(etc: Path, hosts: Mapping[str, str]) -> None:
+    """Install what `dledger machine files --machines HOSTS` generates from the broker's file."""
+    contents = generate_files(load(BrokerConfig, etc / "dledger/broker.toml"), hosts)
+    for name, folder in FOLDERS.items():
+        (etc / folder).mkdir(exist_ok=True)
+        (etc / folder / name).write_text(contents[name])
+    shutil.copy(ROOT / "deploy/keepalived/reset-connections.py", etc / "keepalived")
 
 
 def _edit(path: Path, old: str, new: str) -> None:
@@ -35,3 +54,10 @@ def _edit(path: Path, old: str, new: str) -> None:
     if text.count(old) != 1:
         raise ValueError(f"{path} must contain {old!r} exactly once")
     path.write_text(text.replace(old, new))
+
+
+if __name__ == "__main__":  # `make deploy-files`
+    with TemporaryDirectory() as temporary:
+        write_configuration("n0", Path(temporary))
+        for name, folder in FOLDERS.items():
+            shutil.copy(Path(temporary, folder, name), ROOT / "deploy" / folder)

@@ -41,7 +41,7 @@ def main(address: str) -> None:
 
 
 def read_table() -> str:
-    """Return the local HAProxy's table of the client connections on all three machines."""
+    """Return the local HAProxy's table of the client connections on all machines."""
     with socket.socket(socket.AF_UNIX) as haproxy:
         haproxy.settimeout(HAPROXY_TIMEOUT_S)
         haproxy.connect(HAPROXY_SOCKET)

@@ -40,6 +40,7 @@ from dledger_py.cli.events_command import events
 from dledger_py.cli.health_command import health
 from dledger_py.cli.log_commands import log
 from dledger_py.cli.machine_commands import machine
+from dledger_py.cli.machine_files_command import files
 from dledger_py.cli.migrate_group import migrate
 from dledger_py.cli.send_command import send
 from dledger_py.cli.server_commands import broker, namesrv, proxy
@@ -58,5 +59,5 @@ site.add_command(resend_messages)
 for command in (backup, restore, rescue):
     log.add_command(command)
 
-for command in machine_backup_commands.COMMANDS:
+for command in (files, *machine_backup_commands.COMMANDS):
     machine.add_command(command)

@@ -2,6 +2,7 @@
 
 import socket
 from collections.abc import Collection
+from typing import Final
 
 import structlog
 from attrs import frozen
@@ -12,6 +13,8 @@ from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_a
 from dledger_py.runtime.settings import setting
 
 log = structlog.get_logger()
+
+NAMESRV_METRICS_PORT: Final = 5558  # The broker's default is 5557, so both can run on one machine.
 
 
 @frozen(kw_only=True)

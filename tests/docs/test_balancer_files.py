@@ -43,6 +43,14 @@ def configured(node: str, folder: Path) -> tuple[BrokerConfig, NamesrvConfig]:
     )
 
 
+def test_the_files_in_deploy_are_those_generated_for_the_first_machine(tmp_path: Path) -> None:
+    guide.write_configuration("n0", tmp_path)
+
+    for name, folder in guide.FOLDERS.items():
+        shipped = (ROOT / "deploy" / folder / name).read_text()
+        assert (tmp_path / folder / name).read_text() == shipped, "Run `make deploy-files`."
+
+
 @pytest.mark.parametrize(("node", "host"), guide.ADDRESSES.items())
 def test_haproxy_connects_to_the_addresses_that_the_servers_listen_on(
     node: str, host: str, tmp_path: Path
@@ -50,24 +58,26 @@ def test_haproxy_connects_to_the_addresses_that_the_servers_listen_on(
     broker, namesrv = configured(node, tmp_path)
     probes = f"{host}:{port_of(broker.metrics.listen)}"
     expected = {
-        "brokers": broker.listen,
+        "broker-a.members": broker.listen,
         "grpc": broker.proxy_config().listen,
-        "namesrv": f"{host}:{port_of(namesrv.listen)}",
-        **dict.fromkeys(("leader", "ready", "live"), probes),
+        **dict.fromkeys(("ready", "live"), probes),
+        **dict.fromkeys(("broker-a.leader", "broker-a.ready", "broker-a.live"), probes),
     }
 
     for backend, address in expected.items():
         found = re.findall(rf"server {node}\S* (\S+)", section(f"backend {backend}"))
         assert {address} == set(found), backend
-    assert {node} == set(re.findall(rf"server {node}\S* \S+ track \w+/(\w+)", HAPROXY))
-    assert f"{host}:9876 check port {port_of(namesrv.metrics.listen)} " in HAPROXY
+    assert {node} == set(re.findall(rf"server {node}\S* \S+ track \S+/(\w+)", HAPROXY))
+    assert (
+        f"{host}:{port_of(namesrv.listen)} check port {port_of(namesrv.metrics.listen)} " in HAPROXY
+    )
     assert f"peer {node} {host}:" in HAPROXY
 
 
 def test_the_servers_trust_the_proxy_header_and_always_receive_it(tmp_path: Path) -> None:
     for server in configured("n0", tmp_path):
         assert tuple(guide.ADDRESSES.values()) == server.proxy_protocol_from
-    for backend in re.findall(r"default_backend (\w+)", HAPROXY):
+    for backend in re.findall(r"default_backend (\S+)", HAPROXY):
         text = section(f"backend {backend}")
         assert text.count("    server ") == text.count(" send-proxy-v2")
 
@@ -76,7 +86,7 @@ def test_the_stable_address_is_haproxy_at_the_virtual_address(tmp_path: Path) ->
     broker, _ = configured("n0", tmp_path)
     host, port = broker.stable_address.split(":")
 
-    assert [int(port), int(port) - 2] == ports_of(section("frontend brokers"))
+    assert [int(port), int(port) - 2] == ports_of(section("frontend broker-a.clients"))
     assert (guide.VIRTUAL_ADDRESS, guide.STABLE_PORT) == (host, int(port))
     assert f"{host}/32" in KEEPALIVED
     assert f'reset-connections.py {host}"' in KEEPALIVED
@@ -90,7 +100,7 @@ def test_each_haproxy_port_is_documented_and_never_refuses_connections() -> None
     rows = re.findall(r"^\| (\d+) \| HAProxy:", INSTALL.text, re.MULTILINE)
 
     assert guide.VIRTUAL_ADDRESS == address == same
-    assert ports_of(section("frontend brokers")) == list(map(int, broker_ports.split(",")))
+    assert ports_of(section("frontend broker-a.clients")) == list(map(int, broker_ports.split(",")))
     assert set(ports_of(HAPROXY)) == set(map(int, ports.split(","))) == set(map(int, rows))
 
 
@@ -98,7 +108,12 @@ async def test_the_probes_that_haproxy_checks_exist() -> None:
     paths = set(re.findall(r"httpchk GET (\S+)", HAPROXY))
     statuses = {path: (await Endpoint().respond(path))[0] for path in paths}
 
-    assert {"/leader": 503, "/readyz": 503, "/livez": 200} == statuses
+    assert {
+        "/leader/broker-a": 503,
+        "/readyz/broker-a": 503,
+        "/readyz": 503,
+        "/livez": 200,
+    } == statuses
 
 
 def test_the_script_reads_the_table_that_haproxy_writes() -> None:
