@@ -118,6 +118,15 @@ async def test_a_page_about_users_names_a_group_that_is_silent(cluster):
     }
 
 
+@pytest.mark.parametrize("cluster", ["killed"], indirect=True)
+async def test_the_overview_shows_the_members_and_leaders_of_each_machine(cluster):
+    async with open_console(cluster.address) as port:
+        page = await (await signed_in(port, USER)).get("/")
+
+    machines = page.text.partition("Machines")[2].partition("Disks")[0]
+    assert "n0 127.0.0.1 1 of 1 broker-a leader" in " ".join(machines.split())
+
+
 async def test_a_cached_list_keeps_its_notice(cluster):
     async with open_console(cluster.address) as port:
         visitor = await signed_in(port, USER)

@@ -17,7 +17,7 @@ from dledger_py.admin.machines.steps import Discard, Drop, Lead, Move, Plan, Ste
 from dledger_py.admin.machines.survey import query, query_all
 from dledger_py.admin.membership import leader_among
 from dledger_py.admin.records import MemberState
-from dledger_py.client.errors import ClientError, Indefinite, ResponseError, Unreachable
+from dledger_py.client.errors import ClientError, Indefinite, Refused, ResponseError, Unreachable
 from dledger_py.remoting.commands.operations import (
     ChangeMembers,
     DiscardMember,
@@ -140,35 +140,41 @@ class Execution:
     async def _discard(self, name: str, node: str) -> None:
         """Delete the data of a former member, which is safe once its removal is committed."""
         process = self.layout.by_node[node].processes[name]
-        was_down = bool(process.failure)
-        deadline = anyio.current_time() + OPTIONAL_STEP_S
-        problem = None
-        while anyio.current_time() < deadline:
+        deadline = anyio.current_time() + (0 if process.failure else OPTIONAL_STEP_S)
+        while True:
             process = await query(self.admin, process)
             group = await self._settled_group(name)
             if node in group.memberships or not (process.failure or has_data(process)):
                 return
-            if process.failure:
-                problem = "it is not responding"
-                if was_down:
-                    break
-            elif problem := group.reason_to_keep_data(process):
-                break
-            else:
-                request = DiscardMember(
-                    directory_id=process.runtime["raftDirectoryId"],
-                    configuration_index=group.configuration_index,
-                )
+            problem = "it is not responding"
+            if not process.failure:
                 try:
-                    await self.admin.ask(process.address, request)
+                    await self._request_discard(group, process)
+                    return
                 except ClientError as error:
                     problem = str(error)
+            if anyio.current_time() >= deadline:
+                break
             await anyio.sleep(POLL_INTERVAL_S)
         command = f"remove {process.address}" if node in self.plan.leaving else "balance"
         self.on_note(
-            f"{node} still has data of {name} ({problem or 'the deletion is slow'}); "
-            f"`dledger machine {command}` deletes it later"
+            f"{node} still has data of {name} ({problem}); `dledger machine {command}` deletes it "
+            "later"
         )
+
+    async def _request_discard(self, group: Group, process: MemberState) -> None:
+        """Send the request, and give the process some time to return without its data."""
+        if reason := group.reason_to_keep_data(process):
+            raise Refused(reason)
+        request = DiscardMember(
+            directory_id=process.runtime["raftDirectoryId"],
+            configuration_index=group.configuration_index,
+        )
+        await self.admin.ask(process.address, request)
+        with anyio.move_on_after(OPTIONAL_STEP_S):
+            while process.failure or has_data(process):
+                await anyio.sleep(POLL_INTERVAL_S)
+                process = await query(self.admin, process)
 
     async def _lead(self, step: Step) -> None:
         group = await self._settled_group(step.group)
@@ -190,7 +196,7 @@ class Execution:
         """Send a change to the leader. Return False if the caller must look at the group again."""
         try:
             await self.admin.ask(group.leader.address, request)
-        except (Unreachable, Indefinite, ResponseError) as error:
+        except (Unreachable, Indefinite, Refused, ResponseError) as error:
             if isinstance(error, ResponseError) and not _is_leader_change(error):
                 raise PlanStopped(f"{group.name}: {error.remark or error}") from error
             await self._wait(group.name, str(error))
