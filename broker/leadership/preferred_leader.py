@@ -36,6 +36,7 @@ from attrs import define, field, frozen
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.settings.group_count import default_leader
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.ledger.moves import preferred_leader
@@ -151,7 +152,8 @@ def can_take_over(statistics: LedgerStatistics, preferred: str, *, silence_ticks
 def preferred_leader_of(broker: BrokerContext) -> str:
     """Return the preferred leader of this member's site, or an empty string if it has none."""
     members = broker.ledger.members
-    return preferred_leader(members, members.own_site, broker.config.preferred_leader)
+    voters = [node for node in members.voters if members.site_of(node) == members.own_site]
+    return preferred_leader(members, members.own_site, default_leader(broker.config, voters))
 
 
 @define(eq=False)

@@ -213,7 +213,13 @@ class Member:
             ledger=SimpleNamespace(
                 config=SimpleNamespace(election_timeout_ms=500, tick_ms=10),
                 statistics=figures,
-                members=SimpleNamespace(voters=("n0", "n1"), own_site="main", details={}, moves={}),
+                members=SimpleNamespace(
+                    voters=("n0", "n1"),
+                    own_site="main",
+                    site_of=lambda _node: "main",
+                    details={},
+                    moves={},
+                ),
             ),
         )
         self.actor = PreferredLeader(
