@@ -18,8 +18,11 @@ def room_warning(broker: BrokerContext) -> str:
     """Describe the lack of room for unfinished messages. The text is empty if there is enough."""
     if not (backlogs := broker.archive.health.backlogs):
         return ""
+    disk = f"the disk space of {broker.disk.smallest_capacity().node}"
+    if broker.config.group_count > 1:
+        disk += " together with the other broker groups"
     share, place = max(
-        (broker.disk.used_share(), f"the disk space of {broker.disk.smallest_capacity().node}"),
+        (broker.disk.used_share(), disk),
         (broker.state.archive.used_share, "its archive table"),
     )
     largest = ", ".join(

@@ -17,8 +17,10 @@ plus what is free above twice the floor. Writing or deleting their files does no
 leader can compare a reported capacity with the current sizes (see `retention.unfinished`).
 """
 
+import shutil
 from collections import deque
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import structlog
@@ -130,8 +132,17 @@ class DiskMonitor:
         return min(known, default=UNKNOWN_CAPACITY)
 
     def used_share(self) -> float:
-        """Return the share of the smallest capacity that is in use, at most 1."""
-        return min(1.0, self.used_bytes() / max(1, self.smallest_capacity().size_bytes))
+        """Return the share of the smallest capacity that is in use, at most 1.
+
+        With `group_count`, it includes the other groups, or many small ones would warn too late.
+        """
+        config, used_bytes, others_bytes = self.settings.config, self.used_bytes(), 0
+        if config.group_count > 1:
+            with suppress(OSError):
+                rest_bytes = max(0, shutil.disk_usage(config.data_dir).used - used_bytes)
+                others_bytes = min(rest_bytes, (config.group_count - 1) * used_bytes)
+        capacity_bytes = self.smallest_capacity().size_bytes + others_bytes
+        return min(1.0, (used_bytes + others_bytes) / max(1, capacity_bytes))
 
     def check(self) -> None:
         """Check the free space and update the state. Call this about once per second.

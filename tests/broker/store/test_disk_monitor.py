@@ -1,6 +1,9 @@
 """Tests of what a member accepts and rejects when its disk is nearly full, and how it recovers."""
 
+from types import SimpleNamespace
+
 import pytest
+from attrs import evolve
 
 from dledger_py.broker.errors import PERMANENT_FIELD
 from dledger_py.broker.store.disk_monitor import CAPACITY_CHECKS
@@ -35,6 +38,23 @@ def test_sends_are_rejected_with_the_free_space_figures_when_the_disk_is_low(har
     assert "disk is nearly full" in answer.remark
     assert PERMANENT_FIELD in answer.fields
     assert 1 == harness.machine.queues.next_offset("orders", 0)
+
+
+@pytest.mark.parametrize(("sizes_on_disk", "share"), [(1, 0.5), (4, 0.8), (1000, 0.9)])
+def test_the_used_share_includes_the_other_groups_on_the_disk(
+    harness, monkeypatch, sizes_on_disk, share
+) -> None:
+    disk, used_bytes = harness.disk, 1000
+    monkeypatch.setattr(type(disk), "used_bytes", lambda _disk: used_bytes)
+    for _ in range(CAPACITY_CHECKS):
+        with_free(harness, used_bytes + 2 * disk.floor_bytes)
+    usage = SimpleNamespace(used=sizes_on_disk * used_bytes)
+    monkeypatch.setattr("shutil.disk_usage", lambda _path: usage)
+    assert disk.used_share() == 0.5
+
+    disk.settings.config = evolve(disk.settings.config, group_count=9, group_number=0)
+
+    assert disk.used_share() == pytest.approx(share)
 
 
 def test_consumers_continue_when_disk_space_is_low(harness) -> None:
