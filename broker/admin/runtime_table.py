@@ -146,6 +146,7 @@ class RuntimeTable:
             "raftLeader": view.leader or "",
             "brokerName": broker.config.broker_name,
             "memberAddress": broker.config.advertised,
+            "groupCount": str(broker.config.group_count),
             "machineGroups": ",".join(map("=".join, broker.config.machine_groups))
             or f"{broker.config.broker_name}={broker.config.advertised}",
             "stableAddress": broker.config.stable_address,

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from attrs import evolve, frozen
 
+from dledger_py.admin.machine_health import differing_group_counts
 from dledger_py.admin.membership import at_active_site, by_group, leader_among
 from dledger_py.admin.missing_groups import NO_USERS, awaits_users
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
@@ -171,6 +172,7 @@ def evaluate_health(
             )
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
+    findings += differing_group_counts(members)
     findings += [_closed_note(group.broker_name) for group in groups if group.closed]
     findings += _removed_notes(responsive_servers)
     findings += _paused_topics(members)

@@ -12,6 +12,7 @@ from dledger_py.cli.connection import security_options
 from dledger_py.cli.durations import Duration
 from dledger_py.cli.exits import DONE, FAILED
 from dledger_py.cli.output import print_json, printable, say
+from dledger_py.runtime.group_layout import group_address
 
 if TYPE_CHECKING:
     import ssl
@@ -65,7 +66,7 @@ POLL_INTERVAL_S = 0.5
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Read the name server addresses, cluster key and certificates from this broker "
-    "configuration file.",
+    "configuration file. With group_count, all of that machine's processes must respond.",
 )
 def health(
     name_servers: str,
@@ -84,16 +85,19 @@ def health(
     the cluster is healthy, and 1 otherwise.
     """
     import trio
+    from attrs import evolve
 
     from dledger_py.admin import Admin
+    from dledger_py.admin.machine_health import survey_processes
 
     if serving and site is not None:
         raise click.UsageError("use either --serving or --voters-at")
     try:
         if broker_config is None:
-            admin = Admin(name_servers, **security_options())
+            admin, processes = Admin(name_servers, **security_options()), []
         else:
-            admin = _connect_as_broker(broker_config, name_servers)
+            settings = _broker_settings(broker_config)
+            admin, processes = _connect_as_broker(settings, name_servers), _processes(settings)
     except ValueError as error:
         raise click.UsageError(str(error)) from error
 
@@ -102,15 +106,20 @@ def health(
             return report.has_healthy_voters_at(site)
         return report.serves if serving else report.healthy
 
+    async def check() -> "Health":
+        own_groups, silent = await survey_processes(admin, processes)
+        report = await admin.health(
+            groups=(*groups, *own_groups), try_stable_addresses=try_stable_addresses
+        )
+        return evolve(report, findings=(*silent, *report.findings))
+
     async def poll_health() -> "Health":
         deadline = trio.current_time() + wait_s
-        report = await admin.health(groups=groups, try_stable_addresses=try_stable_addresses)
+        report = await check()
         with trio.move_on_at(deadline):
             while not is_acceptable(report):
                 await trio.sleep(POLL_INTERVAL_S)
-                report = await admin.health(
-                    groups=groups, try_stable_addresses=try_stable_addresses
-                )
+                report = await check()
         return report
 
     report = trio.run(poll_health)
@@ -121,7 +130,16 @@ def health(
     raise click.exceptions.Exit(DONE if is_acceptable(report) else FAILED)
 
 
-def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
+def _processes(settings: dict[str, Any]) -> list[str]:
+    """Return the client address of each of a broker's processes, if it has several."""
+    first, count = (
+        settings["members"].get(settings["node"], settings["listen"]),
+        settings["group_count"],
+    )
+    return [group_address(first, number) for number in range(count) if count > 1]
+
+
+def _connect_as_broker(settings: dict[str, Any], name_servers: str) -> "Admin":
     """Return an `Admin` that connects with the settings in a broker's configuration file.
 
     Command-line options take precedence over the file. **Raises** ValueError if the settings are
@@ -130,7 +148,6 @@ def _connect_as_broker(file: Path, name_servers: str) -> "Admin":
     from dledger_py.admin import Admin
     from dledger_py.runtime.client_tls import TlsSettings
 
-    settings = _broker_settings(file)
     source = click.get_current_context().get_parameter_source("name_servers")
     addresses = name_servers if source is ParameterSource.COMMANDLINE else settings["namesrv"]
     options, key_file = security_options(), settings["access"]["key_file"]
