@@ -53,7 +53,7 @@ def cluster() -> None:
     type=click.IntRange(1, 9),
     default=3,
     show_default=True,
-    help="Number of broker processes.",
+    help="Number of nodes, each of which stands for a machine.",
 )
 @click.option(
     "--standby",
@@ -67,8 +67,8 @@ def cluster() -> None:
     type=click.IntRange(1, 9),
     default=1,
     show_default=True,
-    help="Number of broker groups. Each node runs one member of every group, and leadership is "
-    "spread across the nodes.",
+    help="Number of broker groups. Each node runs a process for every group, and leadership is "
+    "spread across the nodes. A higher number adds groups to an existing cluster.",
 )
 @click.option(
     "--ports",

@@ -23,6 +23,7 @@ from dledger_py.cluster.security import SecurityFiles
 from dledger_py.cluster.servers import describe_exit
 from dledger_py.cluster.state import MAIN
 from dledger_py.runtime import descriptors, process
+from dledger_py.runtime.group_layout import GROUP_STEP
 from dledger_py.runtime.port_checks import CannotListen, ListenAddress, listen_at
 from dledger_py.runtime.signals import Signals, open_signals
 
@@ -119,6 +120,8 @@ class _Report:
         rows += [("gRPC", self.cluster.grpc_endpoints), ("console", self.console)]
         for number, (name, address) in enumerate(self.cluster.layout.metrics.items()):
             rows.append(("" if number else "metrics", f"http://{address}/metrics  {name}"))
+        if layout.group_processes:
+            rows.append(("", f"each further group adds {GROUP_STEP} to a broker's metrics port"))
         rows.append(("data", str(self.cluster.directory)))
         return "\n".join(f"  {name:<12} {value}" for name, value in rows)
 
@@ -181,6 +184,7 @@ def run(
         nodes=nodes,
         standby=standby,
         groups=groups,
+        group_processes=True,
         ports=FreePorts()
         if ports == "free"
         else FixedPorts(namesrv=namesrv_port, brokers=base_port),

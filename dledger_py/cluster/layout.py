@@ -15,13 +15,13 @@ import json
 import socket
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from string import ascii_lowercase
 
 from attrs import evolve, field, frozen
 
 from dledger_py.cluster.errors import ClusterError
 from dledger_py.cluster.ports import VIP_PORT_OFFSET, PortReservations
 from dledger_py.cluster.state import MAIN, WEST, PreviousPorts
+from dledger_py.runtime.group_layout import GROUP_STEP, group_address, numbered_groups
 
 NAMESRV_PORT = 9876
 BROKER_BASE_PORT = 10911
@@ -33,12 +33,6 @@ PORT_STEP = 10
 
 Each member also needs a VIP channel port below its client port and a peer port above it. The first
 member uses ports 10909, 10911 and 10912, and the second uses 10919, 10921 and 10922.
-"""
-
-GROUP_STEP = 100
-"""The port offset between consecutive broker groups.
-
-For example, with three groups, the first node uses ports 10911, 11011 and 11111.
 """
 
 NODES_MAX = 9
@@ -67,7 +61,7 @@ class MemberPorts:
     ports: tuple[int, ...]
     """The client ports, one per broker group."""
     peer_port: int
-    """The port for connections from other members."""
+    """The port for connections from other members (see `Layout.peer_address`)."""
     grpc_port: int = 0
     """The gRPC port. If it is 0, the kernel chooses a port at every startup."""
 
@@ -122,6 +116,8 @@ class Layout:
     """The names of the broker groups. Each node runs one member of every group."""
     flush: str
     dialled: AddressMapper = direct_address
+    group_processes: bool = False
+    """Whether each member has its own process, whose ports are derived from the first group's."""
     joined: tuple[str, ...] = ()
     """The members that were added after the broker groups were created."""
     metrics: Mapping[str, str] = field(factory=dict)
@@ -206,6 +202,11 @@ class Layout:
         number = self.broker_names.index(broker_name)
         return {member.node: member.addresses[number] for member in self.members}
 
+    def peer_address(self, node: str, broker_name: str) -> str:
+        """Return the address at which a node listens for the other members of a broker group."""
+        number = self.broker_names.index(broker_name) if self.group_processes else 0
+        return group_address(self.member(node).peer_address, number)
+
     def with_joined(self, member: MemberPorts) -> "Layout":
         """Return a copy of the layout with a new member, which has not yet joined its groups."""
         return evolve(self, members=(*self.members, member), joined=(*self.joined, member.node))
@@ -228,6 +229,9 @@ class Layout:
             "metrics": self._metrics_of(member.node),
         }
         groups = [self._group_of(member, number) for number in range(len(self.broker_names))]
+        if self.group_processes:
+            del groups[0]["preferred_leader"]
+            groups = [groups[0] | {"group_count": len(groups)}]
         if len(groups) == 1:
             cluster_id = f"{self.cluster_name}/{self.broker_names[0]}"
             return _toml({**common_settings, "cluster_id": cluster_id, **groups[0]})
@@ -283,8 +287,7 @@ def group_names(first_name: str, count: int) -> tuple[str, ...]:
         raise ClusterError(f"the number of groups must be between 1 and {GROUPS_MAX}, got {count}")
     if count == 1:
         return (first_name,)
-    stem = first_name.removesuffix("-a")
-    return tuple(f"{stem}-{letter}" for letter in ascii_lowercase[:count])
+    return numbered_groups(f"{first_name.removesuffix('-a')}-a", count)
 
 
 def reserve_fixed(
@@ -294,8 +297,12 @@ def reserve_fixed(
     groups: int = 1,
     namesrv_port: int,
     base_port: int,
+    derived: bool = False,
 ) -> tuple[int, tuple[MemberPorts, ...]]:
-    """Reserve fixed ports for all servers. **Raises** PortTaken if a port is not available."""
+    """Reserve fixed ports for all servers. **Raises** PortTaken if a port is not available.
+
+    Here and below, *derived* means that each broker group has its own process and ports.
+    """
     reservations.reserve(namesrv_port, purpose="the name server")
     members = []
     for number, node in enumerate(nodes):
@@ -306,9 +313,9 @@ def reserve_fixed(
             reservations.reserve(
                 port - VIP_PORT_OFFSET, purpose=f"the VIP channel of broker {node}"
             )
-        peer_port = reservations.reserve(
-            first_port + 1, purpose=f"peer connections to broker {node}"
-        )
+        for port in ports if derived else ports[:1]:
+            reservations.reserve(port + 1, purpose=f"peer connections to broker {node}")
+        peer_port = first_port + 1
         members.append(
             MemberPorts(node=node, host=reservations.host, ports=ports, peer_port=peer_port)
         )
@@ -321,6 +328,7 @@ def reserve_free(
     previous_ports: Mapping[str, PreviousPorts],
     *,
     groups: int = 1,
+    derived: bool = False,
 ) -> tuple[int, tuple[MemberPorts, ...]]:
     """Reserve ports that the kernel chooses, reusing each server's previous ports if they are free.
 
@@ -329,7 +337,9 @@ def reserve_free(
     """
     namesrv_port = reserve_free_namesrv(reservations, previous_ports.get(NAMESRV))
     members = [
-        reserve_free_member(reservations, node, previous_ports.get(node), groups=groups)
+        reserve_free_member(
+            reservations, node, previous_ports.get(node), groups=groups, derived=derived
+        )
         for node in nodes
     ]
     return namesrv_port, tuple(members)
@@ -341,21 +351,26 @@ def reserve_free_namesrv(reservations: PortReservations, previous: PreviousPorts
 
 
 def reserve_free_member(
-    reservations: PortReservations, node: str, previous: PreviousPorts | None, *, groups: int = 1
+    reservations: PortReservations,
+    node: str,
+    previous: PreviousPorts | None,
+    *,
+    groups: int = 1,
+    derived: bool = False,
 ) -> MemberPorts:
     """Reserve the ports of one member, reusing its previous ports if they are free."""
-    if (
-        previous is not None
-        and len(previous.ports) == groups
-        and reservations.reserve_if_free(
-            [
-                *previous.ports,
-                *(port - VIP_PORT_OFFSET for port in previous.ports),
-                previous.peer_port,
-            ]
-        )
+    if derived:
+        ports = reservations.reserve_series(previous.ports[0] if previous else 0, groups, vip=True)
+        peer_port = reservations.reserve_series(previous.peer_port if previous else 0, groups)[0]
+    elif previous is not None and reservations.reserve_if_free(
+        [
+            *previous.ports,
+            *(port - VIP_PORT_OFFSET for port in previous.ports),
+            previous.peer_port,
+        ]
     ):
-        ports, peer_port = previous.ports, previous.peer_port
+        added = (reservations.reserve_any_with_vip() for _ in range(len(previous.ports), groups))
+        ports, peer_port = (*previous.ports, *added)[:groups], previous.peer_port
     else:
         ports = tuple(reservations.reserve_any_with_vip() for _ in range(groups))
         peer_port = reservations.reserve_any()
@@ -384,7 +399,11 @@ def reserve_grpc(
 
 
 def reserve_metrics(
-    reservations: PortReservations, members: tuple[MemberPorts, ...], sites: tuple[str, ...]
+    reservations: PortReservations,
+    members: tuple[MemberPorts, ...],
+    sites: tuple[str, ...],
+    *,
+    derived: bool = False,
 ) -> dict[str, str]:
     """Reserve the metrics addresses, and return them keyed by server name.
 
@@ -398,8 +417,9 @@ def reserve_metrics(
         member.node: METRICS_BASE_PORT + n * PORT_STEP for n, member in enumerate(members)
     }
     uses_defaults = members[0].port == BROKER_BASE_PORT
+    counts = {member.node: len(member.ports) for member in members if derived}
     ports = {
-        name: reservations.reserve_preferred_or_any(port if uses_defaults else 0)
+        name: reservations.reserve_series(port if uses_defaults else 0, counts.get(name, 1))[0]
         for name, port in preferred_ports.items()
     }
     return {name: f"{reservations.host}:{port}" for name, port in ports.items()}
@@ -409,11 +429,17 @@ def listen_at_stable_addresses(
     reservations: PortReservations,
     broker_names: tuple[str, ...],
     preferred_ports: Mapping[str, int],
+    *,
+    derived: bool = False,
 ) -> dict[str, str]:
     """Listen on a stable address for each broker group, using the preferred port if it is free."""
+    preferred = [preferred_ports.get(name, 0) for name in broker_names]
+    if derived and preferred:
+        ports = reservations.listen_at_series(preferred[0], len(preferred))
+    else:
+        ports = tuple(map(reservations.listen_with_vip, preferred))
     return {
-        name: f"{reservations.host}:{reservations.listen_with_vip(preferred_ports.get(name, 0))}"
-        for name in broker_names
+        name: f"{reservations.host}:{port}" for name, port in zip(broker_names, ports, strict=True)
     }
 
 

@@ -7,8 +7,8 @@
         await cluster.start(leader)
 
 With `groups=3`, there are three broker groups, and each node runs one member of each. While all
-nodes are running, each group is led by a different node. A node is a single process, so its members
-are started, killed and paused together.
+nodes are running, each group is led by a different node. A node's members are started, killed and
+paused together. They share one process, unless `group_processes` is true.
 
 With `standby=3`, a second site named `west` has three more nodes and its own name server.
 
@@ -42,7 +42,7 @@ from attrs import define, field, frozen
 
 from dledger_py.admin import Admin
 from dledger_py.admin.requester import TIMEOUT_S
-from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader, NotRunning
+from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader
 from dledger_py.cluster.layout import (
     BROKER_BASE_PORT,
     NAMESRV_OF_SITE,
@@ -67,6 +67,7 @@ from dledger_py.cluster.layout import (
 from dledger_py.cluster.leaders import addresses_by_group, groups_that_know
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.cluster.processes import ProcessId, check_system
+from dledger_py.cluster.reopening import check_same_members, has_group_processes
 from dledger_py.cluster.security import SecurityFiles, shared_settings
 from dledger_py.cluster.servers import ServerProcess
 from dledger_py.cluster.standby import add_standby_members
@@ -154,6 +155,11 @@ class LocalCluster:
     """
     groups: int = field(default=1, kw_only=True)
     """The number of broker groups, from 1 to 9. Each node runs one member of every group."""
+    group_processes: bool = field(default=False, kw_only=True)
+    """Whether each member has its own process, as with the brokers' `group_count` setting.
+
+    A node's pid is then its supervisor's. A directory that already has data keeps its arrangement.
+    """
     flush: Literal["sync", "async"] = field(default="sync", kw_only=True)
     """The flush mode, which determines when a message is acknowledged.
 
@@ -211,7 +217,7 @@ class LocalCluster:
         """
         check_system()
         with self._lock(), self._reserved_ports() as layout:
-            self._check_same_members(layout)
+            check_same_members(layout)
             self._layout = layout
             layout.write_files()
             self._servers = self._create_servers(layout)
@@ -358,7 +364,9 @@ class LocalCluster:
             raise ClusterError(f"node {node} already exists")
         if self.standby:
             raise ClusterError("cannot add a broker to a local cluster that has a standby site")
-        member = reserve_free_member(self._reservations, node, None, groups=self.groups)
+        member = reserve_free_member(
+            self._reservations, node, None, groups=self.groups, derived=self.layout.group_processes
+        )
         member = reserve_grpc(self._reservations, member)
         layout = self._layout = self.layout.with_joined(member)
         layout.config_path(node).write_text(layout.broker_toml(member))
@@ -472,6 +480,11 @@ class LocalCluster:
         nodes = node_names(self.nodes, self.standby)
         sites, west_port = (MAIN, WEST) if self.standby else (MAIN,), 0
         broker_names = group_names(self.broker_name, self.groups)
+        derived = has_group_processes(self.directory, broker_names, default=self.group_processes)
+        if derived and self.dialled is not direct_address:
+            raise ClusterError(
+                "a process for each group derives its ports, so it cannot use dialled"
+            )
         reservations = self._reservations = PortReservations(reachable_host(self.host))
         loopback = PortReservations()
         try:
@@ -483,6 +496,7 @@ class LocalCluster:
                         groups=self.groups,
                         namesrv_port=namesrv,
                         base_port=brokers,
+                        derived=derived,
                     )
                     grpc_ports = fixed_grpc_ports(members)
                     stable_ports = {
@@ -493,7 +507,7 @@ class LocalCluster:
                 case FreePorts():
                     previous_ports = known_ports(self.directory)
                     namesrv_port, members = reserve_free(
-                        reservations, nodes, previous_ports, groups=self.groups
+                        reservations, nodes, previous_ports, groups=self.groups, derived=derived
                     )
                     grpc_ports = {
                         name: previous.grpc_port for name, previous in previous_ports.items()
@@ -510,9 +524,12 @@ class LocalCluster:
             )
             stable_groups = broker_names if self.stable_address else ()
             stable_addresses = {
-                site: listen_at_stable_addresses(reservations, stable_groups, ports)
+                site: listen_at_stable_addresses(
+                    reservations, stable_groups, ports, derived=derived
+                )
                 for site, ports in stable_ports.items()
             }
+            metrics = self.metrics and reserve_metrics(loopback, members, sites, derived=derived)
             yield Layout(
                 directory=self.directory,
                 host=reservations.host,
@@ -522,7 +539,8 @@ class LocalCluster:
                 broker_names=broker_names,
                 flush=self.flush,
                 dialled=self.dialled,
-                metrics=reserve_metrics(loopback, members, sites) if self.metrics else {},
+                group_processes=derived,
+                metrics=metrics or {},
                 stable_addresses=stable_addresses[MAIN],
                 west_nodes=nodes[self.nodes :],
                 west_namesrv_port=west_port,
@@ -560,33 +578,6 @@ class LocalCluster:
                         self.directory.rmdir()
         finally:
             os.close(fd)
-
-    def _check_same_members(self, layout: Layout) -> None:
-        """Check that the directory's data belongs to the same nodes and broker groups.
-
-        Changing the number of members would change what counts as a majority for the existing logs,
-        and could lose messages. A standby site may be added, because its members do not vote.
-        """
-        try:
-            previous_state = read_state(self.directory)
-        except NotRunning:
-            return
-        for site in previous_state.sites:
-            previous_nodes = [s.name for s in previous_state.brokers if s.site == site]
-            nodes = [member.node for member in layout.members_at(site)]
-            if previous_nodes != nodes:
-                brokers = "brokers" if site == MAIN else "standby brokers"
-                raise ClusterError(
-                    f"the data in {self.directory} belongs to {len(previous_nodes)} {brokers} "
-                    f"({', '.join(previous_nodes)}), not {len(nodes)}",
-                    hint=f"start the same number of {brokers}, or choose another directory.",
-                )
-        if previous_state.broker_names != layout.broker_names:
-            raise ClusterError(
-                f"the data in {self.directory} belongs to {_groups(previous_state.broker_names)}, "
-                f"not to {_groups(layout.broker_names)}",
-                hint="start the same broker groups, or choose another directory.",
-            )
 
     def _already_running(self) -> AlreadyRunning:
         try:
@@ -711,10 +702,6 @@ async def _in_parallel(action: Callable[[str], Awaitable[None]], names: Iterable
 
 def _options(settings: Mapping[str, str]) -> list[str]:
     return [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
-
-
-def _groups(names: tuple[str, ...]) -> str:
-    return f"group {names[0]}" if len(names) == 1 else f"groups {', '.join(names)}"
 
 
 def _is_same_file(path: Path, fd: int) -> bool:

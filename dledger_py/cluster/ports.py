@@ -20,6 +20,7 @@ from attrs import define, field
 
 from dledger_py.cluster.errors import PortTaken
 from dledger_py.remoting.listeners import BACKLOG
+from dledger_py.runtime.group_layout import GROUP_STEP
 from dledger_py.runtime.owner_lookup import port_owner
 
 VIP_PORT_OFFSET = 2
@@ -30,7 +31,7 @@ PORT_MAX = 65_535
 OTHER_PORTS_HINT = "choose other ports with --ports free, or with --namesrv-port and --base-port."
 
 ATTEMPTS_MAX = 50
-"""The maximum number of attempts to find a free port whose VIP port is also free."""
+"""The maximum number of attempts to find a series of free ports, for each broker group."""
 
 
 @define
@@ -81,27 +82,37 @@ class PortReservations:
 
     def reserve_any_with_vip(self) -> int:
         """Reserve a free port together with its VIP channel port, and return the main port."""
-        for _ in range(ATTEMPTS_MAX):
+        return self.reserve_series(0, 1, vip=True)[0]
+
+    def reserve_series(
+        self, preferred_port: int, count: int, *, vip: bool = False
+    ) -> tuple[int, ...]:
+        """Reserve a port for each of *count* broker groups, `GROUP_STEP` apart, and return them.
+
+        The first is *preferred_port* if that series is free. *vip* also reserves the VIP ports.
+        """
+        steps = range(0, count * GROUP_STEP, GROUP_STEP)
+        offsets = [*steps, *(step - VIP_PORT_OFFSET for step in steps if vip)]
+        if self.reserve_if_free(preferred_port + offset for offset in offsets):
+            return tuple(preferred_port + step for step in steps)
+        for _ in range(ATTEMPTS_MAX * count):
             port = self.reserve_any()
-            try:
-                self._sockets[port - VIP_PORT_OFFSET] = self._bind(
-                    port - VIP_PORT_OFFSET, exclusive=True
-                )
-            except OSError:
-                self.release(port)
-                continue
-            return port
+            if self.reserve_if_free((port + offset for offset in offsets[1:]), exclusive=True):
+                return tuple(port + step for step in steps)
+            self.release(port)
         raise PortTaken(
-            f"cannot find a pair of free ports on {self.host} after {ATTEMPTS_MAX} attempts",
+            f"cannot find {len(offsets)} related free ports on {self.host}",
             hint="nearly all ports may be in use; specify fixed ports instead.",
         )
 
-    def reserve_if_free(self, ports: Iterable[int]) -> bool:
+    def reserve_if_free(self, ports: Iterable[int], *, exclusive: bool = False) -> bool:
         """Reserve either all of these ports or none, and return whether they were reserved."""
-        reserved_ports: list[int] = []
+        ports, reserved_ports = list(ports), list[int]()
+        if any(port in self._sockets or not 1 <= port <= PORT_MAX for port in ports):
+            return False
         for port in ports:
             try:
-                self._sockets[port] = self._bind(port)
+                self._sockets[port] = self._bind(port, exclusive=exclusive)
             except OSError:
                 for reserved_port in reserved_ports:
                     self.release(reserved_port)
@@ -115,19 +126,15 @@ class PortReservations:
         Use *preferred_port* if both ports are free, and otherwise let the kernel choose. The
         sockets are added to `listeners`.
         """
-        pair = (preferred_port, preferred_port - VIP_PORT_OFFSET)
-        is_usable = (
-            VIP_PORT_OFFSET < preferred_port <= PORT_MAX and self._sockets.keys().isdisjoint(pair)
-        )
-        port = (
-            preferred_port
-            if is_usable and self.reserve_if_free(pair)
-            else self.reserve_any_with_vip()
-        )
-        for number in (port, port - VIP_PORT_OFFSET):
+        return self.listen_at_series(preferred_port, 1)[0]
+
+    def listen_at_series(self, preferred_port: int, count: int) -> tuple[int, ...]:
+        """Like `listen_with_vip`, for the ports of `reserve_series`."""
+        ports = self.reserve_series(preferred_port, count, vip=True)
+        for number in (*ports, *(port - VIP_PORT_OFFSET for port in ports)):
             self._sockets[number].listen(BACKLOG)
             self.listeners.append(self._sockets[number])
-        return port
+        return ports
 
     def release(self, port: int) -> None:
         self._sockets.pop(port).close()

@@ -58,6 +58,14 @@ class ProcessId:
         """Whether the process is stopped by a signal (SIGSTOP)."""
         return self.alive and _state_and_start(self.pid)[0] == "T"
 
+    def children(self) -> list["ProcessId"]:
+        """Return the running processes that this process's main thread has started."""
+        try:
+            pids = Path(f"/proc/{self.pid}/task/{self.pid}/children").read_text().split()
+        except OSError:
+            return []
+        return [child for pid in pids if (child := ProcessId.of(int(pid)))] if self.alive else []
+
     def signal(self, number: signal.Signals) -> bool:
         """Send a signal, and return False if the process has already exited."""
         fd = self._open()

@@ -114,19 +114,21 @@ class ServerProcess:
     async def kill(self) -> None:
         """Send SIGKILL. This resembles a power failure, except that the page cache survives."""
         self._exit_is_expected = True
-        self._signal(signal.SIGKILL)
+        children = self._signal_all(signal.SIGKILL)
         with trio.move_on_after(KILL_WAIT_S):
             await self._exit_event.wait()
+            for process in children:
+                await trio.to_thread.run_sync(process.wait_ended, KILL_WAIT_S)
             return
         raise ServerFailed(f"{self.name} (pid {self.pid}) was killed but has not exited")
 
     def pause(self) -> None:
         """Pause the server with SIGSTOP. The process stays alive but does not respond."""
-        self._signal(signal.SIGSTOP)
+        self._signal_all(signal.SIGSTOP)
         self.paused = True
 
     def resume(self) -> None:
-        self._signal(signal.SIGCONT)
+        self._signal_all(signal.SIGCONT)
         self.paused = False
 
     @property
@@ -146,6 +148,12 @@ class ServerProcess:
         self._require_popen().send_signal(
             number
         )  # Popen never signals a process that it has reaped.
+
+    def _signal_all(self, number: signal.Signals) -> list[ProcessId]:
+        """Also signal the processes of a server's broker groups, and return those."""
+        children = self.process.children() if self.process else []
+        self._signal(number)
+        return [process for process in children if process.signal(number)]
 
     def _spawn(self, ready_fd: int) -> "subprocess.Popen[bytes]":
         # This must not run in a worker thread, because the child dies with the thread that started

@@ -44,7 +44,6 @@ async def _join(admin: Admin, layout: Layout, broker_name: str) -> bool:
     members = layout.members_at(WEST)
     for member in members:
         if member.node not in listed:
-            await admin.add_member(
-                member.node, member.peer_address, broker_name=broker_name, site=WEST
-            )
+            address = layout.peer_address(member.node, broker_name)
+            await admin.add_member(member.node, address, broker_name=broker_name, site=WEST)
     return all(member.node in joined for member in members)
