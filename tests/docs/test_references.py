@@ -30,7 +30,7 @@ def settings_of(cls: type[attrs.AttrsInstance], prefix: str = "") -> Iterator[st
     for field in attrs.fields(attrs.resolve_types(cls)):
         if isinstance(field.type, type) and attrs.has(field.type):
             yield from settings_of(field.type, f"{prefix}{field.name}.")
-        else:
+        elif "derived" not in field.metadata:
             yield prefix + field.name
 
 

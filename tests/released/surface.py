@@ -191,7 +191,8 @@ def _commands(command, path):
 def _settings(config, above=""):
     attrs.resolve_types(config)
     for attribute in attrs.fields(config):
-        yield above + attribute.name
+        if "derived" not in attribute.metadata:
+            yield above + attribute.name
         if attrs.has(attribute.type):
             yield from _settings(attribute.type, f"{above}{attribute.name}.")
 
