@@ -1,12 +1,13 @@
 """A scenario that changes the members of a broker group under load, as an operator would.
 
-Each round has three steps:
+Each round has four steps:
 
 1. Add a broker with an empty data directory. It receives the log and then becomes a voter.
 2. Remove the leader, and then stop its process.
 3. Replace a follower that was killed and whose data directory was deleted.
+4. Move a member to a new broker, and then stop its process.
 
-After a round, the broker group is back to its original size and has one new member.
+After a round, the broker group is back to its original size and has two new members.
 """
 
 import shutil
@@ -21,7 +22,9 @@ from chaos.recorder import Recorder
 from chaos.server_logs import unexpected_errors
 from chaos.verdict import Verdict, check_history
 from dledger_py.admin import Admin
+from dledger_py.broker.leadership.move_guard import FORWARDING_S
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.remoting.commands.operations import ChangeMembers
 
 GAP_MAX_S: Final = 2.0
 POLL_INTERVAL_S: Final = 0.1
@@ -34,6 +37,8 @@ class Plan:
     times: int = 1
     nodes: int = 3
     gap_max_s: float = GAP_MAX_S
+    moves_leader: bool = True
+    """Whether to move the leader, which takes half a minute longer than moving a follower."""
 
 
 async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
@@ -50,9 +55,10 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
         async with under_load(cluster, recorder, say) as load:
             await load.wait_for_sends()
             for number in range(plan.times):
-                await _add(cluster, admin, load, f"n{plan.nodes + number}")
+                await _add(cluster, admin, load, f"n{plan.nodes + 2 * number}")
                 await _remove(cluster, admin, load)
                 await _replace(cluster, admin, load)
+                await _move(cluster, admin, load, f"n{plan.nodes + 2 * number + 1}", plan)
     errors = unexpected_errors(directory, expected={"member.folder_unknown"})  # It was wiped.
     return check_history(recorder.history(), gap_max_s=plan.gap_max_s, findings=errors)
 
@@ -78,9 +84,7 @@ async def _remove(cluster: LocalCluster, admin: Admin, load: Load) -> None:
 
 
 async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:
-    leader = await cluster.wait_leader()
-    running = [node for node, member in cluster.members.items() if member.state == "running"]
-    node = next(node for node in running if node != leader)
+    node = _a_follower(cluster, await cluster.wait_leader())
     load.fault("killed and wiped", node)
     await cluster.kill(node)
     shutil.rmtree(cluster.layout.data_path(node))
@@ -92,9 +96,30 @@ async def _replace(cluster: LocalCluster, admin: Admin, load: Load) -> None:
     load.say(f"{node} lost its data directory, was replaced and is a voter again")
 
 
-async def _wait_membership(admin: Admin, node: str, expected: str) -> None:
+async def _move(cluster: LocalCluster, admin: Admin, load: Load, node: str, plan: Plan) -> None:
+    leader = await cluster.wait_leader()
+    old = leader if plan.moves_leader else _a_follower(cluster, leader)
+    member = await cluster.add_broker(node)
+    load.fault("moved", old)
+    move = ChangeMembers(change="add", node=node, address=member.peer_address, replaces=old)
+    await admin.ask(cluster.members[leader].address, move)
+    await _wait_membership(admin, node, "voter", timeout_s=FORWARDING_S + RECOVERY_TIMEOUT_S)
+    await _wait_membership(admin, old, "")
+    await cluster.stop(old)
+    await load.wait_for_sends()
+    load.say(f"{node} took the place of {old}")
+
+
+def _a_follower(cluster: LocalCluster, leader: str) -> str:
+    running = (node for node, member in cluster.members.items() if member.state == "running")
+    return next(node for node in running if node != leader)
+
+
+async def _wait_membership(
+    admin: Admin, node: str, expected: str, timeout_s: float = RECOVERY_TIMEOUT_S
+) -> None:
     """Wait until the leader reports the node's membership as `expected` ("" for a non-member)."""
-    with trio.move_on_after(RECOVERY_TIMEOUT_S):
+    with trio.move_on_after(timeout_s):
         while True:
             states = await admin.raft_status()
             has_leader = any(state.role == "leader" for state in states)
@@ -102,6 +127,4 @@ async def _wait_membership(admin: Admin, node: str, expected: str) -> None:
             if has_leader and memberships.get(node, "") == expected:
                 return
             await trio.sleep(POLL_INTERVAL_S)
-    raise TimeoutError(
-        f"{node} did not become a {expected or 'non-member'} within {RECOVERY_TIMEOUT_S:g} s"
-    )
+    raise TimeoutError(f"{node} did not become a {expected or 'non-member'} within {timeout_s:g} s")

@@ -280,12 +280,10 @@ class Clients:
         body = b"enableMixedMessageType=true"
         await self._request(member, UpdateBrokerConfig(), "change a setting", body)
 
-    async def change(
-        self, leader: str, change: str, node: str, address: str, site: str | None
-    ) -> None:
-        """Ask the leader to add or remove a member. Only adding needs `address` and `site`."""
-        request = ChangeMembers(change=change, node=node, address=address, site=site)
-        await self._request(leader, request, f"{change} {node}")
+    async def change(self, leader: str, request: ChangeMembers) -> None:
+        """Ask the leader to change the members."""
+        replaced = f" in place of {request.replaces}" if request.replaces else ""
+        await self._request(leader, request, f"{request.change} {request.node}{replaced}")
 
     async def _request(
         self, leader: str, request: Request[None], description: str, body: bytes = b""

@@ -12,6 +12,7 @@ from chaos.sim.nodes.group_faults import closure, outage
 from chaos.sim.nodes.lost_chunks import lose_chunk, ruin_chunk
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.mix import Feature
+from chaos.sim.nodes.operator import Move
 from chaos.sim.nodes.plan import GROUP_OUTAGES, LEADER, Fault
 from chaos.sim.nodes.recovery import drill, rescue, restore
 from chaos.sim.nodes.scheduling import random_source
@@ -323,9 +324,14 @@ async def _report_loss(world: World, fault: Fault, member: Member, other: Member
 
 
 async def _remove_and_add_back(world: World, fault: Fault, member: Member, other: Member) -> None:
-    """Have the operator remove the member from the broker group and add it back later."""
+    """Have the operator remove the member from the broker group and add it back later.
+
+    Half of the members return by a move, after which the member that they replace is added back.
+    """
     excluded = world.operator.excluded
     excluded[member.name] = None
+    if fault.size < 0.5 and other.site == member.site:
+        world.operator.moves[member.name] = Move(old=other.name, is_preferred=fault.size < 0.2)
     try:
         await trio.sleep(fault.for_s)
     finally:

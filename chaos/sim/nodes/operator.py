@@ -12,6 +12,7 @@ from attrs import define, field, frozen
 
 from chaos.sim.nodes.clients import Clients
 from chaos.sim.nodes.members import Member, newest_leader, peer_address_of
+from dledger_py.remoting.commands.operations import ChangeMembers
 
 POLL_INTERVAL_S = 0.3
 
@@ -19,8 +20,17 @@ POLL_INTERVAL_S = 0.3
 @frozen
 class _Step:
     change: str
-    """Either "add" or "remove"."""
+    """One of "add", "remove" and "prefer"."""
     node: str
+    replaces: str | None = None
+
+
+@define(kw_only=True)
+class Move:
+    """The member that a returning one replaces, and whether to prefer it as leader first."""
+
+    old: str
+    is_preferred: bool
 
 
 @define(eq=False)
@@ -33,6 +43,8 @@ class Operator:
     """The members that should currently be excluded from the broker group."""
     lost: dict[str, int] = field(factory=dict)
     """The members whose directories were emptied, with the old directory ids."""
+    moves: dict[str, Move] = field(factory=dict)
+    """The moves to attempt, by the name of the returning member."""
     _removed: dict[str, None] = field(factory=dict)
     """The members in `lost` that have since been removed. Each is removed only once, to verify that
     one removal is sufficient.
@@ -69,9 +81,14 @@ class Operator:
                 address = peer_address_of(step.node) if step.change == "add" else ""
                 self._request_in_flight = self.has_requested_change = True
                 site = self.members[step.node].site
-                await self.clients[0].change(
-                    leader.name, step.change, step.node, address, site if address else None
+                request = ChangeMembers(
+                    change=step.change,
+                    node=step.node,
+                    address=address,
+                    site=site if address else None,
+                    replaces=step.replaces,
                 )
+                await self.clients[0].change(leader.name, request)
                 self._request_in_flight = False
 
     def leader(self) -> Member | None:
@@ -93,10 +110,18 @@ class Operator:
                 if name in self.lost:
                     self._removed[name] = None
                 if name not in self.excluded:
-                    return _Step("add", name)
+                    return self._addition(name)
             elif name in self.excluded or (name in self.lost and name not in self._removed):
                 return _Step("remove", name)
         return None
+
+    def _addition(self, name: str) -> _Step:
+        move = self.moves.get(name)
+        if move is not None and move.is_preferred:
+            move.is_preferred = False
+            return _Step("prefer", move.old)
+        self.moves.pop(name, None)  # If the move is refused, the next request is a plain addition.
+        return _Step("add", name, move.old if move else None)
 
     def has_all_voters(self) -> bool:
         """Check whether every member is known to be in the group with its current data directory.
@@ -108,7 +133,7 @@ class Operator:
             return False
         members = leader.broker.context.ledger.members
         return (
-            not members.changing
+            not (members.changing or members.moves)
             and set(members.names) == set(self.members)
             and set(members.voters)
             == {m.name for m in self.members.values() if m.site == leader.site}

@@ -106,7 +106,7 @@ KINDS: dict[str, tuple[float, Draw]] = {
     "damaged snapshots": (0.5, _uniform_fault("damaged snapshots", (0.05, 2.0), (0, 1))),
     "slow disk": (1.5, _uniform_fault("slow disk", (0.5, 8.0), (0.01, 0.5))),
     "transfer": (1.5, _uniform_fault("transfer", (0, 0))),
-    "send away": (1.0, _uniform_fault("send away", (0.5, 8.0))),
+    "send away": (1.0, _uniform_fault("send away", (0.5, 8.0), (0, 1))),
     "empty": (1.0, _uniform_fault("empty", (0.05, 4.0))),
     "name server kill": (0.5, _uniform_fault("name server kill", (0.1, 5.0))),
 }

@@ -16,6 +16,7 @@ from chaos.sim.nodes.mix import Feature, Mix, Workload
 from dledger_py.access import cluster_keys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.archive import garbage, repair, rewriter
+from dledger_py.broker.leadership import move_guard
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state import archive
 from dledger_py.broker.store import disk_monitor
@@ -63,6 +64,7 @@ def patches_of(mix: Mix, random: Random) -> tuple[Patch, ...]:
         (trio.to_thread, "run_sync", _run_inline),
         (uuid, "uuid4", lambda: uuid.UUID(int=random.getrandbits(128), version=4)),
         (cluster_keys, "secrets", _Secrets(random)),
+        (move_guard, "FORWARDING_S", 3.0),  # Otherwise few faults would follow a move.
     ]
     if Feature.TRIMMING in mix:
         rows = sum(count for part, count in ARCHIVE_ROWS.items() if part in mix) or 24
