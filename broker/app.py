@@ -165,7 +165,7 @@ class Broker:
         self.feature_levels = FeatureLevelUpgrader(context, self.settings_survey.run_soon)
         self.adopter = Adopter(context)
         self.preferred_leader = PreferredLeader(context, self.clock_monitor)
-        self.move_guard = MoveGuard(context, ArchiveGuard(context))
+        self.move_guard = MoveGuard(context, ArchiveGuard(context), self.preferred_leader)
         self.pop_queues = PopQueues(context, components.pop_selection(context))
         self.lite_clients = LiteClients(context)
         self.lite_cleanup = components.lite_cleanup(context)

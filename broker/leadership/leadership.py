@@ -257,14 +257,14 @@ class Leadership:
         except (Unreachable, Indefinite, ClientClosed):
             return None
 
-    async def hand_over(self, successor: str) -> None:
+    async def hand_over(self, successor: str, *, prepare_s: float = PREPARE_TIMEOUT_S) -> None:
         """Transfer leadership without failing any write.
 
         Writes in flight complete first, and new writes wait for the successor.
 
         **Raises** the same errors as `Ledger.transfer_leadership`.
         """
-        await self.prepare(successor)
+        await self.prepare(successor, prepare_s)
         async with self.writes_held():
             await self.broker.ledger.transfer_leadership(successor)
 
@@ -282,7 +282,7 @@ class Leadership:
         finally:
             self._adjust_handover_count(-1)
 
-    async def prepare(self, successor: str) -> None:
+    async def prepare(self, successor: str, timeout_s: float = PREPARE_TIMEOUT_S) -> None:
         """Ask the successor to prepare for leadership.
 
         Preparation only shortens the pause in writes, so failures are ignored. Earlier releases
@@ -291,12 +291,12 @@ class Leadership:
         address = self.broker.client_address_of(successor)
         if address is None or successor == self.node:
             return
-        with trio.move_on_after(PREPARE_TIMEOUT_S), suppress(ClientError):
+        with trio.move_on_after(timeout_s), suppress(ClientError):
             connection_manager = self.dialer.open_as_server(
                 *split_address(address, owner=successor)
             )
             async with connection_manager as connection:
-                await connection.call(PrepareToLead())
+                await connection.call(PrepareToLead(), timeout_s=timeout_s)
 
     def _adjust_handover_count(self, change: int) -> None:
         self._handovers += change

@@ -2,7 +2,8 @@
 
 Any voter may be elected, so the learner must be able to serve clients first. The member that it
 replaces must not be the leader, and must have forwarded requests for as long as clients cache its
-address.
+address. It hands over only once the learner is ready, so that forwarding never competes with the
+copy, and a move that fails costs no handover.
 """
 
 from math import ceil, inf
@@ -12,7 +13,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.leadership.preferred_leader import LAG_ENTRIES_MAX
+from dledger_py.broker.leadership.preferred_leader import LAG_ENTRIES_MAX, PreferredLeader
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.membership_updater import MembershipGuard
@@ -36,6 +37,7 @@ class MoveGuard:
 
     broker: BrokerContext
     archive: MembershipGuard
+    handovers: PreferredLeader
     _leader: str | None = field(default=None, init=False)
     _led_until: dict[str, float] = field(factory=dict, init=False)
     """When the successor of each former leader became known."""
@@ -109,8 +111,10 @@ class MoveGuard:
         broker, members = self.broker, self.broker.ledger.members
         old = members.moves.get(learner)
         if old == broker.config.node:
-            # A sole voter needs the learner as its successor.
-            return f"{old} has not handed over leadership yet" if members.voters != (old,) else None
+            if members.voters == (old,):
+                return None  # A sole voter needs the learner as its successor.
+            self.handovers.leave()
+            return f"{old} has not handed over leadership yet"
         if old is None or broker.config.stable_address or not broker.ledger.is_connected_to(old):
             return None
         remaining_s = self._led_until.get(old, -inf) + FORWARDING_S - trio.current_time()

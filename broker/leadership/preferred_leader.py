@@ -19,8 +19,8 @@ leadership to a faulty preferred member; see DLedger's issue 287.)
 A member with a nearly full disk rejects leadership, and the leader cannot know this in advance. The
 failed transfer blocks writes for an election timeout, which is why the waiting periods are long.
 
-A change of preference resets the back-off. A leader that is being replaced hands over to any voter
-that meets the conditions, with a back-off of its own.
+A change of preference resets the back-off. A leader whose replacement is ready hands over to any
+voter that meets the conditions, with a back-off of its own.
 
 `HandoverPolicy` makes the decisions and reads no clock. `PreferredLeader` observes the group and
 performs the transfer.
@@ -66,6 +66,12 @@ PAUSE_MAX_S: Final = 600.0
 
 BACKOFF_RESET_S: Final = 600.0
 """How long the preferred member must remain the leader before the back-off is reset."""
+
+PREPARE_TIMEOUT_S: Final = 9.0
+"""How long the successor may take to load its deduplication cache, which it keeps for 10 s.
+
+Large messages take seconds to read. These transfers are not urgent, and writes would wait instead.
+"""
 
 LAG_ENTRIES_MAX: Final = 256
 """How many entries the preferred member may lag behind the commit index.
@@ -163,8 +169,14 @@ class PreferredLeader(SupervisedTask):
     broker: BrokerContext
     clocks: ClockMonitor
     policy: HandoverPolicy = field(factory=lambda: HandoverPolicy(""), init=False)
-    _is_replaced: bool = field(default=False, init=False)
+    _is_leaving: bool = field(default=False, init=False)
     _changed: trio.Event = field(factory=trio.Event, init=False)
+
+    def leave(self) -> None:
+        """Hand over to any voter, for as long as this member is being replaced."""
+        if not self._is_leaving:
+            self.policy, self._is_leaving = HandoverPolicy(self.policy.preferred), True
+            self.group_changed()
 
     def group_changed(self) -> None:
         """Update the policy immediately, because polling alone could miss a leader change."""
@@ -182,7 +194,7 @@ class PreferredLeader(SupervisedTask):
     async def _hand_over(self, successor: str) -> None:
         group = self.broker.config.broker_name
         try:
-            await self.broker.leadership.hand_over(successor)
+            await self.broker.leadership.hand_over(successor, prepare_s=PREPARE_TIMEOUT_S)
         except LedgerError as error:
             self.policy.failed()
             log.warning(
@@ -199,9 +211,9 @@ class PreferredLeader(SupervisedTask):
         """Update the policy, and return the member that should take over now, if any."""
         broker, view = self.broker, self.broker.view()
         preferred = preferred_leader_of(broker)
-        is_replaced = broker.config.node in broker.ledger.members.moves.values()
-        if (preferred, is_replaced) != (self.policy.preferred, self._is_replaced):
-            self.policy, self._is_replaced = HandoverPolicy(preferred), is_replaced
+        self._is_leaving &= broker.config.node in broker.ledger.members.moves.values()
+        if preferred != self.policy.preferred:
+            self.policy = HandoverPolicy(preferred)
         ready = list(filter(self._can_take_over, self._candidates()))
         leads = view.role == "leader" and view.ready
         observation = Observation(leader=view.leader, leads=leads, can_take_over=bool(ready))
@@ -218,7 +230,7 @@ class PreferredLeader(SupervisedTask):
         return [
             voter
             for voter in voters
-            if voter != broker.config.node and (self._is_replaced or voter == preferred)
+            if voter != broker.config.node and (self._is_leaving or voter == preferred)
         ]
 
     def _can_take_over(self, voter: str) -> bool:

@@ -100,11 +100,11 @@ async def test_of_two_concurrent_moves_one_is_refused_and_the_other_can_be_cance
 
 
 async def test_removing_the_replaced_voter_leaves_no_extra_voter(open_group, monkeypatch):
-    monkeypatch.setattr("dledger_py.ledger.member_changes.CHANGE_WAIT_S", 0)
     async with open_group(4) as group:
         leader, old, other = await start_group(group)
         await leader.ledger.moves.start("n3", group.peers["n3"], old)
         await leader.ledger.remove_member(old)
+        monkeypatch.setattr("dledger_py.ledger.member_changes.CHANGE_WAIT_S", 0)
         with pytest.raises(ChangeRefused, match=f"n3 is taking the place of {old}"):
             await leader.ledger.add_member(old, group.peers[old])
         await start_joining(group, "n3")

@@ -3,10 +3,12 @@
 from contextlib import asynccontextmanager
 
 import pytest
+import trio
 from attrs import evolve
 
 from dledger_py.broker.admin.runtime_table import RuntimeTable
-from dledger_py.broker.leadership import move_guard, preferred_leader
+from dledger_py.broker.leadership import leadership, move_guard, preferred_leader
+from dledger_py.broker.produce.deduplication_loader import DeduplicationLoader
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -92,6 +94,26 @@ async def test_the_logged_preference_overrides_the_setting_without_a_back_off(tm
             await group.wait_until(lambda node=node: group.members[node].leads)
 
         assert "n1" == (await runtime(group.members["n0"]))["raftPreferredLeader"]
+
+
+async def test_a_handover_by_preference_waits_for_a_successor_that_is_slow_to_prepare(
+    tmp_path, monkeypatch
+):
+    prepared = []
+
+    async def prepare_slowly(loader):
+        await trio.sleep(leadership.PREPARE_TIMEOUT_S + 0.2)  # This is the simulated disk.
+        prepared.append(loader.ledger.view.role)
+
+    async with brokers(tmp_path, 2) as group:
+        await group.start()
+        await group.wait_initialised()
+        (follower,) = await group.wait_followers()
+        monkeypatch.setattr(DeduplicationLoader, "prepare", prepare_slowly)
+        await change(await group.wait_leader(), change="prefer", node=follower.node)
+        await group.wait_until(lambda: follower.leads)
+
+    assert ["follower"] == prepared
 
 
 async def test_a_learner_that_could_not_serve_clients_is_not_swapped_in(tmp_path, monkeypatch):

@@ -226,7 +226,7 @@ class Member:
             broker, SimpleNamespace(is_wrong=self.wrong_clocks.__contains__)
         )
 
-    async def _transfer(self, to: str) -> None:
+    async def _transfer(self, to: str, prepare_s: float) -> None:
         self.transfers.append((to, trio.current_time()))
         outcome = self.outcomes.pop(0)
         if outcome is not None:
