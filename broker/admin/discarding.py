@@ -1,10 +1,11 @@
-"""Handles the request that makes a removed member delete its data."""
+"""Handles the request that makes a removed or retired member delete its data."""
 
 from attrs import define
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.waiting.discarding import discard
 from dledger_py.remoting.commands.operations import DiscardMember
+from dledger_py.remoting.commands.peers import Stage
 from dledger_py.remoting.router import Refused, RequestContext, Response, handles
 
 
@@ -30,6 +31,8 @@ class DiscardHandler:
         directory_id = f"{members.own.directory_id:x}"
         if request.directory_id != directory_id:
             return f"its directory id is {directory_id}, not {request.directory_id!r:.40}"
+        if self.broker.state.closure.stage == Stage.RETIRED:
+            return None
         if ledger.view.role == "leader":
             return "it is the leader"
         if ledger.sites.state in ("fenced", "superseded"):

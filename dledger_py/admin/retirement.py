@@ -111,7 +111,7 @@ async def _find_once(admin: Admin, name: str) -> Group | None:
     logged = (parse_pairs(table.get("raftClientAddresses", ""), "=") for table in tables.values())
     others = {address for pairs in logged for address in pairs.values() if address} - addresses
     tables |= await _runtimes(admin, others)
-    if any("retirementStage" not in t and "raftDirectoryId" not in t for t in tables.values()):
+    if any("retirementStage" not in table for table in tables.values()):
         raise Refused(f"broker group {name!r} cannot be retired until it runs release 0.10.0")
     members = {
         address: table
@@ -133,7 +133,7 @@ async def _find_once(admin: Admin, name: str) -> Group | None:
 
 
 def _stage(runtime: Runtime) -> Stage:
-    return Stage(int(runtime.get("retirementStage", 0)))
+    return Stage(int(runtime["retirementStage"]))
 
 
 async def _runtimes(admin: Admin, addresses: Collection[str]) -> dict[str, Runtime]:
@@ -261,7 +261,7 @@ async def remove(admin: Admin, name: str, *, force: bool) -> dict[str, str]:
     async def discard(address: str) -> None:
         runtime = group.members[address]
         if _stage(runtime) is not Stage.RETIRED and not force:
-            kept[address] = "it has missed the retirement, so add --force"
+            kept[address] = "it has missed the retirement, and needs --force"
             return
         # Only a member whose own state is retired accepts index 0.
         index = 0 if _stage(runtime) is Stage.RETIRED else int(runtime["raftLastIndex"]) + 1

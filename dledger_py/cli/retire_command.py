@@ -107,7 +107,7 @@ def retire_broker_group(
             _show(f"{name} {'would be' if dry_run else 'is'} {state}", blocking, left)
             say("Nothing was changed." if dry_run else NEXT_STEPS[state])
         for address, reason in kept.items():
-            hint(f"{address} still has data of {name}, because {reason}; repeat the command later")
+            hint(f"repeat the command for {address}, which still has data because {reason}")
         if remove and blocking:
             fail(f"{name} was not removed; wait, or give up what is left with --abandon NAME")
 

@@ -187,6 +187,7 @@ class DiscardMember(Request[None]):
     This is an extension to RocketMQ's protocol. The response is sent once the decision is on disk.
     The member then closes its connections, and returns with a new directory id. It refuses if it
     has another directory id, knows a newer configuration, leads, or has missed a promotion.
+    Only the first of these applies if its own state says that the broker group is retired.
     """
 
     code = RequestCode.DISCARD_MEMBER

@@ -5,18 +5,21 @@ import time
 
 import pytest
 import structlog
+from attrs import evolve
 
-from dledger_py.admin import groups, retention, retirement
+from dledger_py.admin import groups, removal, retention, retirement
 from dledger_py.client import Queue
-from dledger_py.client.errors import ResponseError
+from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.client.transport.route_tables import parse_route
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.operations import DiscardMember
 from dledger_py.remoting.commands.peers import SetRetirement, Stage
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.send import SendMessage
 from tests.admin.broker_groups import Groups
 from tests.broker.peers.cluster import A, B, open_cluster
-from tests.broker.running_brokers import dial
+from tests.broker.running_brokers import brokers, dial
+from tests.broker.waiting.processes import Processes
 from tests.polling import wait_until
 
 pytestmark = pytest.mark.slow
@@ -166,9 +169,11 @@ async def test_consumers_get_no_queues_of_drained_topics(tmp_path):
 
         await (await retirement.find(cluster.admin, B)).set_stage(Stage.RETIRING)
         for _ in range(2):  # Outdated routes still work, and the fast path caches the topic.
-            await send_to_b(cluster, "unread")
+            await client.send("unread", b"x", queue=Queue("unread", B, 0))
         await retire(cluster)
         assert ["unread", "delayed", "dead"] == read_at_b()
+        with pytest.raises(Refused):
+            await client.send("unread", b"x", queue=Queue("unread", B, 0))
         with pytest.raises(ResponseError, match="closed to producers"):
             await send_to_b(cluster, "unread")
 
@@ -227,3 +232,72 @@ async def test_a_group_that_is_down_is_not_empty(tmp_path, monkeypatch):
 
         assert "what it holds is unknown" in await retire(cluster, "--remove --force", code=1)
         assert [B] == [peer.name for peer in cluster.leader(A).state.peers.members()]
+
+
+async def discard(processes, name):
+    directory_id = (await processes.runtime(name))["raftDirectoryId"]
+    await processes.ask(name, DiscardMember(directory_id=directory_id, configuration_index=0))
+
+
+@pytest.mark.parametrize("killed_after", [None, "the decision", "one member"])
+async def test_a_removed_group_stays_forgotten(tmp_path, killed_after):
+    voters = ("n0", "n1", "n2")
+    async with open_cluster(tmp_path, A) as cluster:
+        settings = {"broker_name": B, "namesrv": (cluster.address,)}
+        group = await cluster.stack.enter_async_context(brokers(tmp_path / B, 4, **settings))
+        processes = Processes(group, cluster.name_server)
+        configs = {name: processes.config(name, *voters) for name in voters}
+        configs["n3"] = processes.config("n3", "n0", "n3", join=True)
+        await processes.start(*configs.values())
+        await wait_until(lambda: cluster.queue_list("TBW102").keys() == {A, B})
+        await cluster.admin.add_member("n3", group.peer("n3"), site="west", broker_name=B)
+        await wait_until(lambda: processes["n3"].context.ledger.sites.state == "standby")
+        await wait_until(lambda: cluster.leader(A).state.peers.members())
+        await wait_until(processes[processes.leader].context.state.peers.members)
+        await cluster.admin.update_topic("T", cluster="DefaultCluster")
+        await (await cluster.client()).send("T", b"x", queue=Queue("T", B, 0))
+        leader = processes.leader
+        dead = min({*voters} - {leader})
+        await processes.stop(dead)
+
+        assert [("lag", "T", "")] == list(rows(await retire(cluster, "--remove", code=1)))
+        for name in processes.nodes:
+            with pytest.raises(ResponseError, match="keeps its data"):
+                await discard(processes, name)
+        if killed_after:
+            total = processes[leader].context.state.queues.messages_total
+            await (await retirement.find(cluster.admin, B)).set_stage(Stage.RETIRED, (), total)
+            assert "has been retired" in await retire(cluster, "--reopen", code=1)
+        if killed_after == "one member":
+            await removal.remove(cluster.admin, frozenset({B}), is_retired=True)
+            states = [processes[name].context.state for name in processes.nodes]
+            await wait_until(lambda: all(s.closure.stage == Stage.RETIRED for s in states))
+            await discard(processes, leader)
+        report = await retire(cluster, "--remove --abandon T")
+
+        def have_no_data():
+            return all(processes[name].monitor.is_waiting() for name in processes.nodes)
+
+        async def has_findings(*severities):
+            findings = (await cluster.admin.health()).findings
+            assert [*severities] == [item.severity.name for item in findings], findings
+            return True
+
+        assert "removed" == report["state"]
+        assert configs[dead].advertised in report["membersWithData"]
+        await wait_until(have_no_data)
+        await wait_until(has_findings, retry_on=AssertionError)
+
+        await processes.stop(*processes.nodes)
+        await cluster.stop(A)
+        await cluster.restart_name_server()
+        await cluster.start(A)
+        await processes.start(*(evolve(config, join_wait_ms=0) for config in configs.values()))
+        await wait_until(lambda: has_findings("NOTE"), retry_on=AssertionError)
+        assert [A] == [other.broker_name for other in await cluster.admin.broker_groups()]
+        assert "--force" in (await retire(cluster, "--remove"))["membersWithData"].popitem()[1]
+
+        assert {} == (await retire(cluster, "--remove --force"))["membersWithData"]
+        await wait_until(have_no_data)
+        await wait_until(has_findings, retry_on=AssertionError)
+        assert "removed" == (await retire(cluster, "--remove"))["state"]
