@@ -170,7 +170,7 @@ class ClientListener:
         """
         broker, isolated_s = self.broker, 0
         while True:
-            await reactor.sleep(1)
+            await reactor.wait_period(1)
             isolated_s = isolated_s + 1 if is_isolated(broker) else 0
             if isolated_s in ISOLATION_DRAIN_TIMES_S:
                 log.info("broker.clients_sent_away", reason="no other member is reachable")

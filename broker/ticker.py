@@ -49,12 +49,16 @@ class Ticker(SupervisedTask):
         A leader's delay is progress, because it steps down if its quorum or its disk is silent.
         """
         ledger, leadership, earlier_index = self.broker.ledger, self.broker.leadership, 0
-        while True:
-            await reactor.sleep(progress.INTERVAL_S)
+
+        def check() -> float:
+            nonlocal earlier_index
             is_committing_slowly = leadership.leads and ledger.applied_index < earlier_index
             if is_committing_slowly or leadership.is_relaying_slowly():
                 self.broker.server.report_progress()
             earlier_index = ledger.log.last_index
+            return reactor.next_period(progress.INTERVAL_S)
+
+        await reactor.repeat(reactor.next_period(progress.INTERVAL_S), check)
 
     async def _tick(self) -> None:
         broker, last_s = self.broker, 0

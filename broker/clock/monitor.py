@@ -19,6 +19,7 @@ from dledger_py.broker.clock.group_clock import SKEW_MAX_MS, ClockReading
 from dledger_py.broker.clock.saved_time import SavedTime, load_time, newest_timestamp, save_time
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.errors import LedgerError
+from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
 
@@ -82,9 +83,8 @@ class ClockMonitor(SupervisedTask):
                     self._save_at = trio.current_time() + SAVE_INTERVAL_S
                     save_clock = partial(save_time, files, directory, clock.saved_state())
                     await broker.run_in_thread(save_clock, abandon_on_cancel=True)
-                with trio.move_on_after(
-                    ROUND_INTERVAL_S if clock.initialised else INITIAL_ROUND_INTERVAL_S
-                ):
+                interval_s = ROUND_INTERVAL_S if clock.initialised else INITIAL_ROUND_INTERVAL_S
+                with trio.move_on_at(reactor.next_period(interval_s)):
                     await self._wakeup.wait()
         finally:
             for peer in self._peers.values():

@@ -139,7 +139,7 @@ class BrokerMonitor(SupervisedTask):
         self._running = True
         try:
             for second in count(1):
-                await reactor.sleep(CHECK_INTERVAL_S)
+                await reactor.wait_period(CHECK_INTERVAL_S)
                 try:
                     await self._check(second)
                 except Exception:

@@ -19,6 +19,7 @@ from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
 from dledger_py.remoting.commands.routing import ClaimName, GetSetting
+from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
 
@@ -88,11 +89,15 @@ class NameClaim:
     async def wait_for_first_message(self) -> None:
         """Return once the group has a message, which ends the claim."""
         deadline = trio.current_time() + RESPONSE_WAIT_S
-        while not self.has_messages:
-            await trio.sleep(POLL_INTERVAL_S)
+
+        def check() -> bool:
             if trio.current_time() >= deadline:
                 for name_server in tuple(self._awaited):
                     self.unreachable(name_server)
+            return self.has_messages
+
+        if not self.has_messages:
+            await reactor.poll_until(check, POLL_INTERVAL_S)
         self.on_change()
 
 

@@ -184,7 +184,7 @@ class CheckBack(SupervisedTask):
         """
         self._forget()  # If this task was restarted, its schedule may be incomplete.
         while True:
-            await reactor.sleep(SCAN_INTERVAL_S)
+            await reactor.wait_period(SCAN_INTERVAL_S)
             await self.scan_if_leader()
 
     async def scan_if_leader(self) -> None:

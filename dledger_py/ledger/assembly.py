@@ -284,6 +284,7 @@ def _ticker(config: LedgerConfig, driver: Driver, monitor: CatchUpMonitor) -> Ra
         tick,
         stall_s=config.election_timeout_ms / 1000 / LATE_TICK_DIVISOR,
         stalled=driver.clock_stalled,
+        idle_ticks=driver.idle_ticks,
     )
 
 

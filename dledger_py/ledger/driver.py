@@ -50,6 +50,7 @@ from dledger_py.ledger.peer_listener import PeerListener
 from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
 from dledger_py.ledger.ticker import RaftTicker
 from dledger_py.raft import types as raft
+from dledger_py.raft.idleness import idle_ticks
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
 from dledger_py.storage import Log
@@ -135,6 +136,7 @@ class Driver:
         self._writes: list[Write] = []
         self._is_state_awaited = hooks.is_state_awaited
         self.postpones_applying = False
+        self._written_at_tick = 0
         self._tail_first = 0
         self._encoded_entries: tuple[raft.Entry, ...] = ()  # The latest new or read entries.
         self._encoded_data = b""  # Their encoding.
@@ -279,18 +281,6 @@ class Driver:
             raise errors.NotLeader(None)
         waiter = Waiter()
         return self._pending_proposals.admit_barrier(waiter.complete), waiter
-
-    def is_caught_up(self, peer: str) -> bool:
-        """Check whether `peer` is caught up, so that it receives new entries without delay."""
-        statistics = self._core.statistics()
-        return any(
-            follower.peer == peer
-            and (
-                follower.state == "streaming"
-                or (follower.state == "catching-up" and follower.match == statistics.last_index)
-            )
-            for follower in statistics.peers
-        )
 
     @property
     def committed_configuration(self) -> tuple[int, bytes]:
@@ -445,6 +435,11 @@ class Driver:
             self.postpones_applying = False
         self.post(_TICK)
 
+    def idle_ticks(self) -> int:
+        """Return the number of ticks that may be deferred. A busy log would end every sleep."""
+        is_busy = self._core.now - self._written_at_tick <= POSTPONED_TICKS_MAX
+        return 0 if is_busy or self.postpones_applying else idle_ticks(self._core)
+
     def clock_stalled(self) -> None:
         """Notify the core that a tick is late."""
         self.post(raft.ClockStalled())
@@ -476,12 +471,14 @@ class Driver:
             self._stopped.set()
 
     def _process_events(self) -> None:
-        events, core = self._events, self._core
+        events, core, ticker = self._events, self._core, self._ticker
         if self._failure is not None:
             events.clear()
             return
         self._processing = True
         try:
+            if ticker.deferred:
+                events.extendleft([(_TICK, b"")] * ticker.take_deferred())
             while True:
                 while events:
                     event, self._body = events.popleft()
@@ -506,6 +503,8 @@ class Driver:
                     self._pending_proposals.end_iteration()
                 if not events:
                     break
+            if ticker.deferred:
+                ticker.wake_unless_idle()
         except Exception as error:
             self.fail(error)
         finally:
@@ -543,6 +542,7 @@ class Driver:
 
     def _persist(self, effect: raft.Persist) -> None:
         hard_state = truncation = batch = None
+        self._written_at_tick = self._core.now
         if entries := effect.entries:
             if entries[0].index <= self._log.last_index:
                 truncation = self._log.truncate(entries[0].index)

@@ -22,7 +22,11 @@ from dledger_py.ledger import moves
 from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.links import Links
-from dledger_py.ledger.member_changes import quorum_loss_reason, recently_active_members
+from dledger_py.ledger.member_changes import (
+    is_caught_up,
+    quorum_loss_reason,
+    recently_active_members,
+)
 from dledger_py.ledger.member_info import decode
 from dledger_py.ledger.members import Members
 from dledger_py.raft.raft import Raft
@@ -160,7 +164,7 @@ class MembershipUpdater(SupervisedTask):
             return f"{name} does not respond at {address}; it is stopped, starting or unreachable"
         if peer.state == "too-far-behind":
             return f"{name} is copying the log"
-        if name not in recently_active_members(self.core) or not self.driver.is_caught_up(name):
+        if name not in recently_active_members(self.core) or not is_caught_up(self.core, name):
             return (
                 f"{name} is copying the log, and lacks {statistics.last_index - peer.match} entries"
             )

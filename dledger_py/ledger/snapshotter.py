@@ -54,7 +54,7 @@ from dledger_py.storage.formats import entry_crc
 log = structlog.get_logger()
 
 SNAPSHOTS_DIRECTORY = "snapshots"
-CHECK_INTERVAL_S = 0.2
+CHECK_INTERVAL_S = 0.25
 """How often to poll the log's size and durable index."""
 
 SLICE_S = 0.002

@@ -280,7 +280,7 @@ class Server(ConnectionTable):
         tick_s = min(1.0, self.limits.idle_timeout_s / 12)
         ticks_max = round(self.limits.idle_timeout_s / tick_s)
         while True:
-            await reactor.sleep(tick_s)
+            await reactor.wait_period(tick_s)
             self._tick += 1
             for connection in list(self._connections.values()):
                 is_idle = self._tick - connection.last_active_tick > ticks_max

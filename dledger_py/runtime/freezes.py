@@ -8,7 +8,6 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-import trio
 from attrs import define, field
 
 from dledger_py.runtime import reactor
@@ -51,10 +50,10 @@ class FreezeWatch:
             self.check()
             if after_check is not None:
                 after_check()
-            return trio.current_time() + CHECK_INTERVAL_S
+            return reactor.next_period(CHECK_INTERVAL_S)
 
         self.frozen_at_s = self.clock_s() + FREEZE_S
         try:
-            await reactor.repeat(trio.current_time() + CHECK_INTERVAL_S, check)
+            await reactor.repeat(reactor.next_period(CHECK_INTERVAL_S), check)
         finally:
             self.frozen_at_s = inf

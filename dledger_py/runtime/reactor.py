@@ -21,7 +21,7 @@ from collections.abc import Callable
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
-from math import inf
+from math import floor, inf
 from time import perf_counter
 from typing import Any, Final
 
@@ -68,13 +68,23 @@ async def sleep(seconds: float) -> None:
     await repeat(trio.current_time() + seconds, lambda: None)
 
 
+def next_period(interval_s: float) -> float:
+    """Return the multiple of `interval_s` that is nearest to one interval from now.
+
+    Periodic work that waits for these times shares its wake-ups, which cost more than the work.
+    """
+    now = trio.current_time()
+    return floor(now / interval_s + 1.5) * interval_s if interval_s else now
+
+
+async def wait_period(interval_s: float) -> None:
+    """Sleep until `next_period`."""
+    await repeat(next_period(interval_s), lambda: None)
+
+
 async def poll_until(condition: Callable[[], bool], interval_s: float) -> None:
-    """Check `condition` after every interval, and return once it is true."""
-
-    def check() -> float | None:
-        return None if condition() else trio.current_time() + interval_s
-
-    await repeat(trio.current_time() + interval_s, check)
+    """Check `condition` at each `next_period`, and return once it is true."""
+    await repeat(next_period(interval_s), lambda: None if condition() else next_period(interval_s))
 
 
 def install() -> bool:

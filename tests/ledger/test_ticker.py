@@ -68,3 +68,25 @@ async def test_a_freeze_is_known_before_the_next_tick_and_remembered_after_it(mo
         mock_clock.jump(0.02)
         assert 2.5 == ticker.frozen_until
         nursery.cancel_scope.cancel()
+
+
+async def test_a_stall_of_an_idle_member_is_reported_and_only_one_sleep_is_replayed(mock_clock):
+    seen = []
+    ticker = RaftTicker(
+        0.02,
+        lambda: seen.append(1 + ticker.take_deferred()),
+        stall_s=0.1,
+        stalled=lambda: seen.append("stalled"),
+        idle_ticks=lambda: 50,
+    )
+    async with trio.open_nursery() as nursery:
+        await nursery.start(Supervisor("test", (Child("ticker", lambda: ticker),)).serve)
+        for seconds in (0.021, 0.05, 0.05, 1.53):
+            assert ticker.frozen_until < 0
+            mock_clock.jump(seconds)
+            await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+
+    assert [1, 5, "stalled", 5] == seen
+    assert (11, 1) == (ticker.ticks, ticker.stalls)
+    assert trio.current_time() == ticker.frozen_until
