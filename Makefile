@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: manifest deploy-files test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
 .PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
 .PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
-.PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby
+.PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby bench-groups
 .PHONY: test-slow test-awkward release-check freeze base-image test-quotas test-django test-celery
 
 help:            ## List the targets
@@ -260,6 +260,9 @@ bench-timers: $(READY)  ## Measure how a flood of timers delays the timers of ot
 
 bench-standby: $(READY)  ## Measure a standby site against its goals (needs root, cc and Java). Options: LOAD=sends, lag, switch or promotion; FLUSH
 	$(BENCH) standby $(LOAD) $(BENCH_OPTIONS)
+
+bench-groups: $(READY)  ## Measure several groups, idle members and a move against their goals (needs cc, and 30 GB for a move). Options: LOAD=rate, idle, memory, projection, move or move-leader; SCALE, ROUNDS, FLUSH
+	$(BENCH) groups $(LOAD) $(BENCH_OPTIONS)
 
 bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower forwards (needs cc)
 	$(BENCH) forwarding $(BENCH_OPTIONS)

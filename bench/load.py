@@ -9,7 +9,7 @@ import select
 import socket
 import struct
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Self
 
 import msgspec
@@ -203,7 +203,10 @@ def send_all(address: str, templates: Sequence[Template], count: int, in_flight:
 
 
 def send_paced(
-    connection: BrokerConnection, templates: Sequence[Template], ids: range, rate_per_s: float
+    connection: BrokerConnection,
+    templates: Sequence[Template],
+    ids: Iterable[int],
+    rate_per_s: float,
 ) -> list[float]:
     """Send each request on schedule, and return the latencies in seconds.
 

@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from statistics import median
-from typing import Final
+from typing import Final, Literal
 
 from attrs import frozen
 
@@ -133,6 +133,17 @@ def anonymous_mb(pid: int) -> float:
     """Return the resident memory of a process, excluding mapped files."""
     resident, shared = map(int, (PROC / str(pid) / "statm").read_text().split()[1:3])
     return (resident - shared) * PAGE_BYTES / 1e6
+
+
+def pss_mb(pid: int, kind: Literal["Anon", "File", "Shmem"]) -> float:
+    """Return a part of the proportional set size, which divides each page among its users."""
+    text = (PROC / str(pid) / "smaps_rollup").read_text()
+    return int(text.partition(f"Pss_{kind}:")[2].split()[0]) * 1024 / 1e6
+
+
+def child_pids(pid: int) -> list[int]:
+    """Return the processes that a process's main thread has started."""
+    return list(map(int, (PROC / str(pid) / "task" / str(pid) / "children").read_text().split()))
 
 
 def percentile(values: Iterable[float], fraction: float) -> float:
