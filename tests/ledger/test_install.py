@@ -20,7 +20,6 @@ from tests.ledger.faulty_disks import Disks, PowerFailure, others_than
 from tests.ledger.member_changes import (
     INITIAL_MEMBERS,
     start_initial_members,
-    start_joining,
     wait_voters,
 )
 from tests.ledger.proposals import commands, commit_all
@@ -163,11 +162,13 @@ async def test_new_member_of_a_trimmed_group_copies_the_log_though_the_member_it
         leader = await group.wait_leader()
         dead = others_than(group, leader.name)[0]
         await group.stop(dead)
-        await group.start("n3", join=True, peers={name: group.peers[name] for name in (dead, "n3")})
+        peers = {name: group.peers[name] for name in (dead, "n3")}
+        await group.start("n3", join=True, peers=peers)
         await leader.ledger.add_member("n3", group.peers["n3"])
         await group.members["n3"].ended.wait()
         assert isinstance(fail_stop_in(group.members["n3"].error), Reopen)
-        await start_joining(group, "n3")
+        await group.start("n3", join=True, peers=peers)
+        await wait_voters(group, group.names, "n3")
         await start_initial_members(group, dead)
         await wait_voters(group, group.names, *group.names)
         await check_caught_up(group, disks, "n3", 60)

@@ -293,12 +293,11 @@ async def test_leadership_lost_between_two_checks_is_counted(autojump_clock) -> 
     assert 20 <= third - second <= 28
 
 
-async def test_a_change_of_preference_is_not_a_failure(autojump_clock) -> None:
+async def test_a_change_of_preference_resets_the_back_off(autojump_clock) -> None:
     member = Member([None])
     config = member.actor.broker.config
     config.preferred_leader = "n2"
     member.become("n2")
-    config.preferred_leader = "n1"
     member.become("n1")
     config.preferred_leader = "n0"
     start_s = trio.current_time()
