@@ -9,6 +9,7 @@ from dledger_py.client.errors import ResponseError
 from dledger_py.ledger import background_copy, log_installer, snapshotter
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.log_installer import LogInstaller
+from dledger_py.remoting.commands.operations import DiscardMember
 from dledger_py.remoting.commands.sites import RejoinSite
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.terms import first_term_of
@@ -93,6 +94,16 @@ async def test_a_rejoin_is_durable_when_it_is_acknowledged(tmp_path, copies):
         await wait_until(lambda: not (tmp_path / "n0" / "rejoin").exists())
         await sites.wait_state("standby", "n0")
         assert await sites.read("n0") == NEW
+
+
+async def test_a_superseded_member_is_not_discarded(tmp_path):
+    async with two_sites(tmp_path) as sites:
+        await supersede_main(sites)
+        directory_id = f"{sites.context('n0').ledger.members.own.directory_id:x}"
+        request = DiscardMember(directory_id=directory_id, configuration_index=1000)
+        async with sites.dial("n0") as connection:
+            with pytest.raises(ResponseError, match="site export"):
+                await connection.call(request)
 
 
 async def test_a_rejoin_that_cannot_be_recorded_is_refused(tmp_path):

@@ -117,13 +117,16 @@ class Processes:
         ended.set()
 
 
+def impatient(config: BrokerConfig) -> BrokerConfig:
+    """Make one process notice a silent leader soon. The others do not let it depose the leader."""
+    return evolve(config, ledger=evolve(config.ledger, election_timeout_ms=400))
+
+
 @asynccontextmanager
 async def open_processes(folder, size: int, **settings: Any) -> AsyncIterator[Processes]:
     async with brokers(folder, size, **settings) as group:
         address = f"127.0.0.1:{group.ports.reserve_any()}"
         group.settings |= {"namesrv": (address,)}
-        # A removed member notices only that the leader is silent.
-        group.ledger_settings |= {"election_timeout_ms": 1000}
         access = {"access": settings["access"]} if "access" in settings else {}
         name_server = NameServer(NamesrvConfig(listen=address, data_dir=folder, **access))
         await group.nursery.start(name_server.run)

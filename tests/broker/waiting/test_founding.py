@@ -14,7 +14,7 @@ from dledger_py.broker.waiting.discarding import MARK_NAME, discard
 from dledger_py.broker.waiting.founding import record_path
 from dledger_py.storage import RealFiles
 from tests.broker.running_brokers import send
-from tests.broker.waiting.processes import open_processes
+from tests.broker.waiting.processes import impatient, open_processes
 from tests.polling import wait_until
 
 FOUNDERS = ("n0", "n1", "n2")
@@ -48,7 +48,7 @@ async def test_founders_found_their_group_once(tmp_path) -> None:
         for config in configs:
             shutil.rmtree(config.data_dir / "broker-a")
         records[2].unlink()  # This machine has lost its whole disk.
-        await processes.start(*configs)
+        await processes.start(*configs[:2], impatient(configs[2]))
         ledgers = [processes[name].context.ledger for name in FOUNDERS]
         await wait_until(lambda: ledgers[2].view.role == "candidate")
         await wait_until(
@@ -56,7 +56,7 @@ async def test_founders_found_their_group_once(tmp_path) -> None:
         )
 
         assert [0, 0, 0] == [ledger.view.term for ledger in ledgers]
-        assert [True, True] == [processes[name].monitor.is_waiting() for name in ("n0", "n1")]
+        assert [True, True] == [processes[name].context.watch.is_waiting for name in ("n0", "n1")]
 
 
 @pytest.mark.slow

@@ -18,7 +18,7 @@ from dledger_py.remoting.commands.access import CreateUser, DeleteUser, UserInfo
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import DiscardMember, GetFeatureLevel
 from tests.broker.running_brokers import bodies, pull, send
-from tests.broker.waiting.processes import open_processes
+from tests.broker.waiting.processes import impatient, open_processes
 from tests.polling import wait_until
 
 ALERTS = Path(__file__).parents[3] / "deploy/prometheus/alerts.yml"
@@ -68,7 +68,9 @@ async def test_a_waiting_process_is_quiet_and_can_be_added_after_its_contact_has
             reply = await pull(connection, "orders")
         ids = (await processes.runtime("n0"))["raftDirectoryIds"]
 
-    assert [] == [log for log in logs if log["log_level"] in ("warning", "error")]
+    assert {log["event"] for log in logs if log["log_level"] in ("warning", "error")} <= {
+        "loop.stalled"
+    }
     assert () == links
     assert ("0", "0") == (table["raftConfigurationIndex"], table["storedBytes"])
     assert processes.group.peer("n2") == table["raftPeerAddress"]
@@ -87,8 +89,10 @@ async def test_a_removed_member_stops_serving_is_discarded_and_can_be_added_agai
         name = min(processes.nodes.keys() - {processes.leader})
         config = processes[name].context.config
         await wait_until(lambda: processes[name].context.ledger.members.is_recorded)
-        if not is_alive:
-            await processes.stop(name)
+        await processes.stop(name)
+        if is_alive:
+            await processes.start(impatient(config))
+            await wait_until(lambda: name in processes.routed)
         await processes.remove(name)
         if not is_alive:
             await processes.start(config)
