@@ -2,6 +2,7 @@
 
 import shutil
 from itertools import count
+from secrets import randbits
 
 import pytest
 from attrs import evolve
@@ -12,7 +13,9 @@ from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
 from dledger_py.broker.waiting import watch
 from dledger_py.broker.waiting.discarding import MARK_NAME, discard
 from dledger_py.broker.waiting.founding import record_path
+from dledger_py.ledger.group_recovery import members_of, restore_member
 from dledger_py.storage import RealFiles
+from dledger_py.storage.backup import back_up
 from tests.broker.running_brokers import send
 from tests.broker.waiting.processes import impatient, open_processes
 from tests.polling import wait_until
@@ -72,6 +75,26 @@ async def test_a_process_that_has_seen_its_group_waits_even_after_join_is_unset(
         await processes.add("n2")
 
         assert FOUNDERS == tuple(sorted(processes["n2"].context.ledger.members.names))
+
+
+@pytest.mark.slow
+async def test_restored_members_elect_a_leader_although_their_machines_know_the_group(
+    tmp_path,
+) -> None:
+    files, backup, names = RealFiles(), str(tmp_path / "backup"), ("n0", "n1")
+    async with open_processes(tmp_path, 2) as processes:
+        configs = [in_groups(processes.config(name, *names)) for name in names]
+        await processes.start(*configs)
+        await wait_until(lambda: len(list(tmp_path.glob("*/*.founded"))) == 2)
+        await processes.stop(*names)
+        back_up(files, str(tmp_path / "n0/broker-a"), backup, taken="", members_of=members_of)
+        for name in names:
+            shutil.rmtree(directory := str(tmp_path / name / "broker-a"))
+            same = {"cluster": None, "group": None, "random_bits": randbits}
+            restore_member(files, backup, directory, member=name, members=names, **same)
+        await processes.start(*configs)
+
+        assert await wait_until(lambda: processes.leader) in names
 
 
 @pytest.mark.slow
