@@ -72,8 +72,8 @@ class LedgerSettings:
     )
     join: bool = setting(
         False,
-        doc="wait to be added to an existing broker group; the members setting must list this "
-        "node and at least one existing member",
+        doc="wait to be added to an existing broker group; the members setting needs to list only "
+        "this node",
     )
     tick_ms: int = setting(20, doc="the length of one Raft tick, in ms")
     heartbeat_ms: int = setting(100, doc="the interval between a leader's heartbeats, in ms")

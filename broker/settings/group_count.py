@@ -40,7 +40,7 @@ def default_leader(config: "BrokerConfig", voters: Collection[str]) -> str:
     """
     if config.preferred_leader or config.group_number is None or not voters:
         return config.preferred_leader
-    in_order = sorted(voters, key=lambda node: (int(node[1:]), node))
+    in_order = sorted(voters, key=lambda node: (len(node), node))
     return in_order[config.group_number % len(in_order)]
 
 

@@ -100,11 +100,11 @@ def resolve(
     if learn_members and node not in peers:
         raise ValueError(f"learn_members: ledger.peers must list every node, including {node!r}")
     _check_peers(node, groups, peers, allow_missing=join or learn_members)
-    default_peers = _derived_peers(groups) if not peers else {}
-    if join and len(peers or default_peers) < 2:
+    default_peers = _derived_peers(groups, join=join) if not peers else {}
+    if join and not (peers or default_peers):
         raise ValueError(
-            f"ledger.join: members must list {node!r} and at least one existing member, for "
-            f"example {EXAMPLE}"
+            "ledger.join: members must have this node's address, for example "
+            f"{_toml_table({node: '10.0.0.4:10911'})}"
         )
     if default_peers and not peer_listen:
         peer_listen = _peer_listen(node, own_groups, listen)
@@ -169,13 +169,13 @@ def _client_listen_address(node: str, group: GroupAddresses) -> str:
     return listen
 
 
-def _derived_peers(groups: Sequence[GroupAddresses]) -> dict[str, str]:
+def _derived_peers(groups: Sequence[GroupAddresses], *, join: bool = False) -> dict[str, str]:
     lowest_addresses: dict[str, str] = {}
     for group in groups:
         for node, address in group.members.items():
             if node not in lowest_addresses or _port(address) < _port(lowest_addresses[node]):
                 lowest_addresses[node] = address
-    if len(lowest_addresses) < 2:  # A single member does not open a peer port.
+    if len(lowest_addresses) < 2 and not join:  # A single member does not open a peer port.
         return {}
     return {node: _port_after(address) for node, address in lowest_addresses.items()}
 

@@ -51,7 +51,9 @@ class Machines:
         for processes in self.groups.values():
             configs = [
                 evolve(
-                    processes.config(node, *FOUNDERS, node, join=node not in FOUNDERS),
+                    processes.config(node, *FOUNDERS)
+                    if node in FOUNDERS
+                    else processes.config(node, node, join=True),
                     group_number=0,
                     machine_groups=tuple((name, self.address(node, name)) for name in self.groups),
                 )

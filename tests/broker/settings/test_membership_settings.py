@@ -26,6 +26,12 @@ def group(name: str, port: int, nodes: int = 3, **settings) -> GroupSettings:
 # --- settings derived from members ----------------------------------------------------------------
 
 
+def test_a_joining_node_lists_only_itself() -> None:
+    config = broker({"n3": "10.0.0.4:10911"}, node="n3", ledger={"join": True}, group_count=2)
+    peers = [group.ledger_config().peers for group in config.by_group()]
+    assert peers == [{"n3": "10.0.0.4:10912"}, {"n3": "10.0.0.4:11012"}]
+
+
 def test_members_alone_configures_a_replicated_group() -> None:
     config = broker(node="n1")
     ledger = config.ledger_config()
@@ -120,8 +126,8 @@ def test_the_printed_settings_include_those_derived_from_members(tmp_path) -> No
         ({"peers": {"n1": PEERS["n1"]}}, "ledger.peers lists n1 but not this node, 'n0'"),
         ({"members": {**MEMBERS, "broker-3": "10.0.0.4:10911"}}, "members lists 'broker-3'"),
         (
-            {"members": {"n3": "10.0.0.4:10911"}, "node": "n3", "ledger": {"join": True}},
-            "ledger.join: members must list 'n3' and at least one existing member",
+            {"members": {}, "node": "n3", "ledger": {"join": True}},
+            "ledger.join: members must have this node's address",
         ),
         # Two members share an address.
         (
