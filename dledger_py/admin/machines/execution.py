@@ -18,11 +18,7 @@ from dledger_py.admin.machines.survey import query, query_all
 from dledger_py.admin.membership import leader_among
 from dledger_py.admin.records import MemberState
 from dledger_py.client.errors import ClientError, Indefinite, Refused, ResponseError, Unreachable
-from dledger_py.remoting.commands.operations import (
-    ChangeMembers,
-    DiscardMember,
-    TransferLeadership,
-)
+from dledger_py.remoting.commands.operations import ChangeMembers, DiscardMember
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.values.durations import format_duration
@@ -36,7 +32,7 @@ GIVE_UP_AFTER_S: Final = 600.0
 """How long a step makes no progress before the command ends."""
 
 OPTIONAL_STEP_S: Final = 15.0
-"""How long a leadership transfer or a deletion is retried. The plan continues without them."""
+"""How long a leadership transfer or a deletion is awaited. The plan continues without them."""
 
 
 class PlanStopped(ClientError):
@@ -181,16 +177,11 @@ class Execution:
         while not await self._request(group, ChangeMembers(change="prefer", node=step.node)):
             group = await self._settled_group(step.group)
         deadline = anyio.current_time() + OPTIONAL_STEP_S
-        while (group := await self._settled_group(step.group)).leader.node != step.node:
-            try:
-                transfer = TransferLeadership(transferee_id=step.node)
-                await self.admin.ask(group.leader.address, transfer)
-            except ClientError as error:
-                if anyio.current_time() >= deadline:
-                    self.on_note(f"{step.node} will lead {step.group} once it can: {error}")
-                    return
-                # A failed transfer interrupts writes, so it must not be repeated quickly.
-                await anyio.sleep(EXPLAIN_AFTER_S)
+        while (await self._settled_group(step.group)).leader.node != step.node:
+            if anyio.current_time() >= deadline:
+                self.on_note(f"{step.node} will lead {step.group} once it is ready")
+                return
+            await anyio.sleep(POLL_INTERVAL_S)
 
     async def _request(self, group: Group, request: ChangeMembers) -> bool:
         """Send a change to the leader. Return False if the caller must look at the group again."""
