@@ -72,6 +72,8 @@ def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | N
         has_log = (directory / HARD_STATE_NAME).exists()
         if not (has_log and read_hard_state(RealFiles(), str(directory)).state.commit):
             raise NoLog(f"{directory} has no committed entries of it")
+        if not as_json:
+            say(f"backing up {name} from {directory}")
         copy = backup_commands.take_backup(str(directory), str(unfinished), as_json=as_json)
         if copy.damage or copy.source.is_outdated:
             raise BackupError("; ".join(copy.damage) or copy.source.limitation(group.node))
