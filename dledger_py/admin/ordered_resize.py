@@ -21,7 +21,7 @@ from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.missing_groups import NOT_RUNNING, GroupsMissing, unrouted_groups
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
-from dledger_py.client.errors import ClientError, Indefinite, Refused
+from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused
 from dledger_py.client.transport.retry import is_transient
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import GetTopicStats
@@ -210,7 +210,7 @@ class Resizer:
         """Return the topic's queue list once all its groups have reopened it.
 
         If something blocks the resize after `timeout_s`, it is reversed. **Raises** Indefinite if
-        that is blocked for as long, and Refused if a different resize is in progress.
+        that is blocked for as long, and Refused if another command conflicts with it.
         """
         deadline, self._published_at = anyio.current_time() + self.timeout_s, None
         while True:
@@ -219,7 +219,7 @@ class Resizer:
                 found = await survey(self.admin, self.topic, names)
                 if (waits := await self._step(found)) is None:
                     return found.queue_list
-            except _OtherResize:
+            except (_Conflict, *AUTH_ERRORS):
                 raise
             except ClientError as error:
                 waits = [f"a request that failed ({error})"]
@@ -241,9 +241,13 @@ class Resizer:
     async def _step(self, found: Survey) -> list[str] | None:
         """Take the next step if possible. Return what blocks it, or None if the resize is over."""
         if found.newest.version >= self.resize.version and found.newest != self.resize:
-            _check_same(self.topic, found.newest, self._wanted)
+            if found.newest.phase.is_paused:
+                _check_same(self.topic, found.newest, self._wanted)
             self.resize, self._published_at = found.newest, None
         resize, phase = self.resize, self.resize.phase
+        is_new = phase is Phase.DRAINING and not (found.is_paused or found.missing)
+        if is_new and found.queue_list != resize.before:
+            raise _Conflict(f"the queues of {self.topic} have changed; run the command again")
         waits = [f"{name}, which {reason}" for name, reason in sorted(found.missing.items())]
         names = sorted({*found.statuses, *found.missing})
         first = next((name for name in names if name in parse_queue_list(resize.before)), names[0])
@@ -304,13 +308,13 @@ class Resizer:
         self._published_at = None
 
 
-class _OtherResize(Refused):
-    """Raised when the topic is being resized to a different queue list."""
+class _Conflict(Refused):
+    """Raised when another command is changing the topic's queues, or has changed them."""
 
 
 def _check_same(topic: str, resize: Resize, wanted: str) -> None:
-    if resize.phase.is_paused and resize.after != wanted:
-        raise _OtherResize(
+    if resize.after != wanted:
+        raise _Conflict(
             f"{topic} is being resized from {resize.before} to {resize.after}",
             hint="wait for that command, repeat it, or reverse it with --abort",
         )

@@ -125,7 +125,7 @@ def resize_topic(
         )
         queue_list, was_interrupted = _run(resizer)
         if queue_list != resize.after and not abort:
-            reason = resizer.reason_to_abort or "it was reversed by another command"
+            reason = resizer.reason_to_abort or "another command intervened"
             exits.fail(
                 f"the resize failed, because {reason}; {topic} is open with {queue_list}",
                 exits.INTERRUPTED if was_interrupted else exits.FAILED,

@@ -50,6 +50,7 @@ TASKS = {
         "Purging a": commands("admin purgeQueue -g {g} -t {t} --force", shows="dropped"),
         "Purging,": commands("admin purgeQueue -g {g} -t {t} --scheduled --force", shows="dropped"),
         "Deleting": tasks.delete_topic,
+        "Resizing": commands("admin resizeTopic -t {t} -w 2 --route-wait 0", shows="is open with"),
         "Unsubscribing": tasks.unsubscribe,
         "Sending message traces": tasks.trace,
         "Monitoring": commands(

@@ -7,13 +7,16 @@ from itertools import count
 
 import pytest
 import trio
+from attrs import evolve
 
 from dledger_py.admin import GroupsMissing, ordered_resize
 from dledger_py.admin.ordered_resize import Resizer, plan, prepare, survey
-from dledger_py.client import connect
+from dledger_py.client import Client, connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
 from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.relays import ConsumerStatus, GetStatusFromClient
 from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
+from dledger_py.remoting.commands.statistics import MessageQueue
 from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S, wait_until
@@ -84,6 +87,7 @@ async def test_no_key_is_reordered_while_queues_and_groups_come_and_go(tmp_path,
                 return
             await site.client.send("T", str(number), group=key)
             sent[key].append(number)
+            await wait_until(lambda: len(sent[key]) - len(received[key]) < 30)  # Limit the backlog.
 
     async def consume():
         async for message in consumer:
@@ -136,17 +140,29 @@ async def test_a_stopped_consumer_group_blocks_a_resize_only_until_its_deadline(
         await site.wait_listed("T", "a:4;b:4")
 
 
+async def test_a_paused_topic_rejects_sends_with_a_retryable_error(tmp_path, monkeypatch):
+    async def give_up(producer, topic, route, attempts, deadline):
+        raise SendRefused(topic, "", attempts.reason, retryable=True)
+
+    async with open_cluster(tmp_path, A) as cluster:
+        await cluster.create_topic("T")
+        await add_backlog(client := await cluster.client())
+        for _ in range(3):  # The fast path caches the topic.
+            await client.send("T", b"x")
+        await run_until(await resizer_for(cluster.admin), "billing")
+        monkeypatch.setattr("dledger_py.client.produce.producer.Producer._pause", give_up)
+
+        with pytest.raises(SendRefused, match="paused while resizeTopic") as refusal:
+            await client.send("T", b"x")
+        assert refusal.value.retryable
+
+
 async def test_a_killed_resize_is_reported_and_can_be_aborted(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", "b")
         await site.wait_listed("T", "a:4;b:4")
-        for _ in range(3):  # The fast path caches the topic.
-            await site.client.send("T", b"x", group="key")
         await run_until(await resizer_for(site.admin), "PUBLISHING")
 
-        with pytest.raises(SendRefused, match="paused while resizeTopic") as refusal:
-            await site.client.send("T", b"x", group="key", timeout_s=0.5)
-        assert refusal.value.retryable
         with pytest.raises(ResponseError, match="is being resized"):
             await site.create("T", "b", queues=9)
         assert "resizeTopic -t T --abort" in (await site.run("health", 1)).output
@@ -219,6 +235,28 @@ async def test_two_commands_at_once_leave_one_list(tmp_path):
         assert [] == paused(cluster)
 
 
+async def test_a_plan_that_is_out_of_date_pauses_nothing(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+        resizer = await resizer_for(cluster.admin)
+        await cluster.create_topic("T", B, queues=5)
+
+        with pytest.raises(Refused, match="have changed"):
+            await resizer.run()
+        assert ([], {A: 4, B: 5}) == (paused(cluster), cluster.queue_list("T"))
+
+
+async def test_a_reopening_wins_over_a_step_that_a_loss_let_in_beside_it(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+        for name, phase, queues in ((A, Phase.RESTORING, 4), (B, Phase.FINISHED, 6)):
+            step = evolve(STEP, read_queue_nums=6, write_queue_nums=queues)
+            resize = Resize(version=3, phase=phase, before=OLD, after=NEW)
+            await cluster.ask(name, step, encode_body(resize))
+
+        assert NEW == await (await resizer_for(cluster.admin)).run()
+
+
 async def test_the_pause_outlasts_an_election_and_followers_forward_the_steps(tmp_path):
     async with open_cluster(tmp_path, A) as cluster:
         await cluster.add(B, 3)
@@ -250,6 +288,8 @@ async def test_a_group_that_is_down_does_not_keep_the_others_paused(tmp_path):
             await resizer_for(cluster.admin)
         await cluster.start(B)
         assert [B] == paused(cluster)
+        with pytest.raises(Refused, match="is being resized"):
+            await resizer_for(cluster.admin, 8)
         assert OLD == await (await resizer_for(cluster.admin)).run()
         assert [] == paused(cluster)
 
@@ -368,6 +408,25 @@ async def test_a_broadcasting_consumer_finds_new_queues_while_they_are_empty(tmp
                 await producer.send("T", b"first", queue=1)
 
             assert b"first" == (await anext(consumer)).body
+
+
+async def test_a_resize_waits_for_a_broadcaster_that_reports_its_offsets(tmp_path, monkeypatch):
+    def serve_like_java(client, connection, frame):
+        if frame.code != GetStatusFromClient.code:
+            return serve(client, connection, frame)
+        body = encode_body(ConsumerStatus(message_queue_table=offsets))
+        return connection.respond_nowait(frame, body=body)
+
+    serve, offsets = Client._serve, {}
+    monkeypatch.setattr(Client, "_serve", serve_like_java)
+    async with open_groups(tmp_path) as site:
+        await site.create("T", "a", queues=1)
+        async with site.client.consumer("caches", "T", broadcast=True):
+            queue = MessageQueue(topic="T", broker_name="a", queue_id=0)
+            offsets[queue] = (await site.client.send("T", b"x")).queue_offset
+            assert ["1 message for caches (broadcasting) in a"] == await undelivered(site.admin)
+            offsets[queue] += 1
+            assert [] == await undelivered(site.admin)
 
 
 async def test_what_cannot_be_resized_is_refused_before_the_pause(tmp_path):

@@ -3,10 +3,14 @@
 import pytest
 
 from dledger_py.access.settings import AccessSettings
+from dledger_py.admin.ordered_resize import Resizer, plan, survey
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import open_service
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.resizes import StepResize
 from tests.broker.peers.cluster import A, B, open_cluster
+from tests.polling import PATIENCE_S
 from tests.proxy.harness import Client, message
 
 pytestmark = pytest.mark.slow
@@ -46,3 +50,18 @@ async def test_no_message_group_moves(tmp_path, nursery, monkeypatch, fault, is_
 
         assert 0 < sum(before) == len(await send_all(cluster, nursery)) < len(KEYS)
         assert [2 * count for count in before] == stored(cluster, B)
+
+
+async def test_a_paused_topic_rejects_sends_until_it_has_its_new_queues(tmp_path, nursery):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders")
+        resize = await plan(await survey(cluster.admin, "orders"), queues=None, add=(), remove=[A])
+        request = StepResize(topic="orders", read_queue_nums=4, write_queue_nums=4)
+        for name in (A, B):
+            await cluster.ask(name, request, encode_body(resize))
+        assert [] == await send_all(cluster, nursery)
+
+        waits = {"timeout_s": PATIENCE_S, "route_wait_s": 0, "report": lambda *_: None}
+        await Resizer(admin=cluster.admin, topic="orders", resize=resize, **waits).run()
+        assert KEYS == await send_all(cluster, nursery)
+        assert len(KEYS) == sum(stored(cluster, B))

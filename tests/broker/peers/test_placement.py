@@ -78,6 +78,22 @@ async def test_the_first_send_waits_until_every_group_is_in_the_route(tmp_path, 
     assert [[A, B]] == routes
 
 
+async def test_first_sends_that_reach_different_groups_give_one_complete_list(tmp_path):
+    """Java's producers choose among the groups of the template, without asking for the topic."""
+
+    async def send_first(name):
+        async with dial(await cluster.groups[name].wait_leader()) as connection:
+            await send(connection, "orders", b"x")
+
+    async with open_cluster(tmp_path, A, B, C) as cluster:
+        async with trio.open_nursery() as nursery:
+            for name in (B, C):
+                nursery.start_soon(send_first, name)
+
+        assert {A: 4, B: 4, C: 4} == cluster.queue_list("orders")
+        await wait_until(lambda: [A, B, C] == cluster.writable("orders"))
+
+
 async def test_a_chosen_queue_of_a_new_topic_is_one_queue(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         client = await cluster.client()

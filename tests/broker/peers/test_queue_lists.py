@@ -3,6 +3,7 @@
 import shutil
 
 import pytest
+from attrs import evolve
 
 from dledger_py.admin import GroupsMissing, removal
 from dledger_py.broker.peers import reporter, reports
@@ -10,6 +11,7 @@ from dledger_py.broker.state.commands.peers import RemovePeer
 from dledger_py.client import Queue, SendRefused
 from dledger_py.client.errors import ClientError
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
+from dledger_py.remoting.commands.queue_lists import queue_counts
 from dledger_py.remoting.commands.routing import DeleteTopicRoute
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.codes import ResponseCode
@@ -103,6 +105,18 @@ async def test_apache_clients_get_the_list_of_an_ordered_topic(tmp_path, fields,
 
         expected = "broker-a:3;broker-b:2" if is_ordered else None
         assert expected == cluster.route("orders").order_topic_conf
+
+
+async def test_the_list_gives_each_key_the_queue_that_it_has_without_a_list(tmp_path):
+    """Producers sort a route's groups by name, so a topic that gains a list keeps its order."""
+    async with open_cluster(tmp_path, "broker-9", "broker-10", "Broker-x") as cluster:
+        for queues, name in enumerate(cluster.groups, 1):
+            await cluster.create_topic("orders", name, queues=queues, order=True)
+        route = cluster.route("orders")
+        without = queue_counts(evolve(route, queue_list=None, order_topic_conf=None))
+
+        assert "Broker-x:3;broker-10:2;broker-9:1" == route.order_topic_conf == route.queue_list
+        assert list(without.items()) == list(queue_counts(route).items())
 
 
 async def test_a_group_in_which_the_topic_is_read_only_has_no_keys(tmp_path):
