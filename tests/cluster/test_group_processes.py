@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.broker.settings.group_directories import check_group_count, mark_directory
+from dledger_py.broker.settings.group_directories import check_group_count
 from dledger_py.broker.settings.group_identity import WrongSettings
 from dledger_py.client import connect
 from dledger_py.cluster.errors import ClusterError
@@ -93,7 +93,15 @@ async def test_groups_that_share_a_process_stay_together_when_groups_are_added(t
         check_group_count(BrokerConfig(group_count=3, data_dir=tmp_path / "n0"))
     # A directory that no supervisor has used may belong to a separate broker.
     check_group_count(BrokerConfig(data_dir=tmp_path / "n0"))
-    mark_directory(BrokerConfig(group_count=2, data_dir=tmp_path / "n0").by_group()[1])
+
+
+async def test_the_directory_of_a_waiting_process_does_not_prevent_a_lower_count(tmp_path):
+    async with LocalCluster(tmp_path, nodes=1, groups=2, group_processes=True).running() as cluster:
+        await cluster.add_broker("n1")
+        await cluster.wait_leaders()
+
+    assert (tmp_path / "n1" / "broker-b" / "hard-state").exists()
+    check_group_count(BrokerConfig(data_dir=tmp_path / "n1"))
     with pytest.raises(WrongSettings, match="leaves out broker-b"):
         check_group_count(BrokerConfig(data_dir=tmp_path / "n0"))
 
