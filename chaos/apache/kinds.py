@@ -3,14 +3,16 @@
 One JVM runs the remoting client and one the gRPC client. Each kind of message has its own topic,
 consumer group and `KindStream`. A message's key and body end with its number, which determines
 what happens to it. A send that fails is not repeated, so its message may or may not arrive.
+Like our client, the programs use the credentials and the CA certificate in the environment.
 """
 
+import os
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import trio
 from attrs import define, field
@@ -21,13 +23,14 @@ from chaos.checkers import transactions
 from chaos.checkers.history import Found, Outcome, Tried
 from chaos.checkers.kinds import BATCH_SIZE, KindStream
 from chaos.checkers.streams import MESSAGE_GROUPS
-from chaos.load import RECOVERY_TIMEOUT_S
+from chaos.load import RECOVERY_TIMEOUT_S, Cluster
 from chaos.recorder import Recorder
 from chaos.workloads.attempts import now_ms
 from chaos.workloads.topic_reader import read_to_end
-from dledger_py.admin import groups, retention
+from dledger_py.admin import Admin, groups, retention
 from dledger_py.client import Client, ClientError
-from dledger_py.cluster.local import LocalCluster
+from dledger_py.client.credentials import find_credentials
+from dledger_py.client.transport.tls import CA_VARIABLE
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE, ORDER_SCOPE
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -74,11 +77,18 @@ DRAIN_TIMEOUT_S: Final = 120.0
 """A gRPC push consumer that loses its proxy receives its messages again within 60 s."""
 
 
+class ProxiedCluster(Cluster, Protocol):
+    """A cluster that also serves gRPC clients."""
+
+    @property
+    def grpc_endpoints(self) -> str: ...
+
+
 @define(eq=False, kw_only=True)
 class KindWorkload:
     """The producer and the consumer of one kind of message in one protocol."""
 
-    cluster: LocalCluster
+    cluster: ProxiedCluster
     driver: Driver
     recorder: Recorder
     protocol: str
@@ -95,7 +105,7 @@ class KindWorkload:
 
     async def create(self) -> None:
         """Create the topic and the consumer group in every broker group."""
-        admin, name = self.cluster.admin(), self.name
+        admin, name = Admin(self.cluster.namesrv_address), self.name
         topic_type = TOPIC_TYPES.get(self.kind) if self.protocol == "grpc" else None
         topic_type = "PRIORITY" if self.kind == "priority" else topic_type
         await admin.update_topic(
@@ -112,7 +122,7 @@ class KindWorkload:
             "group_retry_policy": {"type": "CUSTOMIZED", "customizedRetryPolicy": {"next": [1000]}},
         }
         await groups.update(admin, name, changes, attributes=attributes.get(self.kind, ""))
-        if CONSUMER_KINDS[self.protocol][self.kind] == "pop":  # The driver tells only one group.
+        if CONSUMER_KINDS[self.protocol][self.kind] == "pop":
             mode = encode_body(RequestMode(topic=name, consumer_group=name, mode="POP"))
             for master in await admin.masters(None, None):
                 await admin.ask(master, SetRequestMode(), mode)
@@ -136,7 +146,6 @@ class KindWorkload:
             group=self.name,
             tags="*",
             retries_max=RETRIES_MAX.get(self.kind, DEFAULT_RETRIES_MAX),
-            broker=self.cluster.layout.members[0].address,
         )
         for number in range(MESSAGE_GROUPS if self.kind == "lite" else 0):
             await self._open("subscribe", client=self.name, lite_topic=f"group{number}")
@@ -148,6 +157,8 @@ class KindWorkload:
         """Repeat the command until it succeeds, because a client cannot start during an outage."""
         is_grpc = self.protocol == "grpc"
         endpoints = self.cluster.grpc_endpoints if is_grpc else self.cluster.namesrv_address
+        if user := find_credentials(None, None, None):
+            arguments |= {"user": user.access_key, "secret": user.secret_key}
         deadline = trio.current_time() + RECOVERY_TIMEOUT_S
         while True:
             try:
@@ -293,18 +304,24 @@ def _decision(number: int) -> str:
     return "ROLLBACK" if number % 2 else "COMMIT"
 
 
+def _command(protocol: str, home: Path) -> Sequence[str]:
+    java, *arguments = DRIVERS[protocol].command(home)
+    if ca := os.environ.get(CA_VARIABLE):  # Only the remoting client reads these properties.
+        tls = ("enable=true", "test.mode.enable=false", "client.authServer=true")
+        arguments[:0] = [f"-Dtls.{option}" for option in (*tls, f"client.trustCertPath={ca}")]
+    return [java, *arguments]
+
+
 @asynccontextmanager
 async def open_java_clients(
-    cluster: LocalCluster, recorder: Recorder, folder: Path
+    cluster: ProxiedCluster, recorder: Recorder, folder: Path, *, only: Collection[str] = ()
 ) -> AsyncIterator[list[KindWorkload]]:
-    """Start both programs, and open their clients. The programs must already be built."""
+    """Start both programs, which must already be built. `only` selects kinds of messages."""
     async with AsyncExitStack() as stack:
         workloads = []
         for protocol, kinds in CONSUMER_KINDS.items():
             home = folder / protocol
-            driver = await stack.enter_async_context(
-                open_driver(DRIVERS[protocol].command(home), home)
-            )
+            driver = await stack.enter_async_context(open_driver(_command(protocol, home), home))
             workloads += [
                 KindWorkload(
                     cluster=cluster,
@@ -316,6 +333,7 @@ async def open_java_clients(
                     long_delays_until_s=0,
                 )
                 for kind in kinds
+                if kind in (only or kinds)
             ]
         for workload in workloads:
             await workload.create()

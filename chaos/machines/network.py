@@ -29,7 +29,7 @@ SERVICES: Final = ("namesrv", "broker", "haproxy", "keepalived")
 
 _PREPARE_SCRIPT: Final = """
 mount -t tmpfs tmpfs /run
-mkdir /run/haproxy
+mkdir -p /run/haproxy etc/haproxy etc/keepalived
 mount --bind etc/haproxy /etc/haproxy
 mount --bind etc/keepalived /etc/keepalived
 echo prepared
@@ -66,12 +66,17 @@ class Machine:
     """One machine. `folder` contains its configuration, its data and a log for each service."""
 
     node: str
+    address: str
     folder: Path
+    services: Sequence[str]
+    """The services that start when the machine boots."""
     _namespaces: trio.Process
     _services: dict[str, trio.Process] = field(factory=dict, init=False)
 
     async def start(self, service: str) -> None:
         """Start a service as its systemd unit does, without waiting until it is ready."""
+        # The servers would mistake the variables of this process's clients for their own settings.
+        env = {name: text for name, text in os.environ.items() if not name.startswith("DLEDGER_")}
         with (self.folder / f"{service}.log").open("ab") as log:
             self._services[service] = await trio.lowlevel.open_process(
                 self._inside(self._command(service)),
@@ -79,7 +84,12 @@ class Machine:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
+                env=env,
             )
+
+    def pid(self, service: str) -> int | None:
+        """Return the id of a service's main process, or None if the service is not running."""
+        return self._services[service].pid if service in self._services else None
 
     async def stop(self, service: str) -> None:
         """Stop a service with SIGTERM, and wait until it has exited."""
@@ -113,12 +123,15 @@ class Machine:
 
     async def boot(self) -> None:
         """Create the machine's network interface, and start all services."""
-        await _ip(f"link add {self.node} type veth peer name eth0 netns {self._namespaces.pid}")
+        # The other machines' ARP caches must stay valid when this machine boots again.
+        mac = f"02:00:00:00:01:{int(self.address.rpartition('.')[2]):02x}"
+        peer = f"name eth0 address {mac} netns {self._namespaces.pid}"
+        await _ip(f"link add {self.node} type veth peer {peer}")
         await self.connect()
         await self._ip("link set lo up")
-        await self._ip(f"address add {ADDRESSES[self.node]}/24 dev eth0")
+        await self._ip(f"address add {self.address}/24 dev eth0")
         await self._ip("link set eth0 up")
-        for service in SERVICES:
+        for service in self.services:
             await self.start(service)
 
     async def power_off(self) -> None:
@@ -127,6 +140,9 @@ class Machine:
         for service in list(self._services):
             await self.kill(service)
         await _ip(f"link delete {self.node}")
+
+    async def delete(self) -> None:
+        """Delete the namespaces of a machine that has been powered off."""
         self._namespaces.kill()
         await self._namespaces.wait()
 
@@ -152,22 +168,31 @@ class Machine:
 @asynccontextmanager
 async def open_machines(directory: Path) -> AsyncIterator[list[Machine]]:
     """Create the three machines and start their services. Call `isolate` first."""
-    assert is_isolated(), "the bridge must not be created in the host's network"
-    await _ip("link set lo up")
-    # Without an explicit MAC address, a bridge changes its address when a port is removed.
-    await _ip(f"link add {BRIDGE} address 02:00:00:00:00:01 up type bridge")
-    await _ip(f"address add {CLIENT_ADDRESS}/24 dev {BRIDGE}")
-    machines = [await _create(node, directory / node) for node in ADDRESSES]
+    await create_bridge()
+    machines = []
+    for node, address in ADDRESSES.items():
+        write_configuration(node, directory / node / "etc")
+        machines.append(await create_machine(node, address, directory / node, SERVICES))
     for machine in machines:
         await machine.boot()
     yield machines
     for machine in machines:
         await machine.power_off()
+        await machine.delete()
     await _ip(f"link delete {BRIDGE}")
 
 
-async def _create(node: str, folder: Path) -> Machine:
-    write_configuration(node, folder / "etc")
+async def create_bridge() -> None:
+    """Create the network, and connect this process to it. Call `isolate` first."""
+    assert is_isolated(), "the bridge must not be created in the host's network"
+    await _ip("link set lo up")
+    # Without an explicit MAC address, a bridge changes its address when a port is removed.
+    await _ip(f"link add {BRIDGE} address 02:00:00:00:00:01 up type bridge")
+    await _ip(f"address add {CLIENT_ADDRESS}/24 dev {BRIDGE}")
+
+
+async def create_machine(node: str, address: str, folder: Path, services: Sequence[str]) -> Machine:
+    """Create a machine without booting it. The directory `etc` in `folder` stands in for /etc."""
     namespaces = await trio.lowlevel.open_process(
         ["unshare", "--net", "--mount", "sh", "-ec", _PREPARE_SCRIPT],
         cwd=folder,
@@ -176,7 +201,9 @@ async def _create(node: str, folder: Path) -> Machine:
     assert namespaces.stdout is not None
     if not await namespaces.stdout.receive_some():
         raise OSError(f"cannot set up the namespaces for {node}; see the message above")
-    return Machine(node=node, folder=folder, namespaces=namespaces)
+    return Machine(
+        node=node, address=address, folder=folder, services=services, namespaces=namespaces
+    )
 
 
 async def _ip(arguments: str) -> None:

@@ -99,7 +99,7 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     **Raises** TimeoutError or NoLeader if the cluster does not recover after a round.
     """
     recorder, exits = Recorder(), list[str]()
-    _log_client_warnings(directory)
+    log_client_warnings(directory)
     for server in (NAMESRV, *node_names(plan.nodes)):
         set_release(directory, server, plan.first_release.folder)
     if Situation.FOLLOWERS in plan.situations:
@@ -167,7 +167,7 @@ async def _run_workloads(
         trio.open_nursery() as background,
     ):
         async with under_load(cluster, recorder, say, pause_s=SEND_PAUSE_S, batches=True) as load:
-            await _set_rules(cluster.admin())
+            await set_rules(cluster.admin())
             stopping = [workload for workload in java if workload.kind == "backlog"]
             backlog = Backlog(admin=cluster.admin(), workload=load.workload, java=stopping)
             nemesis = Nemesis(
@@ -220,11 +220,11 @@ def _check(history: History, plan: Plan, result: _Result, errors: Sequence[str])
             *(finding for stream in result.streams for finding in kind_findings(stream)),
             *result.backlog.findings(history),
         ],
-        figures=[*map(_figures, result.streams), *result.coverage.figures()],
+        figures=[*map(figures_of, result.streams), *result.coverage.figures()],
     )
 
 
-def _log_client_warnings(directory: Path) -> None:
+def log_client_warnings(directory: Path) -> None:
     """Our client warns about every retry, which would hide the progress of the run."""
     directory.mkdir(parents=True, exist_ok=True)
     logging.basicConfig(filename=directory / "client.log", format="%(asctime)s %(message)s")
@@ -257,7 +257,7 @@ async def _run_rounds(
     return unordered
 
 
-async def _set_rules(admin: Admin) -> None:
+async def set_rules(admin: Admin) -> None:
     for topic, queues in ((TOPIC, QUEUES), (FILLER_TOPIC, 1), (retries.DEAD_TOPIC, 1)):
         await admin.update_topic(topic, read_queues=queues, write_queues=queues)
     for topic, rule in RULES.items():
@@ -292,7 +292,7 @@ async def _filling(client: Client, java: Sequence[KindWorkload]) -> AsyncIterato
         nursery.cancel_scope.cancel()
 
 
-def _figures(stream: KindStream) -> str:
+def figures_of(stream: KindStream) -> str:
     counts = {
         "acknowledged": len(stream.acknowledged),
         "failed": len(stream.failed),

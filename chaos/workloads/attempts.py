@@ -16,6 +16,7 @@ from attrs import define, frozen
 from chaos.checkers.history import Outcome, Tried
 from chaos.recorder import Recorder
 from dledger_py.client import ClientError, Indefinite, ResponseError
+from dledger_py.client.credentials import find_credentials
 from dledger_py.client.produce.unique_ids import UniqueIds
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.connection import OnRequest, Reply
@@ -23,6 +24,7 @@ from dledger_py.client.transport.member_choice import MemberChooser
 from dledger_py.client.transport.pool import Pool
 from dledger_py.client.transport.route_tables import BrokerGroup
 from dledger_py.client.transport.routes import RouteCache, parse_name_servers
+from dledger_py.client.transport.tls import find_context
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.heartbeats import HeartbeatData, encode_heartbeat
 from dledger_py.remoting.commands.send import SendMessage
@@ -166,9 +168,10 @@ async def open_single_attempt_client(
     *,
     on_request: OnRequest | None = None,
 ) -> AsyncIterator[SingleAttemptClient]:
-    """Open a separate client for the duration of the block."""
+    """Open a separate client, with the credentials and TLS settings in the environment."""
+    credentials, tls = find_credentials(None, None, None), find_context(None)
     async with trio.open_nursery() as tasks:
-        pool = Pool(tasks, on_request)
+        pool = Pool(tasks, on_request, credentials=credentials, tls=tls)
         yield SingleAttemptClient(
             recorder=recorder,
             brokers=brokers,

@@ -15,11 +15,14 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.atomic.AtomicInteger;
+import org.apache.rocketmq.acl.common.AclClientRPCHook;
+import org.apache.rocketmq.acl.common.SessionCredentials;
 import org.apache.rocketmq.client.consumer.DefaultMQPushConsumer;
 import org.apache.rocketmq.client.consumer.listener.ConsumeConcurrentlyStatus;
 import org.apache.rocketmq.client.consumer.listener.ConsumeOrderlyStatus;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerConcurrently;
 import org.apache.rocketmq.client.consumer.listener.MessageListenerOrderly;
+import org.apache.rocketmq.client.consumer.rebalance.AllocateMessageQueueAveragely;
 import org.apache.rocketmq.client.producer.LocalTransactionState;
 import org.apache.rocketmq.client.producer.SendResult;
 import org.apache.rocketmq.client.producer.SendStatus;
@@ -29,7 +32,7 @@ import org.apache.rocketmq.common.consumer.ConsumeFromWhere;
 import org.apache.rocketmq.common.message.Message;
 import org.apache.rocketmq.common.message.MessageAccessor;
 import org.apache.rocketmq.common.message.MessageExt;
-import org.apache.rocketmq.common.message.MessageRequestMode;
+import org.apache.rocketmq.remoting.RPCHook;
 
 /** The remoting client, driven by the commands that chaos/apache/driver.py describes. */
 public final class Driver {
@@ -80,7 +83,7 @@ public final class Driver {
     }
 
     private void openProducer(JSONObject command) throws Exception {
-        producer = new TransactionMQProducer("driver");
+        producer = new TransactionMQProducer("driver", signer(command));
         producer.setNamesrvAddr(command.getString("endpoints"));
         producer.setTransactionListener(new TransactionListener() {
             @Override
@@ -96,25 +99,29 @@ public final class Driver {
         producer.start();
     }
 
+    /** Returns null if the command has no credentials. */
+    private static RPCHook signer(JSONObject command) {
+        return !command.containsKey("user") ? null
+            : new AclClientRPCHook(new SessionCredentials(command.getString("user"), command.getString("secret")));
+    }
+
     private static LocalTransactionState state(String decision) {
         return decision.equals("UNKNOWN") ? LocalTransactionState.UNKNOW
             : LocalTransactionState.valueOf(decision + "_MESSAGE");
     }
 
-    /** The kind is push, orderly or pop. A failed message is redelivered after one second. */
+    /** The kind is push, orderly or pop, whose request mode the caller sets. A failed message is redelivered after one second. */
     private void openConsumer(JSONObject command) throws Exception {
         String client = command.getString("client");
         String kind = command.getString("kind");
-        DefaultMQPushConsumer consumer = new DefaultMQPushConsumer(command.getString("group"));
+        DefaultMQPushConsumer consumer = new DefaultMQPushConsumer(
+            command.getString("group"), signer(command), new AllocateMessageQueueAveragely());
         consumer.setNamesrvAddr(command.getString("endpoints"));
         consumer.setConsumeFromWhere(ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET);
         consumer.setConsumeThreadMin(2);
         consumer.setMaxReconsumeTimes(command.getIntValue("retries_max"));
         consumer.subscribe(command.getString("topic"), command.getString("tags"));
         if (kind.equals("pop")) {
-            producer.getDefaultMQProducerImpl().getMqClientFactory().getMQClientAPIImpl().setMessageRequestMode(
-                command.getString("broker"), command.getString("topic"), command.getString("group"),
-                MessageRequestMode.POP, 0, 5_000);
             consumer.setClientRebalance(false);
             consumer.setPopInvisibleTime(POP_INVISIBLE_MS);
         }
