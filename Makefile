@@ -212,8 +212,8 @@ CHAOS = $(if $(TIMES),--times $(TIMES)) $(if $(NODES),--nodes $(NODES)) \
 	$(if $(filter-out 1,$(GROUPS)),--groups $(GROUPS)) $(if $(CLIENTS),--clients $(CLIENTS)) \
 	$(if $(FAULT),--fault $(FAULT)) $(if $(filter 0,$(STABLE)),--no-stable-address) \
 	$(if $(filter-out 0,$(WRITE_ONLY_NAMES)),--write-only-names) $(if $(filter 0,$(BUILD)),--no-build) \
-	$(if $(filter-out file,$(origin SEED)),--seed $(SEED))
-chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENARIO, TIMES, NODES, GROUPS; for mixed: SEED, WEED; for sites: FAULT, SEED; for Apache's clients: CLIENTS, FAULT, STABLE=0
+	$(if $(filter-out file,$(origin SEED)),--seed $(SEED)) $(if $(filter-out 0,$(SECURE)),--secure)
+chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENARIO, TIMES, NODES, GROUPS; for mixed: SEED, WEED; for sites: FAULT, SEED; for growth: SECURE=1, SEED; for Apache's clients: CLIENTS, FAULT, STABLE=0
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
 	$(if $(strip $(CHAOS) $(filter-out file,$(origin SCENARIO))),,$(BIN)/python -m chaos group-outages)
 

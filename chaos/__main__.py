@@ -30,6 +30,7 @@ from chaos.apache import outages, programs
 from chaos.apache import scenario as apache
 from chaos.apache.limits import FAULTS, Setup
 from chaos.apache.report import Report
+from chaos.growth import scenario as growth
 from chaos.load import Say
 from chaos.machines import faults, guide, network
 from chaos.machines import scenario as machines
@@ -83,6 +84,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_python_client_scenarios(scenarios)
     _add_disk_scenarios(scenarios)
     _add_sites_scenario(scenarios)
+    _add_growth_scenario(scenarios)
     _add_apache_client_scenarios(scenarios)
     return parser
 
@@ -185,6 +187,23 @@ def _add_sites_scenario(scenarios: "argparse._SubParsersAction[argparse.Argument
     parser.add_argument("--seed", type=int, help="the seed of the first random failure")
     parser.add_argument("--no-build", action="store_true", help="do not rebuild the Java program")
     parser.set_defaults(prepare=_sites)
+
+
+def _add_growth_scenario(scenarios: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = scenarios.add_parser(
+        "growth",
+        parents=[_common(1)],
+        help="add, replace and remove machines under faults (needs root and Java)",
+    )
+    parser.add_argument("--groups", type=int, default=2, help="the number of broker groups")
+    parser.add_argument(
+        "--secure",
+        action="store_true",
+        help="use access control, TLS, the archive and a standby site, but no stable address",
+    )
+    parser.add_argument("--seed", type=int, help="the seed of the faults (default: random)")
+    parser.add_argument("--no-build", action="store_true", help="do not rebuild the Java programs")
+    parser.set_defaults(prepare=_growth)
 
 
 def _add_apache_client_scenarios(
@@ -412,6 +431,21 @@ def _sites(options: argparse.Namespace) -> tuple[str, Run]:
     title = f"two sites of 3 nodes, cases: {', '.join(name for name, _case in cases)}"
     _print_progress(title)
     return title, lambda directory, say: sites.run(directory, cases, say=say)
+
+
+def _growth(options: argparse.Namespace) -> tuple[str, Run]:
+    if (options.nodes, options.times) != (3, 1) or options.groups < 2:
+        sys.exit("chaos: this scenario runs once, with 3 nodes and at least 2 groups")
+    if not network.is_isolated():
+        network.check_host()
+        _build(() if options.no_build else tuple(programs.DRIVERS))
+        network.isolate()
+    seed = random.randrange(1_000_000) if options.seed is None else options.seed
+    plan = growth.Plan(seed=seed, groups=options.groups, secure=options.secure)
+    features = "access control, TLS, the archive, a standby" if plan.secure else "a stable address"
+    title = f"{plan.groups} groups move to other machines, {features}, seed {seed}"
+    _print_progress(title)
+    return title, lambda directory, say: growth.run(directory.absolute(), plan, say=say)
 
 
 def _mixed(options: argparse.Namespace) -> tuple[str, Run]:

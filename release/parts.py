@@ -117,6 +117,14 @@ PARTS: Final = (
     ),
     _chaos("mixed", 4, needs=(*_NETWORKS, needs.HISTORY, needs.JAVA, needs.SEAWEEDFS), lane=ALONE),
     _chaos("sites", 12, "", "FAULT=random", needs=(*_NETWORKS, needs.JAVA), lane=ALONE),
+    _chaos(
+        "growth",
+        14,
+        "",
+        "SECURE=1",
+        needs=(*_NETWORKS, needs.HAPROXY, needs.KEEPALIVED, needs.JAVA),
+        lane=ALONE,
+    ),
     _chaos("power-failures", 2, needs=_DISKS),
     _chaos("damaged-files", 2, needs=_DISKS),
     _interop(
