@@ -163,6 +163,8 @@ class Client:
                 )
             case RequestCode.RESET_CONSUMER_CLIENT_OFFSET:
                 self._membership.handle_reset(frame)
+            case RequestCode.GET_CONSUMER_STATUS_FROM_CLIENT:
+                self._membership.handle_status(connection, frame)
             case RequestCode.CHECK_TRANSACTION_STATE:
                 self._transactions.handle_check(connection, frame)
             case RequestCode.PUSH_REPLY_MESSAGE_TO_CLIENT:

@@ -489,7 +489,7 @@ async def open_consumer(
         data = consumer_data(group, all_subscriptions, options, version)
         on_id_conflict = None if options.broadcast else consumer.fail
         services.membership.join(
-            data, consumer.rebalance_soon, on_id_conflict, on_reset=consumer._assignment.reset
+            data, consumer.rebalance_soon, on_id_conflict, offsets=consumer._assignment
         )
         tasks.start_soon(consumer.run, name=f"consumer {group}")
         try:

@@ -11,12 +11,10 @@ from attrs import evolve
 
 from dledger_py.admin import GroupsMissing, ordered_resize
 from dledger_py.admin.ordered_resize import Resizer, plan, prepare, survey
-from dledger_py.client import Client, connect
+from dledger_py.client import connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
 from dledger_py.remoting.commands.json_bodies import encode_body
-from dledger_py.remoting.commands.relays import ConsumerStatus, GetStatusFromClient
 from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
-from dledger_py.remoting.commands.statistics import MessageQueue
 from tests.admin.broker_groups import open_groups
 from tests.broker.peers.cluster import A, B, open_cluster
 from tests.polling import PATIENCE_S, wait_until
@@ -410,22 +408,14 @@ async def test_a_broadcasting_consumer_finds_new_queues_while_they_are_empty(tmp
             assert b"first" == (await anext(consumer)).body
 
 
-async def test_a_resize_waits_for_a_broadcaster_that_reports_its_offsets(tmp_path, monkeypatch):
-    def serve_like_java(client, connection, frame):
-        if frame.code != GetStatusFromClient.code:
-            return serve(client, connection, frame)
-        body = encode_body(ConsumerStatus(message_queue_table=offsets))
-        return connection.respond_nowait(frame, body=body)
-
-    serve, offsets = Client._serve, {}
-    monkeypatch.setattr(Client, "_serve", serve_like_java)
+async def test_a_resize_waits_for_a_broadcasting_consumer(tmp_path):
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", queues=1)
-        async with site.client.consumer("caches", "T", broadcast=True):
-            queue = MessageQueue(topic="T", broker_name="a", queue_id=0)
-            offsets[queue] = (await site.client.send("T", b"x")).queue_offset
+        await site.client.send("T", b"x")
+        async with site.client.consumer("caches", "T", broadcast=True, from_="first") as consumer:
+            message = await anext(consumer)
             assert ["1 message for caches (broadcasting) in a"] == await undelivered(site.admin)
-            offsets[queue] += 1
+            await message.ack()
             assert [] == await undelivered(site.admin)
 
 

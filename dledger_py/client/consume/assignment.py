@@ -172,6 +172,11 @@ class QueueAssignment:
                 reader.seek(offset)
                 self._tasks.start_soon(self._commit_one, reader, name=f"commit {queue}")
 
+    def positions(self) -> dict[Queue, int]:
+        """Return the offset of the first unfinished message in each queue, where it is known."""
+        readers = self._readers.items()
+        return {queue: at for queue, reader in readers if (at := reader.position) is not None}
+
     def _reader(self, queue: Queue) -> QueueReader:
         reader = self._readers.get(queue)
         if reader is None:

@@ -17,6 +17,7 @@ Invariants:
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
+from typing import Protocol
 
 import anyio
 from attrs import Factory, frozen
@@ -40,8 +41,10 @@ from dledger_py.remoting.commands.heartbeats import (
     ProducerData,
     encode_heartbeat,
 )
-from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body
+from dledger_py.remoting.commands.relays import ConsumerStatus
 from dledger_py.remoting.commands.resets import OffsetsByQueue
+from dledger_py.remoting.commands.statistics import MessageQueue
 from dledger_py.remoting.wire.frame import Frame
 
 logger = logging.getLogger(__name__)
@@ -62,13 +65,21 @@ that are sent before then.
 """
 
 
+class ConsumerOffsets(Protocol):
+    """The offsets of a consumer that manages them itself."""
+
+    def reset(self, offsets: Mapping[Queue, int]) -> None: ...
+
+    def positions(self) -> Mapping[Queue, int]: ...
+
+
 @frozen
 class _Membership:
     data: ConsumerData
     on_change: Callable[[], None]
     on_id_conflict: Callable[[ClientIdTaken], None] | None
     on_eviction: Callable[[str], None] | None
-    on_reset: Callable[[Mapping[Queue, int]], None] | None
+    offsets: ConsumerOffsets | None
     joined_at: float
     denials: dict[str, AccessDenied] = Factory(dict)
     """The access errors of the last heartbeat, keyed by broker address."""
@@ -134,14 +145,14 @@ class Heartbeats:
         on_change: Callable[[], None],
         on_id_conflict: Callable[[ClientIdTaken], None] | None = None,
         on_eviction: Callable[[str], None] | None = None,
-        on_reset: Callable[[Mapping[Queue, int]], None] | None = None,
+        offsets: ConsumerOffsets | None = None,
     ) -> None:
         """Join a consumer group.
 
         *on_change* is called when a consumer joins or leaves the group. *on_id_conflict* is called
         when another client uses the same client id. *on_eviction* is called with the name of a lite
-        topic that another client has taken over. *on_reset* is called with the new offsets when a
-        broker resets them through the consumers.
+        topic that another client has taken over. *offsets* serves the brokers' requests to reset
+        or report the consumer's offsets.
         """
         if data.group_name in self._memberships:
             raise ValueError(
@@ -149,7 +160,7 @@ class Heartbeats:
                 "consumer between tasks, or call connect() again for a second one"
             )
         self._memberships[data.group_name] = _Membership(
-            data, on_change, on_id_conflict, on_eviction, on_reset, anyio.current_time()
+            data, on_change, on_id_conflict, on_eviction, offsets, anyio.current_time()
         )
 
     def handle_group_change(self, group: str) -> None:
@@ -166,19 +177,33 @@ class Heartbeats:
     def handle_reset(self, frame: Frame) -> None:
         """Handle a broker's request to continue from new offsets."""
         membership = self._memberships.get(frame.fields.get("group", ""))
-        if membership is None or membership.on_reset is None:
+        if membership is None or membership.offsets is None:
             return
         try:
             table = decode_body(OffsetsByQueue, frame.body).offset_table
         except MalformedBody as error:
             logger.warning("received a malformed offset reset: %s", error)
             return
-        membership.on_reset(
+        membership.offsets.reset(
             {
                 Queue(queue.topic, queue.broker_name, queue.queue_id): offset
                 for queue, offset in table.items()
             }
         )
+
+    def handle_status(self, connection: Connection, frame: Frame) -> None:
+        """Respond to a broker's request for a consumer's offsets in a topic."""
+        membership = self._memberships.get(frame.fields.get("group", ""))
+        positions = membership.offsets.positions() if membership and membership.offsets else {}
+        table = {
+            MessageQueue(
+                topic=queue.topic, broker_name=queue.broker, queue_id=queue.queue_id
+            ): offset
+            for queue, offset in positions.items()
+            if queue.topic == frame.fields.get("topic")
+        }
+        body = encode_body(ConsumerStatus(message_queue_table=table))
+        connection.respond_nowait(frame, body=body)
 
     async def leave(self, group: str) -> None:
         """Leave *group*, and notify each broker without retrying."""
