@@ -54,7 +54,8 @@ def wrong_with_dledger(words: list[str]) -> str | None:
         given, left, _ = command.make_parser(context).parse_args(words)
         for parameter in command.get_params(context):
             value = given.get(parameter.name or "")
-            if value is not None and not isinstance(parameter.type, click.Path | click.File):
+            is_given = isinstance(value, str | int | list | tuple)
+            if is_given and not isinstance(parameter.type, click.Path | click.File):
                 parameter.type_cast_value(context, value)
     except click.ClickException as error:
         return error.format_message()
