@@ -19,6 +19,7 @@ leader in `move`, and a follower in `move-leader`. A send that fails ends the ru
 larger machines from it. That rate is not measured.
 """
 
+import argparse
 import shutil
 import sys
 import threading
@@ -36,7 +37,7 @@ from bench.errors import PeerMissing
 from bench.load import FIRST_OPAQUE, BrokerConnection, numbered_send, send_paced
 from bench.machines import Machines, open_machines
 from bench.measure import cpu_seconds, medians, percentile, pss_mb
-from bench.runner import Benchmark, Run
+from bench.runner import Benchmark, Run, positive_int
 from dledger_py.runtime.group_layout import GROUP_COUNT_MAX
 from toolchain.children import run_tool
 
@@ -184,7 +185,7 @@ async def _move(run: Run, role: str) -> None:
         await _send(address, -(-size_bytes // FILL_BODY_BYTES), 16, FILL_BODY_BYTES)
         leader, follower, *_others = await machines.by_role()
         old, staying = (leader, follower) if role == "leader" else (follower, leader)
-        seconds, latencies_s = await _replace_under_load(machines, old, staying)
+        seconds, latencies_s = await _replace_under_load(machines, old, staying, run.options.rate)
     rate_per_s, longest_s = len(latencies_s) / seconds, max(latencies_s)
     run.report.table(
         "Moving a member under load",
@@ -206,7 +207,7 @@ async def _move(run: Run, role: str) -> None:
 
 
 async def _replace_under_load(
-    machines: Machines, old: str, staying: str
+    machines: Machines, old: str, staying: str, rate_per_s: int
 ) -> tuple[float, list[float]]:
     """Return the duration of the command, and the latency of each send."""
     finished, latencies_s = threading.Event(), []
@@ -215,7 +216,7 @@ async def _replace_under_load(
     def send() -> None:
         ids = takewhile(lambda _id: not finished.is_set(), count(FIRST_OPAQUE))
         with BrokerConnection(machines.addresses[staying]) as connection:
-            latencies_s.extend(send_paced(connection, templates, ids, MOVE_RATE_PER_S))
+            latencies_s.extend(send_paced(connection, templates, ids, rate_per_s))
 
     command = [str(Path(sys.executable).with_name("dledger")), "machine", "replace", old]
     command += [machines.addresses["n3"], "-n", machines.namesrv]
@@ -276,6 +277,11 @@ def project(cores: int, leader_us: float, follower_us: float) -> tuple[int, floa
     return groups, groups * cores_per_group, groups * 1e6 / leader_us
 
 
+def _options(parser: argparse.ArgumentParser) -> None:
+    help_text = "the sends per second during a move"
+    parser.add_argument("--rate", type=positive_int, default=MOVE_RATE_PER_S, help=help_text)
+
+
 LOADS: Final[Mapping[str, Callable[[Run], Awaitable[None]]]] = {
     "rate": _rate,
     "idle": _idle,
@@ -285,7 +291,9 @@ LOADS: Final[Mapping[str, Callable[[Run], Awaitable[None]]]] = {
     "move-leader": partial(_move, role="leader"),
 }
 
-BENCHMARK = Benchmark("groups", __doc__, measure, flush="both", rounds=5, loads=LOADS)
+BENCHMARK = Benchmark(
+    "groups", __doc__, measure, flush="both", rounds=5, loads=LOADS, options=_options
+)
 
 if __name__ == "__main__":
     BENCHMARK.main()
