@@ -415,7 +415,7 @@ async def test_a_resize_waits_for_a_broadcasting_consumer(tmp_path):
         async with site.client.consumer("caches", "T", broadcast=True, from_="first") as consumer:
             message = await anext(consumer)
             assert ["1 message for caches (broadcasting) in a"] == await undelivered(site.admin)
-            await message.ack()
+            message.ack()
             assert [] == await undelivered(site.admin)
 
 
