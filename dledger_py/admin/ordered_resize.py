@@ -21,7 +21,7 @@ from dledger_py.admin.addresses import expand_names
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.missing_groups import NOT_RUNNING, GroupsMissing, unrouted_groups
 from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
-from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused
+from dledger_py.client.errors import AUTH_ERRORS, ClientError, Indefinite, Refused, ResponseError
 from dledger_py.client.transport.retry import is_transient
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import GetTopicStats
@@ -36,8 +36,11 @@ from dledger_py.remoting.commands.resizes import GetResize, Phase, Resize, Resiz
 from dledger_py.remoting.commands.routes import BrokerData, TopicRoute
 from dledger_py.remoting.commands.routing import GetRoute
 from dledger_py.remoting.commands.statistics import TopicStats
+from dledger_py.remoting.wire.codes import ResponseCode
 
 POLL_S: Final = 0.5
+
+_NOT_SUPPORTED: Final = ResponseCode.REQUEST_CODE_NOT_SUPPORTED
 
 _NEXT: Final = {
     Phase.DRAINING: Phase.PUBLISHING,
@@ -141,6 +144,8 @@ async def survey(admin: Admin, topic: str, also: Collection[str] = ()) -> Survey
             reply = await admin.ask(address, GetResize(topic=topic))
             statuses[name] = decode_response(ResizeStatus, reply.body, address)
         except ClientError as error:
+            if isinstance(error, ResponseError) and error.code == _NOT_SUPPORTED:
+                error.hint = f"a resize requires {name} to run dledger-py 0.10.0 or later"
             if not is_transient(error):
                 raise
             missing[name] = f"is unavailable ({error})"

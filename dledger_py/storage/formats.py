@@ -58,8 +58,9 @@ class Corrupt(Exception):
 
 ADVICE_REPLACE = (
     "Nothing was changed. Keep a copy of this directory and check the disk. If the group has other "
-    "members, start this member with an empty directory, and run: dledger admin replaceMember -m "
-    "MEMBER. Otherwise restore a backup (dledger log restore)"
+    "members, empty the directory (except for what is named after other broker groups), start "
+    "this member, and run: dledger admin replaceMember -m MEMBER. Otherwise restore a backup "
+    "(dledger log restore)"
 )
 ADVICE_UPGRADE = "Nothing was changed. Start the version that wrote this directory, or a newer one"
 

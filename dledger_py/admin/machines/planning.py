@@ -68,6 +68,11 @@ class _Planner:
             key=lambda move: layout.is_working(move.group, move.replaces),
         )
         discards = list(self._discards(moves))
+        self._notes += (
+            f"no group has a member on {node}. If an interrupted command has left data there, "
+            "`dledger machine remove ADDRESS` deletes it"
+            for node in sorted(self.change.leaving - layout.by_node.keys())
+        )
         return Plan(
             steps=(*drops, *discards, *_with_leaders(layout, moves)),
             obstacles=tuple(dict.fromkeys((*self._obstacles, *obstacles_to_moves(layout, moves)))),

@@ -39,7 +39,7 @@ class Lead(Step):
     """Make a voter the leader, and the preferred leader from now on."""
 
     def __str__(self) -> str:
-        return f"{self.group}: make {self.node} the leader"
+        return f"{self.group}: prefer {self.node} as the leader"
 
 
 @frozen(kw_only=True)

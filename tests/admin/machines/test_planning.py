@@ -27,9 +27,9 @@ def test_new_machines_get_their_share_with_the_fewest_moves():
 
 def test_a_replacement_takes_over_the_members_and_leaders_of_the_old_machine():
     assert Model.of(2, machines=4).change(add="n3", remove="n0") == [
-        "g01: make n1 the leader",
+        "g01: prefer n1 as the leader",
         "g00: move 1 GiB from n0 to n3",
-        "g00: make n3 the leader",
+        "g00: prefer n3 as the leader",
         "g01: move 1 GiB from n0 to n3",
     ]
 
