@@ -44,7 +44,6 @@ from dledger_py.client.errors import (
     Unreachable,
     format_response,
     is_denial,
-    no_such_queue,
 )
 from dledger_py.client.produce import queue_choice
 from dledger_py.client.produce.apache_features import (
@@ -429,11 +428,7 @@ class Producer:
             queues = tuple(queue for queue in queues if queue.queue_id == encoded.queue_id)
             queues = tuple(queue for queue in queues if encoded.broker in (None, queue.broker))
         if not queues:
-            queue_id = encoded.queue_id
-            if queue_id is None or not route.write_queues:
-                hint = "it is read-only, or its broker groups are closed or down"
-                raise NoRoute(encoded.topic, "the topic has no writable queues", hint=hint)
-            raise no_such_queue(encoded.topic, queue_id, len(route.write_queues))
+            raise queue_choice.no_queue_error(route, encoded.queue_id, encoded.broker)
         if encoded.key is not None:
             choose = queue_choice.by_key if encoded.is_ordered else queue_choice.by_idempotency_key
             queue = choose(queues, encoded.key)

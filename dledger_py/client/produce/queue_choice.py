@@ -11,7 +11,7 @@ from hashlib import blake2b
 
 from attrs import define
 
-from dledger_py.client.errors import NoRoute
+from dledger_py.client.errors import NoQueue, NoRoute, no_such_queue
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.route_tables import TopicRoute
 from dledger_py.remoting.wire.message import tags_code
@@ -35,6 +35,29 @@ def by_idempotency_key(queues: Sequence[Queue], key: str) -> Queue:
     brokers = {queue.broker for queue in queues}
     broker = max(brokers, key=lambda name: blake2b(f"{name}\0{key}".encode()).digest())
     return by_key([queue for queue in queues if queue.broker == broker], key)
+
+
+def no_queue_error(
+    route: TopicRoute, queue_id: int | None, broker: str | None
+) -> NoRoute | NoQueue:
+    """Return the error for a send that matches no writable queue."""
+    if queue_id is None or not route.write_queues:
+        hint = "it is read-only, or its broker groups are closed or down"
+        return NoRoute(route.topic, "the topic has no writable queues", hint=hint)
+    writable = {queue.broker for queue in route.write_queues}
+    for queue in (*route.key_queues, *route.read_queues):
+        if (
+            queue.queue_id == queue_id
+            and broker in (None, queue.broker)
+            and queue.broker not in writable
+        ):
+            state = "closed to producers" if queue.broker in route.groups else "not running"
+            return NoRoute(
+                route.topic,
+                f"queue {queue_id} is in broker group {queue.broker!r}, which is {state}",
+            )
+    ids = {queue.queue_id for queue in route.write_queues if broker in (None, queue.broker)}
+    return no_such_queue(route.topic, queue_id, len(ids))
 
 
 def unwritable_error(route: TopicRoute, queue: Queue, *, is_ordered: bool) -> NoRoute:

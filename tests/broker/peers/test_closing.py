@@ -2,7 +2,8 @@
 
 import pytest
 
-from dledger_py.client.errors import ResponseError, SendRefused
+from dledger_py.client import Queue
+from dledger_py.client.errors import NoQueue, ResponseError, SendRefused
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body
 from tests.broker.peers.cluster import A, B, open_cluster
@@ -46,6 +47,20 @@ async def test_a_closed_group_rejects_only_sends_that_ignore_the_route(tmp_path)
 
         await cluster.admin.add_write_perm(A)
         await client.send("ordered", b"x")
+
+
+async def test_a_send_to_a_queue_of_a_closed_group_says_that_it_is_closed(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("orders", A, queues=4)
+        await cluster.create_topic("orders", B, queues=6)
+        with pytest.raises(NoQueue, match=r"no queue 6 \(expected 0 to 5\)"):
+            await (await cluster.client()).send("orders", b"x", queue=6)
+        await cluster.admin.wipe_write_perm(B)
+        client = await cluster.client()
+
+        for queue in (Queue("orders", B, 0), 5):
+            with pytest.raises(SendRefused, match="'broker-b', which is closed to producers"):
+                await client.send("orders", b"x", queue=queue, timeout_s=0.2)
 
 
 async def test_a_group_that_is_down_cannot_be_closed(tmp_path):
