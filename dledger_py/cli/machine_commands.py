@@ -189,7 +189,7 @@ def _change(
 def _perform(
     name_servers: str, layout: "Layout", plan: "Plan", *, as_json: bool, dry_run: bool
 ) -> None:
-    from dledger_py.admin.machines.execution import Execution
+    from dledger_py.admin.machines.execution import HOW_TO_CONTINUE, Execution, PlanStopped
 
     def show(step: "Step") -> None:
         if not as_json:
@@ -226,12 +226,9 @@ def _perform(
                     name_servers,
                     lambda admin: Execution(admin, layout, plan, progress, show, hint).run(),
                 )
-        except BaseException:
-            if plan.moves:
-                hint(
-                    "a move in progress continues. Run the command again to finish, or run "
-                    "`dledger machine cancel`"
-                )
+        except BaseException as error:
+            if plan.moves and not isinstance(error, PlanStopped):
+                hint(HOW_TO_CONTINUE)
             raise
     if not as_json:
         say("Nothing was changed." if dry_run else "Done." if plan.steps else "Nothing to do.")

@@ -34,6 +34,10 @@ GIVE_UP_AFTER_S: Final = 600.0
 OPTIONAL_STEP_S: Final = 15.0
 """How long a leadership transfer or a deletion is awaited. The plan continues without them."""
 
+HOW_TO_CONTINUE: Final = (
+    "a move in progress continues; run the command again to finish, or run `dledger machine cancel`"
+)
+
 
 class PlanStopped(ClientError):
     """Raised when a plan cannot continue. The steps that have finished remain in effect."""
@@ -93,6 +97,10 @@ class Execution:
             if move.node not in group.memberships:
                 raise PlanStopped(f"the move of {move.group} to {move.node} was cancelled")
             process = await query(self.admin, process)
+            if group.has_lost_data(process):
+                raise PlanStopped(
+                    f"{move.node} has lost its copy of {move.group}", hint="run the command again"
+                )
             if move.node not in group.arrivals and (
                 move.node in group.voters
                 or (process.index("raftAppliedIndex") or 0) >= required_index
@@ -216,7 +224,8 @@ class Execution:
         waited_s = anyio.current_time() - self._waiting_since
         if waited_s >= GIVE_UP_AFTER_S:
             raise PlanStopped(
-                f"{name} has made no progress for {format_duration(GIVE_UP_AFTER_S)}: {reason}"
+                f"{name} has made no progress for {format_duration(GIVE_UP_AFTER_S)}: {reason}",
+                hint=HOW_TO_CONTINUE,
             )
         kind = "".join(filter(str.isalpha, reason))  # A countdown is the same reason.
         if waited_s >= EXPLAIN_AFTER_S and kind not in self._explained:

@@ -123,6 +123,11 @@ class Group:
         committed = self.leader.index("raftCommittedIndex") or 0
         return not is_joint and self.configuration_index <= committed
 
+    def has_lost_data(self, process: MemberState) -> bool:
+        """Check whether a member responded, but without the data directory that the log names."""
+        reported = process.runtime.get("raftDirectoryId")
+        return reported not in (None, self.directory_ids.get(process.node, reported))
+
     def reason_to_keep_data(self, process: MemberState) -> str | None:
         """Return why the data of a process that is not a member may still be needed, or None."""
         if process.is_outdated:
@@ -165,9 +170,7 @@ class Layout:
         return {process.node for process in processes if process and not process.failure}
 
     def has_lost_data(self, group: str, node: str) -> bool:
-        """Check whether a member responded, but without the data directory that the log names."""
-        reported = self.by_node[node].processes[group].runtime.get("raftDirectoryId")
-        return reported not in (None, self.groups[group].directory_ids.get(node, reported))
+        return self.groups[group].has_lost_data(self.by_node[node].processes[group])
 
     def is_working(self, group: str, node: str | None) -> bool:
         """Check whether a member responded and has its data. The result is false for None."""

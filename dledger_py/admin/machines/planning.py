@@ -40,7 +40,14 @@ def plan(layout: Layout, change: Change) -> Plan:
 def plan_cancellation(layout: Layout) -> Plan:
     """Return the steps that abandon the moves in progress."""
     arrivals = [(name, node) for name, group in layout.groups.items() for node in group.arrivals]
-    return Plan(steps=tuple(step(*arrival) for arrival in arrivals for step in (Drop, Discard)))
+    return Plan(
+        steps=tuple(step(*arrival) for arrival in arrivals for step in (Drop, Discard)),
+        leaving=frozenset(
+            machine.node
+            for machine in layout.machines
+            if all((member.broker_name, machine.node) in arrivals for member in machine.members)
+        ),
+    )
 
 
 @define(eq=False)

@@ -54,3 +54,12 @@ async def test_a_move_without_progress_ends_the_command_with_its_reason(
 
     with pytest.raises(PlanStopped, match="no progress for 10m: the disk of n3 is nearly full"):
         await ScriptedAdmin(model).run(model.plan(add="n3", remove="n2"), [])
+
+
+async def test_a_move_stops_if_the_new_member_loses_its_disk(autojump_clock):
+    model = Model.of(1, 4, arrivals={"g00": ("n3", "n2")})
+    plan = model.plan(add="n3", remove="n2")
+    model.wiped.add(("g00", "n3"))
+
+    with pytest.raises(PlanStopped, match="n3 has lost its copy of g00"):
+        await ScriptedAdmin(model).run(plan, [])
