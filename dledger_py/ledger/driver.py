@@ -427,7 +427,8 @@ class Driver:
 
     def lost(self, peer: str) -> None:
         """Handle a broken connection to or from `peer`."""
-        self._links.remove_non_member(peer)
+        if self._links.remove_non_member(peer):  # Only its next hello can restore the link.
+            self._acceptor.close_connection(self._config.group, peer)
         self.post(raft.PeerUnreachable(peer=raft.NodeId(peer)))
 
     def tick(self) -> None:

@@ -87,10 +87,12 @@ class Links(SupervisedTask):
         self._non_members[peer] = (address,)
         self._update_links()
 
-    def remove_non_member(self, peer: str) -> None:
-        """Remove the link to a disconnected `peer`, unless it is a member."""
-        if self._non_members.pop(peer, None) is not None:
-            self._update_links()
+    def remove_non_member(self, peer: str) -> bool:
+        """Remove the link to a disconnected `peer` unless it is a member. Return True if it did."""
+        if self._non_members.pop(peer, None) is None:
+            return False
+        self._update_links()
+        return True
 
     def _update_links(self) -> None:
         peer_addresses = self._non_members | self._members
