@@ -20,6 +20,7 @@ from dledger_py.broker.clock import saved_time
 from dledger_py.broker.settings import live
 from dledger_py.broker.store import queue_files
 from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
+from dledger_py.broker.waiting import removal_record
 from dledger_py.broker.waiting.founding import create_mark, has_mark, record_founding
 from dledger_py.ledger import losses
 from dledger_py.storage import DirectoryInUse, FileSystem
@@ -44,7 +45,7 @@ MARK_NAME: Final = "discard"
 
 _FILES: Final = (
     *(DIRECTORY_ID_NAME, HARD_STATE_NAME, INSTALL_NAME, REJOIN_NAME, REPAIR_NAME),
-    *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME),
+    *(live.FILE_NAME, losses.FILE_NAME, saved_time.FILE_NAME, removal_record.FILE_NAME),
 )
 _DIRECTORIES: Final = (
     *(ARCHIVE_NAME, INCOMING_NAME, SNAPSHOTS_NAME),

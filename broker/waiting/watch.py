@@ -23,6 +23,7 @@ from dledger_py.access.users import User
 from dledger_py.actors import SupervisedTask
 from dledger_py.broker.registration.registrar import LEADER_ID
 from dledger_py.broker.waiting.founding import record_founding
+from dledger_py.broker.waiting.removal_record import record_removal
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.config import split_address
 from dledger_py.remoting.commands.access import GetUserTable
@@ -123,7 +124,7 @@ class GroupWatch(SupervisedTask):
                 body = await self._request(address, GetBrokerRuntime())
                 table = decode_body(KeyValueTable, body).table
                 if table.get("brokerName") == name and table.get("raftLeader"):
-                    self._compare(table)
+                    await self._compare(table)
                     sources.insert(0, address)
                     break
         for address in sources if self._needs_users() else ():
@@ -146,7 +147,7 @@ class GroupWatch(SupervisedTask):
                     return leaders
         return {}
 
-    def _compare(self, table: Mapping[str, str]) -> None:
+    async def _compare(self, table: Mapping[str, str]) -> None:
         """Compare the log with the runtime table of a member that has a leader."""
         ledger, node = self.broker.ledger, self.broker.config.node
         index = int(table.get("raftConfigurationIndex", 0))  # Earlier releases do not report it.
@@ -156,10 +157,14 @@ class GroupWatch(SupervisedTask):
         recorded_id = recorded_ids.get(node)
         is_ours = recorded_id in ("0", f"{ledger.members.own.directory_id:x}")
         is_removed = not is_ours and index > ledger.parts.core.log.configuration_index
-        if is_removed and not self._is_removed and ledger.applied_index:
-            log.warning("member.removed", node=node, told_by=table["raftNode"])
+        is_news = is_removed and not self._is_removed and ledger.applied_index
         self._is_removed, self.is_listed = is_removed, recorded_id is not None
         self.on_change()
+        if is_news:
+            log.warning("member.removed", node=node, told_by=table["raftNode"])
+            files, directory = self.broker.environment.files, self.broker.config.data_dir
+            with suppress(OSError):
+                await self.broker.run_in_thread(record_removal, files, directory, index)
 
     async def _request(self, address: str, request: Request[Any]) -> bytes:
         """Return the body of the response, which is empty after a timeout.

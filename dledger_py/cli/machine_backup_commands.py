@@ -59,6 +59,7 @@ def backup(root: Path, config_file: Path, without: Collection[str], as_json: boo
 
 def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | None:
     """Add one group to the backup and describe the result, or explain why it was left out."""
+    from dledger_py.broker.waiting.removal_record import is_removed
     from dledger_py.storage import Corrupt, RealFiles
     from dledger_py.storage.backup import BackupError
     from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
@@ -70,8 +71,11 @@ def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | N
     shutil.rmtree(unfinished, ignore_errors=True)
     try:
         has_log = (directory / HARD_STATE_NAME).exists()
-        if not (has_log and read_hard_state(RealFiles(), str(directory)).state.commit):
+        commit_index = has_log and read_hard_state(RealFiles(), str(directory)).state.commit
+        if not commit_index:
             raise NoLog(f"{directory} has no committed entries of it")
+        if is_removed(directory, commit_index):
+            raise BackupError("it has been removed from the group, so its data is out of date")
         if not as_json:
             say(f"backing up {name} from {directory}")
         copy = backup_commands.take_backup(str(directory), str(unfinished), as_json=as_json)

@@ -5,6 +5,7 @@ import os
 
 import pytest
 
+from dledger_py.broker.waiting.removal_record import record_removal
 from dledger_py.ledger.group_recovery import log_extent
 from dledger_py.storage import Identity, RealFiles
 from dledger_py.storage.chunk_format import chunk_name
@@ -54,6 +55,17 @@ def test_machines_that_each_lack_a_group_complete_one_backup_together(dledger, m
     assert (True, GROUPS) == (report["sound"], sorted(os.listdir(root)))
     assert ["n1", "n0", "n0"] == [group["identity"]["member"] for group in report["groups"]]
     assert "choose a new directory" in dledger("machine", "backup", second, root).err
+
+
+def test_a_removed_member_is_not_backed_up_unless_it_was_added_again(dledger, machine, tmp_path):
+    config = machine("first", "n0", GROUPS)
+    record_removal(RealFiles(), tmp_path / "first/broker-b", 6)
+    record_removal(RealFiles(), tmp_path / "first/broker-c", 5)
+
+    result = dledger("machine", "backup", config, str(tmp_path / "backup"))
+
+    assert "n0 does not back up broker-b: it has been removed" in result.err
+    assert (1, ["broker-a", "broker-c"]) == (result.code, sorted(os.listdir(tmp_path / "backup")))
 
 
 def test_a_restore_creates_each_group_where_the_settings_expect_it(dledger, machine, tmp_path):

@@ -1,6 +1,7 @@
 """Tests of a process that has not been added to its broker group yet, or has been removed."""
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -10,6 +11,7 @@ from structlog.testing import capture_logs
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.broker.waiting import watch
+from dledger_py.broker.waiting.removal_record import is_removed
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import ResponseError
 from dledger_py.monitoring.endpoint import Endpoint
@@ -98,7 +100,10 @@ async def test_a_removed_member_stops_serving_is_discarded_and_can_be_added_agai
             await processes.start(config)
         await check_is_waiting(processes, name)
         before = await processes.runtime(name)
+        if not is_alive:
+            await wait_until(lambda: is_removed(config.data_dir, int(before["raftCommittedIndex"])))
         await processes.discard(name)
+        assert not is_removed(config.data_dir, 0)
         await check_is_waiting(processes, name)
         after = await processes.runtime(name)
         left = [path for path in config.data_dir.rglob("*") if path.is_file()]
@@ -181,3 +186,22 @@ async def test_a_waiting_process_accepts_only_the_users_that_the_cluster_has(tmp
 
         await wait_until(lambda: not processes["n2"].context.users.are_borrowed)
         assert table["raftNode"] == (await processes.runtime("n2"))["raftNode"]
+
+
+async def test_a_wiped_member_that_lists_only_itself_is_added_again(tmp_path) -> None:
+    async with open_processes(tmp_path, 3) as processes:
+        await processes.found("n0", "n1")
+        await processes.start(config := processes.config("n2", "n2", join=True))
+        await processes.add("n2")
+        await processes.stop("n2")
+        await processes.remove("n2")
+        shutil.rmtree(config.data_dir)
+        await processes.start(config)
+        # The leader still dials its former member, which connects back before it is added.
+        members = processes[processes.leader].context.ledger.members
+        directory_id = processes["n2"].context.ledger.members.own.directory_id
+        await wait_until(lambda: members._reported_details["n2"].directory_id == directory_id)
+
+        await processes.add("n2")
+
+        assert directory_id == members.directory_id_of("n2")
