@@ -195,6 +195,8 @@ class RuntimeTable:
                 f"{name}={members.directory_id_of(name):x}" for name in sorted(members.names)
             ),
             "raftConfigurationIndex": str(parts.core.log.configuration_index),
+            "raftClusterId": ledger.config.cluster,
+            "isWaiting": str(self.broker.watch.is_waiting).lower(),
             "raftFingerprint": members.fingerprint(),
             "storedBytes": str(log_bytes + snapshot_bytes + self.broker.state.archive.disk_bytes),
         }

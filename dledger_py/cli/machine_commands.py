@@ -183,7 +183,8 @@ def _change(
         fail(f"another command has moved members to {node} in the meantime; run this one again")
     if not as_json:
         others = listing(machine.node for machine in remaining if machine.members)
-        say(printable(f"{node} has no members, and can be turned off. The machines are {others}."))
+        verdict = f"{node} has no members, and can be turned off. " * (node in layout.by_node)
+        say(printable(f"{verdict}The machines are {others}."))
 
 
 def _perform(
@@ -231,4 +232,4 @@ def _perform(
                 hint(HOW_TO_CONTINUE)
             raise
     if not as_json:
-        say("Nothing was changed." if dry_run else "Done." if plan.steps else "Nothing to do.")
+        say("Nothing to do." if not plan.steps else "Nothing was changed." if dry_run else "Done.")

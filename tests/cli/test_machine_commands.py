@@ -151,7 +151,7 @@ async def test_a_dead_machine_is_replaced_and_loses_its_data_when_it_returns(ope
 
         assert not await machines.has_data("n0")
         assert await machines.members() == dict.fromkeys(("n1", "n2", "n3"), voters("a", "b"))
-    assert "n0 still has data of broker-a (it is not responding)" in replaced.err
+    assert "n0 may still have data of broker-a (it is not responding)" in replaced.err
 
 
 @pytest.mark.parametrize("sequel", ["cancel", "repeat"])

@@ -106,14 +106,14 @@ class Execution:
                 or (process.index("raftAppliedIndex") or 0) >= required_index
             ):
                 break
-            if (now_copied := min(process.index("raftCopiedBytes") or 0, move.size_bytes)) != (
-                copied_bytes
-            ):
-                copied_bytes, self._waiting_since = now_copied, anyio.current_time()
-            self.progress.update(self._moved_bytes + copied_bytes)
+            if (reported_bytes := process.index("raftCopiedBytes") or 0) > copied_bytes:
+                if copied_bytes < move.size_bytes:  # Afterwards, it only follows new messages.
+                    self._waiting_since = anyio.current_time()
+                    self.progress.update(self._moved_bytes + min(reported_bytes, move.size_bytes))
+                copied_bytes = reported_bytes
             await self._wait(
                 move.group,
-                f"{move.node} is not responding"
+                f"{move.node} is not responding, which is normal while it installs a finished copy"
                 if process.failure
                 else group.leader.runtime.get("raftMoveBlockedBy") or f"{move.node} is catching up",
             )
@@ -160,15 +160,17 @@ class Execution:
             if anyio.current_time() >= deadline:
                 break
             await anyio.sleep(POLL_INTERVAL_S)
-        command = f"remove {process.address}" if node in self.plan.leaving else "balance"
+        address = min(self.layout.by_node[node].processes.items())[1].address
+        command = f"remove {address}" if node in self.plan.leaving else "balance"
         self.on_note(
-            f"{node} still has data of {name} ({problem}); `dledger machine {command}` deletes it "
+            f"{node} may still have data of {name} ({problem}); `dledger machine {command}` deletes it "
             "later"
         )
 
     async def _request_discard(self, group: Group, process: MemberState) -> None:
         """Send the request, and give the process some time to return without its data."""
-        if reason := group.reason_to_keep_data(process):
+        is_leaving = process.node in self.plan.leaving
+        if reason := group.reason_to_keep_data(process, is_leaving=is_leaving):
             raise Refused(reason)
         request = DiscardMember(
             directory_id=process.runtime["raftDirectoryId"],

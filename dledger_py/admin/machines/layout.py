@@ -128,16 +128,24 @@ class Group:
         reported = process.runtime.get("raftDirectoryId")
         return reported not in (None, self.directory_ids.get(process.node, reported))
 
-    def reason_to_keep_data(self, process: MemberState) -> str | None:
-        """Return why the data of a process that is not a member may still be needed, or None."""
+    def reason_to_keep_data(self, process: MemberState, *, is_leaving: bool) -> str | None:
+        """Return why the data of a process that is not a member may still be needed, or None.
+
+        Once all its peers have been replaced, nothing proves that a process was in this group. Its
+        own belief is enough only if the operator has named its machine as leaving.
+        """
         if process.is_outdated:
             return "it is from before a promotion, and may have messages for `dledger site export`"
+        is_waiting = process.runtime.get("isWaiting") == "true"
+        if is_leaving and is_waiting:
+            return None
         own_view = Group(process)
         counts_itself_as_member = process.role == "leader" or (
             process.runtime.get("raftDirectoryId") in own_view.directory_ids.values()
         )
         if counts_itself_as_member and self._fingerprint.isdisjoint(own_view._fingerprint):
-            return f"it may be from another broker group with the name {self.name}"
+            advice = f"; if not, run `dledger machine remove {process.address}`" * is_waiting
+            return f"it may be from another broker group with the name {self.name}{advice}"
         return None
 
     @property

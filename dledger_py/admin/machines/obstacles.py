@@ -38,7 +38,7 @@ def obstacles_to_change(layout: Layout, change: Change) -> Iterator[str]:
             yield f"the node name {node} is used on {hosts}, but each machine needs its own name"
     for node in sorted(change.joining):
         machine = machines.get(node) or Machine(node=node, host="", processes={})
-        yield from _newcomer_obstacles(layout, change, machine)
+        yield from dict.fromkeys(_newcomer_obstacles(layout, change, machine))
 
 
 def _newcomer_obstacles(layout: Layout, change: Change, machine: Machine) -> Iterator[str]:
@@ -51,6 +51,10 @@ def _newcomer_obstacles(layout: Layout, change: Change, machine: Machine) -> Ite
     for name, process in machine.processes.items():
         if process.failure:
             yield f"the process for {name} on {node} is not responding: {process.failure}"
+        elif name in layout.groups:
+            cluster_id = layout.groups[name].leader.runtime.get("raftClusterId")
+            if process.runtime.get("raftClusterId") != cluster_id:
+                yield f"{node} must have cluster_id = {cluster_id!r}, like the other machines"
     if machine.members:
         sites = {change.site, *(machines[old].site for old in change.leaving & machines.keys())}
         for site in filter(None, sites - {machine.site}):

@@ -16,6 +16,7 @@ from dledger_py.admin.machines import balancing
 from dledger_py.admin.machines.layout import Group, Layout, has_data
 from dledger_py.admin.machines.obstacles import obstacles_to_change, obstacles_to_moves
 from dledger_py.admin.machines.steps import Change, Discard, Drop, Lead, Move, Plan, Step
+from dledger_py.admin.wording import listing
 
 MEMBERS_WANTED: Final = 3
 """A group with fewer members at a site gains one on each further machine there."""
@@ -75,15 +76,10 @@ class _Planner:
             key=lambda move: layout.is_working(move.group, move.replaces),
         )
         discards = list(self._discards(moves))
-        self._notes += (
-            f"no group has a member on {node}. If an interrupted command has left data there, "
-            "`dledger machine remove ADDRESS` deletes it"
-            for node in sorted(self.change.leaving - layout.by_node.keys())
-        )
         return Plan(
             steps=(*drops, *discards, *_with_leaders(layout, moves)),
             obstacles=tuple(dict.fromkeys((*self._obstacles, *obstacles_to_moves(layout, moves)))),
-            notes=tuple(self._notes),
+            notes=(*self._notes, *_unchecked_machines(layout, self.change)),
             leaving=self.change.leaving,
         )
 
@@ -163,12 +159,26 @@ class _Planner:
                 is_member = node in group.memberships and (name, node) not in self._dropped
                 if is_member or not has_data(process):
                     continue
-                if (reason := group.reason_to_keep_data(process)) is None:
+                reason = group.reason_to_keep_data(process, is_leaving=node in self.change.leaving)
+                if reason is None:
                     yield Discard(name, node)
                 else:
                     (self._obstacles if (name, node) in targets else self._notes).append(
-                        f"{node} has data of {name} that must be deleted by hand, because {reason}"
+                        f"{node} keeps its data of {name}, because {reason}"
                     )
+
+
+def _unchecked_machines(layout: Layout, change: Change) -> Iterator[str]:
+    """Yield a note for each machine about which the plan knows too little."""
+    for node in sorted(change.leaving - layout.by_node.keys()):
+        yield (
+            f"there is no machine {node}. If an interrupted command has removed it and left data "
+            "there, `dledger machine remove ADDRESS` deletes that"
+        )
+    for node, machine in layout.by_node.items():
+        silent = [name for name, process in machine.processes.items() if process.failure]
+        if silent and node not in change.leaving:
+            yield f"{node} is not responding for {listing(silent)}, so it gets no copy of these"
 
 
 def _move(group: Group, new: str, old: str | None, site: str) -> Move:

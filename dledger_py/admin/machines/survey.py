@@ -11,7 +11,7 @@ from dledger_py.admin.machines.layout import Group, Layout, machines_of
 from dledger_py.admin.membership import by_group, leader_among, parse_pairs
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, UnknownName
 from dledger_py.admin.requester import map_concurrently
-from dledger_py.client.errors import ClientError
+from dledger_py.client.errors import ClientError, Indefinite
 
 ELECTION_WAIT_S: Final = 5.0
 """How long a survey waits for every broker group to have a leader."""
@@ -55,7 +55,10 @@ async def identify(admin: Admin, address: str) -> MemberState:
 
     **Raises** UnknownName if it cannot take part in moves, or the error of the request.
     """
-    (state,) = await admin.broker_status(broker_address=address)
+    try:
+        (state,) = await admin.broker_status(broker_address=address)
+    except Indefinite as error:
+        raise UnknownName(str(error), hint="use the machine's address from `members`") from error
     table = state.table
     if "machineGroups" not in table:
         raise UnknownName(f"the broker at {address} does not run release 0.10.0 or later")

@@ -82,6 +82,12 @@ def test_a_dead_machine_is_replaced_but_never_receives_a_member():
     assert sorted(model.members["g00"]) == ["n0", "n1", "n4"]
 
 
+def test_machines_that_are_unknown_or_down_are_named():
+    unknown, down = Model.of(1, down={"n2"}).plan(remove="n22").notes
+    assert unknown.startswith("there is no machine n22")
+    assert down.startswith("n2 is not responding for g00")
+
+
 def test_no_running_voter_moves_while_another_is_down():
     (obstacle,) = Model.of(1, machines=4, down={"n2"}).plan(add="n3", remove="n1").obstacles
     assert "start, replace or remove n2 first" in obstacle
@@ -166,6 +172,20 @@ def test_data_that_may_be_needed_is_never_deleted(report, reason):
     model = Model.of(1, machines=4, leftovers={("g00", "n3")}, reports={"n3": report})
     assert reason in model.plan(add="n3", remove="n2").obstacles[0]
     assert (model.plan().steps, reason in model.plan().notes[0]) == ((), True)
+
+
+def test_a_machine_whose_peers_have_all_left_is_emptied_only_on_request():
+    report = {"raftDirectoryIds": "n3=a3", "raftFingerprint": "old", "isWaiting": "true"}
+    model = Model.of(1, machines=4, leftovers={("g00", "n3")}, reports={"n3": report})
+    assert "run `dledger machine remove host-n3:1`" in model.plan("n3", "n2").obstacles[0]
+    assert model.change(remove="n3") == ["g00: delete the old data on n3"]
+
+
+def test_a_machine_of_another_cluster_is_refused():
+    reports = {"n0": {"raftClusterId": "shop"}, "n3": {"raftClusterId": "other"}}
+    assert Model.of(1, machines=4, reports=reports).plan("n3", "n2").obstacles == (
+        "n3 must have cluster_id = 'shop', like the other machines",
+    )
 
 
 def test_a_standby_site_gets_every_group_and_has_its_own_placement():
