@@ -113,7 +113,7 @@ class Execution:
                 copied_bytes = reported_bytes
             await self._wait(
                 move.group,
-                f"{move.node} is not responding, which is normal while it installs a finished copy"
+                f"{move.node} is not responding, which is normal while it installs a copy"
                 if process.failure
                 else group.leader.runtime.get("raftMoveBlockedBy") or f"{move.node} is catching up",
             )
