@@ -163,8 +163,8 @@ class Execution:
         address = min(self.layout.by_node[node].processes.items())[1].address
         command = f"remove {address}" if node in self.plan.leaving else "balance"
         self.on_note(
-            f"{node} may still have data of {name} ({problem}); `dledger machine {command}` deletes it "
-            "later"
+            f"{node} may still have data of {name} ({problem}); `dledger machine {command}` "
+            "deletes it later"
         )
 
     async def _request_discard(self, group: Group, process: MemberState) -> None:
