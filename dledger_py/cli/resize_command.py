@@ -1,8 +1,11 @@
 """The `resizeTopic` command, which changes a topic's queues without reordering its messages."""
 
+import signal
 import sys
+import threading
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import click
@@ -86,7 +89,7 @@ def resize_topic(
     """Change a topic's queues without reordering its messages (not in mqadmin).
 
     The topic rejects sends until its consumers have caught up and all clients have the new queue
-    list. Ctrl-C restores the old list. If the command is killed, repeat it, or use --abort.
+    list. Ctrl-C or SIGTERM restores the old list. After a kill, repeat the command or use --abort.
     """
     import trio
 
@@ -123,6 +126,7 @@ def resize_topic(
             report=_Progress().show,
             reason_to_abort="it was aborted" * abort,
         )
+        _treat_sigterm_as_ctrl_c()
         queue_list, was_interrupted = _run(resizer)
         if queue_list != resize.after and not abort:
             reason = resizer.reason_to_abort or "another command intervened"
@@ -139,6 +143,19 @@ def resize_topic(
         say(f"Would {'reopen' if abort else 'resize'} {topic}. Nothing was changed.")
     else:
         say(f"{topic} is open with {queue_list}")
+
+
+def _treat_sigterm_as_ctrl_c() -> None:
+    """Make a service manager's or a script's SIGTERM interrupt the current command."""
+    if threading.current_thread() is not threading.main_thread():
+        return
+    handlers = {
+        signal.SIGINT: signal.default_int_handler,  # A shell disables it for a background job.
+        signal.SIGTERM: lambda *_: signal.raise_signal(signal.SIGINT),
+    }
+    for number, handler in handlers.items():
+        restore = partial(signal.signal, number, signal.signal(number, handler))
+        click.get_current_context().call_on_close(restore)
 
 
 def _run(resizer: "Resizer") -> tuple[str, bool]:
