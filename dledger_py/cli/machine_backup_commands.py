@@ -133,7 +133,10 @@ def restore(
         fail(f"{config_file}: list the new groups' members, and remove ledger.join", USAGE)
     names = _group_names(machine, without)
     if missing := _missing(root, names):
-        fail(f"{root} has no backup of {', '.join(missing)}, so nothing was restored")
+        fail(
+            f"{root} has no backup of {', '.join(missing)}, so nothing was restored; "
+            "leave out a retired group with --without NAME"
+        )
     for path in sorted(root.iterdir()):
         is_group = path.suffix != ".unfinished" and is_backup(RealFiles(), str(path))
         if is_group and path.name not in {*names, *without}:
@@ -191,7 +194,8 @@ def _finish(
     if missing:
         fail(
             f"{root} lacks {', '.join(missing)}; complete it by running `dledger machine backup` "
-            "with the same directory on a member's machine (see `dledger machine list`)",
+            "with the same directory on a member's machine (see `dledger machine list`), or "
+            "leave out a retired group with --without NAME",
             FAILED,
         )
     if damaged:

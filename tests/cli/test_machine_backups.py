@@ -46,6 +46,7 @@ def test_machines_that_each_lack_a_group_complete_one_backup_together(dledger, m
     partial = dledger("machine", "backup", first, root)
     assert (1, 1) == (partial.code, dledger("machine", "verify", first, root).code)
     assert "lacks broker-a" in partial.err
+    assert "--without" in partial.err
     assert 1 == dledger("machine", "restore", machine("new", "n2"), root).code
     assert not (tmp_path / "new").exists()
     assert 0 == dledger("machine", "verify", first, root, "--without=broker-a").code
