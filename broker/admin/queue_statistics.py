@@ -19,6 +19,7 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.message_access import MessageAccess
 from dledger_py.broker.message_states.leases import finished_ranges
 from dledger_py.broker.message_states.lite_progress import count_in_flight, offset_sums
+from dledger_py.broker.message_states.positions import is_broadcasting
 from dledger_py.broker.pop.priorities import shown_priority
 from dledger_py.broker.request_checks import check_has_queue_offsets, known_queue, known_topic
 from dledger_py.broker.state import names
@@ -401,10 +402,12 @@ class QueueStatisticsHandler:
         """Return the first `count` queue ids, plus the ids of any later queues that have messages.
 
         Such queues are left over when a topic's queue count is reduced. If `group` is given, only
-        the group's unconsumed messages count.
+        the group's unconsumed messages count, which are unknown for a broadcasting group.
         """
         state, queues = self.broker.state, self.broker.queues
         queue_ids = list(range(count))
+        if group and is_broadcasting(self.broker, group):
+            return queue_ids
         for queue_id in state.queues.queue_ids(topic):
             if queue_id >= count:
                 committed_offset = state.offsets.get(group, topic, queue_id) if group else None

@@ -171,7 +171,14 @@ def _lag(queues: Mapping[int, QueueOffsets], offsets: Mapping[int, int]) -> int:
 async def _broadcast_lag(
     broker_group: BrokerGroup, topic: str, group: str, queues: Mapping[int, QueueOffsets]
 ) -> int | None:
-    """Return the lag of the slowest broadcasting consumer, which keeps its own offsets."""
+    """Return the lag of the slowest broadcasting consumer, which keeps its own offsets.
+
+    It drops the offsets of the queues that are not readable, so those do not count.
+    """
+    read_queues = broker_group.all_topics[topic].read_queue_nums
+    queues = {queue_id: queue for queue_id, queue in queues.items() if queue_id < read_queues}
+    if not _lag(queues, {}):
+        return 0
     try:
         status = await broker_group.query(
             GetConsumerStatus(topic=topic, group=group), ConsumerStatus

@@ -28,13 +28,16 @@ from dledger_py.admin.records import UnknownName
 from dledger_py.admin.requester import decode_response, map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import AUTH_ERRORS, ClientError, Refused
+from dledger_py.remoting.commands.heartbeats import MessageModel
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.message_states import GetMessageCounts, MessageCounts
 from dledger_py.remoting.commands.operations import DiscardMember, GetBrokerRuntime
 from dledger_py.remoting.commands.peers import SetRetirement, Stage
 from dledger_py.remoting.commands.queue_lists import is_ordered, queue_counts
+from dledger_py.remoting.commands.resizes import PAUSED_KEY
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.statistics import KeyValueTable
+from dledger_py.remoting.commands.topics import PERM_READ
 
 POLLS_MAX: Final = 50
 POLL_S: Final = 0.2  # Members get ten seconds to elect a leader, or to learn of the retirement.
@@ -153,7 +156,7 @@ async def _runtimes(admin: Admin, addresses: Collection[str]) -> dict[str, Runti
 
 
 async def check(group: Group) -> list[str]:
-    """Return the topics whose keys would move if the group's retirement started.
+    """Return the applications' topics whose keys would move if the group's retirement started.
 
     **Raises** Refused if producers would be left without a queue, or an ordered topic would be
     reordered. **Raises** GroupsMissing if another group is down, because it would miss the change.
@@ -170,6 +173,11 @@ async def check(group: Group) -> list[str]:
     if group.stage is not Stage.OPEN:  # An ordered topic that is newer has never had keys here.
         ordered &= alone
     problems = []
+    if group.stage is Stage.OPEN and (paused := own.runtime.get(PAUSED_KEY)):
+        problems.append(
+            f"These topics are being resized: {listing(paused.split(','))}. "
+            "Wait for resizeTopic to finish, or repeat it if it was interrupted."
+        )
     if ordered:
         problems.append(
             f"These ordered topics have keys in it: {listing(sorted(ordered))}. For each, run: "
@@ -182,7 +190,21 @@ async def check(group: Group) -> list[str]:
         )
     if problems:
         raise Refused("\n".join([f"{name} cannot be retired yet.", *problems]))
-    return topics if group.stage is Stage.OPEN else []
+    moved = [topic for topic in topics if not topic.startswith(PERIODIC_PREFIX)]
+    return moved if group.stage is Stage.OPEN else []
+
+
+async def start(group: Group) -> None:
+    """Close an open group. **Raises** Refused, and reopens it, if `check` then fails.
+
+    Two simultaneous retirements can each count on the other's group. At least one notices it here.
+    """
+    await group.set_stage(Stage.RETIRING)
+    try:
+        await check(evolve(group, stage=Stage.RETIRING))
+    except Refused:
+        await group.set_stage(Stage.OPEN)
+        raise
 
 
 async def inspect(group: Group) -> Holdings:
@@ -195,7 +217,8 @@ async def inspect(group: Group) -> Holdings:
     delayed = await map_concurrently(
         topics if others != pending else (), lambda t: _delayed(own, t)
     )
-    unread = (await backlog.read_backlog(own, topics, ())).remainders
+    lags = (await backlog.read_backlog(own, topics, ())).remainders
+    unread = [item for item in lags if not await _is_hidden_broadcast(own, item)]
     remainders = (
         *filter(None, await map_concurrently(unread, lambda item: _without_resent(own, item))),
         *filter(None, delayed),
@@ -220,6 +243,16 @@ async def inspect(group: Group) -> Holdings:
         drained=() if may_grow else tuple(filter(is_drained, own.topics)),
         messages_total=int(own.runtime["putMessageTimesTotal"]),
     )
+
+
+async def _is_hidden_broadcast(own: BrokerGroup, item: Remainder) -> bool:
+    """Check for a broadcasting group in a drained topic, where it has dropped its offsets."""
+    online = own.consumers.get(item.group)
+    if not online or online.message_model is not MessageModel.BROADCASTING:
+        return False
+    route = await own.admin.topic_route(item.topic)
+    perms = [queues.perm for queues in route.queue_datas if queues.broker_name == own.name]
+    return any(own.all_topics[item.topic].perm & ~perm & PERM_READ for perm in perms)
 
 
 async def _without_resent(own: BrokerGroup, item: Remainder) -> Remainder | None:

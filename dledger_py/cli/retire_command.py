@@ -22,7 +22,12 @@ NEXT_STEPS: Final = {
     "draining": "Repeat this command to see its progress.",
     "empty": "To delete it and its data, add --remove.",
     "retired": "To finish its removal, add --remove.",
-    "removed": "Its processes wait without data until you stop them, or lower group_count.",
+    "removed": (
+        "Its processes wait without data. If it was the last group, you can lower group_count. "
+        "While the settings include it, `dledger machine backup` needs --without {name}. "
+        "No new group of this name starts while data_dir has the file {name}.founded; see "
+        "docs/operations/members.md."
+    ),
 }
 
 
@@ -78,6 +83,8 @@ def retire_broker_group(
 
     async def run(admin: "Admin") -> None:
         group = await retirement.find(admin, name)
+        if remove and group.stage is Stage.OPEN:
+            fail(f"{name} is not being retired; first run the command without --remove")
         left: Sequence[Remainder] = ()
         blocking: Sequence[Remainder] = ()
         state, kept = "retired", {}
@@ -91,6 +98,9 @@ def retire_broker_group(
             holdings = await retirement.inspect(group)
             left = holdings.remainders
             blocking = [r for r in left if not {r.kind, r.topic, r.group} & {*abandoned} - {""}]
+            for unused in abandoned:
+                if not any(unused in (r.kind, r.topic, r.group) for r in left):
+                    hint(f"nothing that is left matches --abandon {unused}")
             state = "draining" if blocking else "empty"
             if remove and not (blocking or dry_run):
                 await group.set_stage(Stage.RETIRED, holdings.drained, holdings.messages_total)
@@ -105,7 +115,7 @@ def retire_broker_group(
             print_json({**document, "membersWithData": kept})
         else:
             _show(f"{name} {'would be' if dry_run else 'is'} {state}", blocking, left)
-            say("Nothing was changed." if dry_run else NEXT_STEPS[state])
+            say("Nothing was changed." if dry_run else NEXT_STEPS[state].format(name=name))
         for address, reason in kept.items():
             hint(f"repeat the command for {address}, which still has data because {reason}")
         if remove and blocking:
@@ -128,7 +138,8 @@ async def _close(group: "Group", route_wait_s: float, *, dry_run: bool, force: b
         hint(f"besides the topics below, keys also move in {listing(others)}")
     confirm_changes(moves=moves, ask=not (force or dry_run))
     if group.stage < Stage.SEALED and not dry_run:
-        await group.set_stage(Stage.RETIRING)
+        if group.stage is Stage.OPEN:
+            await retirement.start(group)
         hint(f"{group.name} is closed; waiting {route_wait_s:g} s for producers to notice")
         await trio.sleep(route_wait_s)
         await group.set_stage(Stage.SEALED)

@@ -8,12 +8,15 @@ import structlog
 from attrs import evolve
 
 from dledger_py.admin import groups, removal, retention, retirement
+from dledger_py.admin.topics import unread_queues
 from dledger_py.client import Queue
 from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.client.transport.route_tables import parse_route
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.operations import DiscardMember
 from dledger_py.remoting.commands.peers import SetRetirement, Stage
+from dledger_py.remoting.commands.relays import ConsumerStatus, GetConsumerStatus
+from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.send import SendMessage
 from tests.admin.broker_groups import Groups
@@ -52,6 +55,8 @@ async def test_keys_leave_a_retiring_group_until_it_is_reopened(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("T")
         assert "empty" == (await retire(cluster, "--dry-run"))["state"]
+        early = await Groups(cluster.admin).run(f"{RETIRE} --remove", 1)
+        assert "first run the command without" in early.stderr
         assert [A, B] == cluster.writable("T")
 
         await retire(cluster)
@@ -92,6 +97,69 @@ async def test_a_retirement_that_would_strand_or_reorder_keys_is_refused(tmp_pat
         await cluster.admin.wipe_write_perm(A)
         assert "no other open broker group" in await retire(cluster, code=1)
         assert [B] == cluster.writable("ordered")
+
+
+async def test_a_retirement_names_the_resize_that_it_must_wait_for(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+        step = StepResize(topic="T", read_queue_nums=4, write_queue_nums=4)
+        await cluster.ask(B, step, encode_body(Resize(version=1, phase=Phase.DRAINING)))
+
+        assert "being resized: T. Wait for resizeTopic" in await retire(cluster, code=1)
+
+
+async def test_simultaneous_retirements_leave_a_group_open(tmp_path, monkeypatch):
+    async def preview_while_the_other_group_closes(admin, *_):
+        await (await retirement.find(admin, A)).set_stage(Stage.RETIRING)
+        return (), ()
+
+    monkeypatch.setattr(removal, "preview_topics", preview_while_the_other_group_closes)
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+
+        assert "no other open broker group" in await retire(cluster, code=1)
+        assert [B] == cluster.writable("T")
+
+
+async def test_the_output_has_no_advice_on_periodic_jobs_and_reveals_a_typo(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        for topic in ("T", "periodic-report"):
+            await cluster.create_topic(topic)
+            await send_to_b(cluster, topic)
+
+        result = await Groups(cluster.admin).run(f"{RETIRE} --dry-run --abandon T --abandon typo")
+        assert "queues of T " in result.stderr
+        assert "periodic-report" not in result.stderr
+        assert "nothing that is left matches --abandon typo\n" in result.stderr
+
+
+@pytest.mark.parametrize("cause", ["resized", "drained"])
+async def test_a_broadcasting_consumer_has_no_lag_in_queues_that_it_has_left(
+    tmp_path, monkeypatch, cause
+):
+    monkeypatch.setattr("dledger_py.client.consume.assignment.REBALANCE_INTERVAL_S", 0.1)
+    monkeypatch.setattr("dledger_py.client.transport.routes.REFRESH_INTERVAL_S", 0.2)
+
+    async def has_left():
+        request = GetConsumerStatus(topic="T", group="caches")
+        status = await (await group.read()).query(request, ConsumerStatus)
+        return all(q.broker_name != B for table in status.consumer_table.values() for q in table)
+
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T", queues=1)
+        await send_to_b(cluster, "T")
+        client, group = await cluster.client(), await retirement.find(cluster.admin, B)
+        async with client.consumer("caches", "T", broadcast=True, from_="first") as consumer:
+            (await anext(consumer)).ack()
+            await wait_until(lambda: cluster.leader(B).client_table.consumer_groups_of("T"))
+            if cause == "resized":
+                await Groups(cluster.admin).run(f"resizeTopic -t T --remove {B} --route-wait 0")
+            else:
+                assert await is_empty(cluster)
+            await wait_until(has_left)
+
+            unread = await unread_queues(cluster.admin, "T")
+            assert ((), []) == (unread, (await retire(cluster))["left"])
 
 
 async def test_everything_that_a_group_holds_is_listed_and_blocks_its_removal(tmp_path):
@@ -260,6 +328,7 @@ async def test_a_removed_group_stays_forgotten(tmp_path, killed_after):
         dead = min({*voters} - {leader})
         await processes.stop(dead)
 
+        await retire(cluster)
         assert [("lag", "T", "")] == list(rows(await retire(cluster, "--remove", code=1)))
         for name in processes.nodes:
             with pytest.raises(ResponseError, match="keeps its data"):
