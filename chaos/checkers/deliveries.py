@@ -149,7 +149,7 @@ def keys_handled(history: History, *, sent_since_s: float) -> set[tuple[str, str
 
 
 def reopened(history: History) -> tuple[str, ...]:
-    """Check that a closed broker group stays closed, unless it has lost the decision."""
+    """Check that a closed group or a paused topic stays so, unless the decision was lost."""
     losses, findings = list(history.of(WritesLost)), []
     for closed in history.of(Closed):
         if any(loss.broker == closed.broker and _overlap(loss, closed) for loss in losses):
@@ -159,7 +159,7 @@ def reopened(history: History) -> tuple[str, ...]:
         findings += [
             f"{closed.broker} acknowledged {message.value}, although it was closed"
             for message in history.of(Published)
-            if message.is_marked
+            if (message.is_marked if closed.topics is None else message.topic in closed.topics)
             and message.broker == closed.broker
             and closed.closed_s <= message.began_s <= message.ended_s <= closed.ended_s
         ]

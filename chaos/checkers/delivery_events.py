@@ -91,6 +91,8 @@ class Closed:
     ended_s: float
     was_offered: bool = False
     """Whether a route has nevertheless offered its queues to producers."""
+    topics: tuple[str, ...] | None = None
+    """The topics whose sends it had to reject. None stands for those that are marked as ordered."""
 
 
 @frozen(kw_only=True)

@@ -7,7 +7,7 @@ from attrs import evolve
 
 from chaos.sim.mutants.mutant import apply_patches
 from chaos.sim.nodes import world
-from chaos.sim.nodes.group_mutants import CLOSURE, MUTANTS, OUTAGE
+from chaos.sim.nodes.group_mutants import CLOSURE, MUTANTS, OUTAGE, RESIZE, RESTART, RETIREMENT
 from chaos.sim.nodes.members import CLIENT_PORT, FIRST_GROUP, SECOND_GROUP
 from chaos.sim.nodes.mix import SITUATIONS, Feature, Mix
 from chaos.sim.nodes.mutants import hunt
@@ -43,6 +43,20 @@ def test_keys_stay_while_a_group_is_down_or_closed(group) -> None:
 
     assert not result.violation, result.event_log
     assert result.deliveries > 50
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize(
+    ("fault", "feature"),
+    [(RESIZE, Feature.RESIZES), (RETIREMENT, Feature.RETIREMENT)],
+    ids=["paused", "sealed"],
+)
+def test_sends_stay_rejected_after_a_restart(fault, feature) -> None:
+    result = run(0, 3, 20.0, (fault, RESTART), mix=Mix.of(Feature.TWO_GROUPS))
+
+    assert not result.violation, result.event_log
+    assert feature in result.exercised
 
 
 @pytest.mark.slow

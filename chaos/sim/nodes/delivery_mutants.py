@@ -34,7 +34,13 @@ from dledger_py.broker.state.rule_changes import RuleChanges
 
 SEEDS = 100
 SCHEDULES = 10
-LATER_FEATURES = (Feature.UNFINISHED, Feature.IDEMPOTENCY, Feature.JOB_ACTIONS)
+LATER_FEATURES = (
+    Feature.UNFINISHED,
+    Feature.IDEMPOTENCY,
+    Feature.JOB_ACTIONS,
+    Feature.RESIZES,
+    Feature.RETIREMENT,
+)
 """The known seeds find their faults without these features."""
 
 original_plan, original_stretches = Archiver._plan, Deliveries._stretches

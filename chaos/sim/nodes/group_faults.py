@@ -1,4 +1,4 @@
-"""Takes a whole broker group away from the producers, by stopping it or by closing it."""
+"""Keeps producers away from a broker group or a topic, by stopping, closing or pausing it."""
 
 from __future__ import annotations
 
@@ -7,15 +7,19 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import trio
 
-from chaos.checkers.delivery_events import Closed
-from chaos.sim.nodes.members import FIRST_GROUP, Member
+from chaos.checkers.delivery_events import Closed, Published
+from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, Member
 from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
+from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
 from dledger_py.client import ClientError
-from dledger_py.remoting.commands.topics import PERM_WRITE
+from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.commands.send import SendMessage
+from dledger_py.remoting.commands.topics import PERM_WRITE, CreateTopic
 
 RETRY_DELAY_S = 0.5
+PROBE_TOPIC = "Probe"
 
 
 async def outage(world: World, fault: Fault, member: Member, other: Member) -> None:
@@ -67,11 +71,13 @@ def restart_name_servers(world: World) -> None:
 async def closure(world: World, fault: Fault, member: Member, other: Member) -> None:
     """Close a group to producers, kill its leader, restart the name server, and reopen the group.
 
-    A request without a response may take effect later, so a plan closes each group at most once.
+    A request without a response may take effect later, so a run closes each group at most once.
     """
     assert world.applications is not None
     group, requested_s = fault.group, trio.current_time()
     await world.applications.started.wait()
+    if group in world.closed_groups:
+        return
     world.closed_groups.append(group)
     await set_closed(world, group, closed=True)
     closed_s, was_offered = trio.current_time(), False
@@ -96,6 +102,58 @@ async def closure(world: World, fault: Fault, member: Member, other: Member) -> 
         )
         world.applications.context.record(closed)
     await set_closed(world, group, closed=False)
+
+
+async def resize(world: World, fault: Fault, member: Member, other: Member) -> None:
+    assert world.applications is not None
+    await world.applications.started.wait()
+    await world.applications.administrator.resize(fault.for_s)
+
+
+async def retirement(world: World, fault: Fault, member: Member, other: Member) -> None:
+    """Seal a group, send to it regardless of the routes, and reopen it. It is never retired."""
+    assert world.applications is not None
+    context, administrator = world.applications.context, world.applications.administrator
+    group = SECOND_GROUP if world.second_group and fault.size < 0.5 else FIRST_GROUP
+    await world.applications.started.wait()
+    if group in world.closed_groups:
+        return
+    world.closed_groups.append(group)
+    names, began_s = tuple(peer.name for peer in world.members_of(group)), trio.current_time()
+    random = random_source(world.seed, "probes")
+
+    async def create(connection: Connection) -> None:
+        await connection.call(
+            CreateTopic(topic=PROBE_TOPIC, read_queue_nums=1, write_queue_nums=1, perm=6)
+        )
+
+    async def probe(connection: Connection) -> None:
+        sent_s = trio.current_time()
+        await connection.call(
+            SendMessage(
+                producer_group=PROBE_TOPIC, topic=PROBE_TOPIC, queue_id=0, default_topic=""
+            ),
+            b"probe",
+        )
+        context.record(
+            Published(
+                topic=PROBE_TOPIC,
+                value="a probe",
+                broker=group,
+                began_s=sent_s,
+                ended_s=trio.current_time(),
+                is_stored=True,
+            )
+        )
+
+    await world.clients[0].keep_trying(create, names, random)
+    if await administrator.seal(names):
+        world.exercised.add(Feature.RETIREMENT)
+        topics = (PROBE_TOPIC, *(topic.name for topic in administrator.topics))
+        with context.rejecting((group,), topics, began_s), trio.move_on_after(fault.for_s):
+            await world.clients[0].keep_trying(probe, names, random)
+    await set_closed(world, group, closed=False)
+    await administrator.define_all()
 
 
 async def _is_offered(world: World, group: str, topic: str) -> bool:

@@ -1,4 +1,4 @@
-"""Planted bugs in a cluster of two broker groups. Each has a short plan that finds it."""
+"""Planted bugs in broker groups that stop, close or pause. Each has a short plan that finds it."""
 
 from __future__ import annotations
 
@@ -11,12 +11,17 @@ from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import Fault
 from dledger_py.broker.registration import placements
 from dledger_py.broker.state.closure import Closure
+from dledger_py.broker.state.resizes import Resizes
 from dledger_py.client.transport import routes
 from dledger_py.client.transport.route_tables import TopicRoute, parse_route
 from dledger_py.namesrv.queue_lists import QueueLists
 
 OUTAGE = Fault(at_s=9, kind="group stop", target="n0", other="n0", group=SECOND_GROUP, for_s=8)
 CLOSURE = evolve(OUTAGE, kind="closure", size=0.1)
+RESIZE = evolve(OUTAGE, at_s=6, kind="resize", for_s=12)
+RETIREMENT = evolve(RESIZE, kind="retirement")
+RESTART = evolve(OUTAGE, for_s=0.5, size=1)
+"""The second group starts again from the snapshot that it wrote when it stopped."""
 
 
 def wait_for_every_group(topic: str, body: bytes) -> TopicRoute:
@@ -61,5 +66,17 @@ MUTANTS = (
         "reopened: a route offered",
         (CLOSURE,),
         (placements, "PERM_WRITE", 0),
+    ),
+    _mutant(
+        "a snapshot omits the paused topics",
+        "reopened: broker-b acknowledged AppPlain",
+        (RESIZE, RESTART),
+        (Resizes, "rows", lambda _self: []),
+    ),
+    _mutant(
+        "a snapshot omits the stage of a retirement",
+        "reopened: broker-b acknowledged",
+        (RETIREMENT, RESTART),
+        (Closure, "row", lambda self: (self.is_closed, 0, ())),
     ),
 )

@@ -75,6 +75,9 @@ class Feature(StrEnum):
     IDEMPOTENCY = "idempotency"
     # An operator has run or cancelled a waiting job.
     JOB_ACTIONS = "job-actions"
+    # A topic's sends have been paused, or a broker group has been sealed.
+    RESIZES = "resizes"
+    RETIREMENT = "retirement"
 
 
 class Workload(StrEnum):
@@ -145,7 +148,7 @@ class Mix:
         if Workload.ARCHIVE in parts or features & _NEED_TRIMMING:
             features.add(Feature.TRIMMING)
         workloads = {part for part in parts if isinstance(part, Workload)}
-        if Feature.TWO_GROUPS in features:
+        if features & {Feature.TWO_GROUPS, Feature.RESIZES, Feature.RETIREMENT}:
             workloads.add(Workload.APPLICATIONS)
         return cls(frozenset(workloads), frozenset(features))
 
@@ -174,6 +177,8 @@ def draw_mix(random: Random) -> Mix:
         Feature.IDEMPOTENCY,
         Feature.UNFINISHED,
         Feature.JOB_ACTIONS,
+        Feature.RESIZES,
+        Feature.RETIREMENT,
     )
     features = {
         feature for feature in Feature if feature not in later and random.random() < density
@@ -203,4 +208,8 @@ def draw_mix(random: Random) -> Mix:
         features.add(Feature.UNFINISHED)
     if random.random() < density:
         features.add(Feature.JOB_ACTIONS)
+    if random.random() < density:
+        features.add(Feature.RESIZES)
+    if not workloads and random.random() < density:  # Strict workloads expect no refusals.
+        features.add(Feature.RETIREMENT)
     return Mix.of(Workload.APPLICATIONS, *workloads, *features)

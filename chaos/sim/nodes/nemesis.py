@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from chaos.sim.nodes.archive_checks import folder_of, id_of
-from chaos.sim.nodes.group_faults import closure, outage
+from chaos.sim.nodes.group_faults import closure, outage, resize, retirement
 from chaos.sim.nodes.lost_chunks import lose_chunk, ruin_chunk
 from chaos.sim.nodes.members import Member
 from chaos.sim.nodes.mix import Feature
@@ -485,6 +485,8 @@ _INJECTORS: dict[str, Callable[[World, Fault, Member, Member], Awaitable[None]]]
     "disaster": lose_site,
     **dict.fromkeys(GROUP_OUTAGES, outage),
     "closure": closure,
+    "resize": resize,
+    "retirement": retirement,
     "bucket errors": _bucket_errors,
     "bucket hangs": _bucket_hangs,
     "name server kill": _name_server_kill,

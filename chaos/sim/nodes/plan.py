@@ -201,6 +201,8 @@ _FEATURE_FAULTS = {
     Feature.LOST_CHUNK: (_uniform_fault("chunk lost for good", (5.0, 5.0), (0, 1)), 1),
     Feature.SWITCH: (_uniform_fault("switch", (0.05, 2.0), (0, 1)), 3),
     Feature.PROMOTION: (_disaster, 2),
+    Feature.RESIZES: (_uniform_fault("resize", (2.0, 10.0)), 2),
+    Feature.RETIREMENT: (_uniform_fault("retirement", (4.0, 12.0), (0, 1)), 1),
 }
 FEATURE_FAULTS_FROM_S = 6.0
 """The applications need about this long to define their topics and start."""

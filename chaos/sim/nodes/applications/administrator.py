@@ -17,9 +17,17 @@ from attrs import define, evolve, field
 
 from chaos.checkers.delivery_events import Action, Decided
 from chaos.sim.nodes.applications.context import RETRY_DELAY_S, Context
-from chaos.sim.nodes.applications.model import PREFIX, QUEUES_MAX, RULES, SECRET, USER, Group, Topic
+from chaos.sim.nodes.applications.model import (
+    PREFIX,
+    RULES,
+    SECRET,
+    USER,
+    Group,
+    Shape,
+    Topic,
+)
 from chaos.sim.nodes.clients import Clients, wait_for_level
-from chaos.sim.nodes.members import SECOND_GROUP_MEMBER
+from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, SECOND_GROUP_MEMBER
 from chaos.sim.nodes.mix import Feature
 from dledger_py.admin.access import as_acls, entries_for
 from dledger_py.admin.groups import END_OF_QUEUE_MS
@@ -28,8 +36,11 @@ from dledger_py.client import ClientError, Refused, ResponseError
 from dledger_py.remoting.commands.access import CreateAcl, CreateUser, UpdateUser, UserInfo
 from dledger_py.remoting.commands.groups import CreateGroup, DeleteGroup, UnsubscribeGroup
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
+from dledger_py.remoting.commands.peers import SetRetirement, Stage
 from dledger_py.remoting.commands.quotas import GetQuotas, QuotaList, SetQuota
 from dledger_py.remoting.commands.resets import ResetOffsets
+from dledger_py.remoting.commands.resizes import Phase, Resize, StepResize
+from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode
 from dledger_py.remoting.wire.schema import Request
@@ -119,6 +130,8 @@ class Administrator:
                     CreateAcl(subject=acl.subject), encode_body(acl), may_refuse=True
                 )
         for topic in self.topics:
+            if topic.resize_version:  # The resize may have been interrupted, or its end lost.
+                await self._step_resize(topic, Phase.FINISHED)
             await self._define_topic(topic)
         for group in self.groups:
             await self._define_group(group)
@@ -153,12 +166,49 @@ class Administrator:
         return topic
 
     async def _change_queues(self) -> None:
-        """Change the number of write queues. Queues that may have messages remain readable."""
         topic = self._release_keys()
-        topic.write_queues = self.random.randint(1, QUEUES_MAX)
-        topic.read_queues = max(topic.read_queues, topic.write_queues)
+        topic.draw_queues(self.random)
         await self._define_topic(topic)
         self.context.exercised.add(Feature.QUEUE_CHANGES)
+
+    async def resize(self, for_s: float) -> None:
+        """Pause a topic, change its queues and reopen it, without waiting for its consumers."""
+        async with self._lock:
+            topics = [t for t in self.topics if not t.is_fixed and t.shape is not Shape.COMPACTED]
+            topic, began_s = self.random.choice(topics), trio.current_time()
+            if any(decision.name == topic.name for decision in self._doubtful):
+                return  # A late deletion would end the pause.
+            topic.keeps_queues = False
+            if await self._step_resize(topic, Phase.DRAINING):
+                self.context.exercised.add(Feature.RESIZES)
+                with self.context.rejecting((FIRST_GROUP, SECOND_GROUP), (topic.name,), began_s):
+                    await trio.sleep(for_s / 2)
+                    topic.draw_queues(self.random)
+                    await self._step_resize(topic, Phase.PUBLISHING)
+                    await trio.sleep(for_s / 2)
+            await self._step_resize(topic, Phase.FINISHED)
+
+    async def _step_resize(self, topic: Topic, phase: Phase) -> bool:
+        topic.resize_version += 1
+        request = StepResize(
+            topic=topic.name, read_queue_nums=topic.read_queues, write_queue_nums=topic.write_queues
+        )
+        step = Resize(version=topic.resize_version, phase=phase)
+        return await self._request(request, encode_body(step), may_refuse=True)
+
+    async def seal(self, members: tuple[str, ...]) -> bool:
+        """Take a broker group out of all queue lists, and return whether it is then sealed."""
+        async with self._lock:
+            for topic in self.topics:
+                topic.keeps_queues &= Feature.TWO_GROUPS not in self.context.mix
+                if topic.is_marked or topic.shape in (Shape.LITE, Shape.COMPACTED):
+                    request = evolve(topic.definition(), write_queue_nums=0, attributes="")
+                    await self._request_from(members, request, b"", may_refuse=True)
+            for stage in (Stage.RETIRING, Stage.SEALED):
+                step, drained = SetRetirement(stage=stage), encode_body(TopicList())
+                if await self._request_from(members, step, drained, may_refuse=True) is None:
+                    return False
+            return True
 
     async def _set_quota(self) -> None:
         await self._note_throttling()

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 
 import trio
 from attrs import define, field
 
-from chaos.checkers.delivery_events import DeliveryEvent
+from chaos.checkers.delivery_events import Closed, DeliveryEvent
 from chaos.checkers.history import History
 from chaos.sim.nodes.applications.model import SECRET, USER
 from chaos.sim.nodes.event_log import EventLog
@@ -43,6 +43,27 @@ class Context:
     def record(self, event: DeliveryEvent) -> None:
         self.events.append(event)
         self.event_log.add("app", str(event))
+
+    @contextmanager
+    def rejecting(
+        self, brokers: tuple[str, ...], topics: tuple[str, ...], began_s: float
+    ) -> Iterator[None]:
+        """Record that these broker groups must reject the topics' sends during the block."""
+        closed_s = trio.current_time()
+        try:
+            yield
+        finally:
+            ended_s = trio.current_time()
+            for broker in brokers:
+                self.record(
+                    Closed(
+                        broker=broker,
+                        began_s=began_s,
+                        closed_s=closed_s,
+                        ended_s=ended_s,
+                        topics=topics,
+                    )
+                )
 
     def history(self) -> History:
         return History(self.events)

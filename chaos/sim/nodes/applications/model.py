@@ -92,6 +92,7 @@ class Topic:
     """Whether the administrator neither deletes the topic nor changes its queues."""
     keeps_queues: bool = True
     """Whether the administrator has done neither so far."""
+    resize_version: int = 0
 
     @property
     def has_keys(self) -> bool:
@@ -104,6 +105,11 @@ class Topic:
     @property
     def is_kept(self) -> bool:
         return self.rule in KEEPING_RULES or self.rule.compacted
+
+    def draw_queues(self, random: Random) -> None:
+        """Choose a new number of write queues. Queues that may have messages remain readable."""
+        self.write_queues = random.randint(1, QUEUES_MAX)
+        self.read_queues = max(self.read_queues, self.write_queues)
 
     def definition(self) -> CreateTopic:
         attributes = {} if self.shape is Shape.LITE else self.rule.attributes()
