@@ -22,7 +22,7 @@ from dledger_py.ledger.driver import Driver
 from dledger_py.ledger.duplicates import is_duplicate_rejection
 from dledger_py.ledger.errors import MemberRejected
 from dledger_py.ledger.fetch_server import FetchServer
-from dledger_py.ledger.members import Members
+from dledger_py.ledger.members import EXPECTS_OTHER_DIRECTORY, Members
 from dledger_py.ledger.peer_frames import CHANNEL_FETCH, CHANNEL_RAFT, Hello
 from dledger_py.ledger.peer_listener import Receiver, RequestServer
 from dledger_py.storage.refusal import REFUSAL_NAME
@@ -54,11 +54,14 @@ class Admission:
     channels: Mapping[str, RequestServer] = field(kw_only=True)
     """The additional channels that the application serves, by name."""
     _started_at: float = field(factory=trio.current_time, init=False)
+    _has_reported_directory: bool = field(default=False, init=False)
 
     def admit(self, hello: Hello) -> Receiver | RequestServer | str:
         """Return the handler for the frames after `hello`, or the reason for rejecting it."""
         members = self.members
         reason = members.rejection(hello)
+        if reason is not None and EXPECTS_OTHER_DIRECTORY in reason:
+            self._report_unknown_directory(hello.sender)
         if reason is None and (reason := members.directory_rejection(hello)):
             self.driver.on_unknown_directory(hello)
         if reason is None and (reason := members.settings_conflict_reason(hello)):
@@ -73,6 +76,21 @@ class Admission:
             return RequestServer(self.fetch_server.serve)
         unknown_channel_reason = f"{hello.sender!r} {_UNKNOWN_CHANNEL} {hello.channel!r}"
         return self.channels.get(hello.channel, unknown_channel_reason)
+
+    def _report_unknown_directory(self, peer: str) -> None:
+        """Log the error only once, because the peer keeps connecting."""
+        if self._has_reported_directory:
+            return
+        self._has_reported_directory, node = True, self.members.config.node
+        log.error(
+            "member.folder_unknown",
+            node=node,
+            told_by=peer,
+            advice=f"{peer} expects a different data directory for {node}, so this one must have "
+            "been wiped or swapped. Restore the original directory, or replace the member "
+            f"(dledger admin replaceMember -m {node}). If both have left the group, delete the "
+            f"old data of {peer} instead (dledger machine remove ADDRESS)",
+        )
 
     def on_rejected_by_peer(self, peer: str, reason: str) -> None:
         """Handle a connection attempt that `peer` has rejected."""

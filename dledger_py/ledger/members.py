@@ -61,6 +61,8 @@ from dledger_py.terms import MAIN_SITE
 
 log = structlog.get_logger()
 
+EXPECTS_OTHER_DIRECTORY = "expects a different data directory"
+
 LOCATION_HASH_BIT = 1 << 63
 """The bit that distinguishes location hashes (set) from directory ids (clear)."""
 
@@ -413,15 +415,7 @@ class Members:
                     "sender's configuration predates this member's replacement, restore or "
                     "rescue"
                 )
-            log.error(
-                "member.folder_unknown",
-                node=config.node,
-                told_by=hello.sender,
-                advice=f"the group expects a different data directory for {config.node}, so this "
-                "one must have been wiped or swapped. Restore the original directory, or "
-                f"replace the member (dledger admin replaceMember -m {config.node})",
-            )
-            return f"{hello.sender!r} expects a different data directory for {config.node!r}"
+            return f"{hello.sender!r} {EXPECTS_OTHER_DIRECTORY} for {config.node!r}"
         return None
 
     @property
