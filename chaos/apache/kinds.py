@@ -8,7 +8,7 @@ Like our client, the programs use the credentials and the CA certificate in the 
 
 import os
 import time
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol
 import trio
 from attrs import define, field
 
-from chaos.apache.driver import CallFailed, Driver, Json, open_driver
+from chaos.apache.driver import CallFailed, Json, open_driver
 from chaos.apache.programs import DRIVERS
 from chaos.checkers import transactions
 from chaos.checkers.history import Found, Outcome, Tried
@@ -84,12 +84,20 @@ class ProxiedCluster(Cluster, Protocol):
     def grpc_endpoints(self) -> str: ...
 
 
+class Program(Protocol):
+    """A `Driver`, or anything else that performs its commands."""
+
+    callbacks: dict[str, Callable[[Json], str]]
+
+    async def call(self, op: str, **arguments: Any) -> Any: ...
+
+
 @define(eq=False, kw_only=True)
 class KindWorkload:
     """The producer and the consumer of one kind of message in one protocol."""
 
     cluster: ProxiedCluster
-    driver: Driver
+    driver: Program
     recorder: Recorder
     protocol: str
     kind: str
@@ -104,12 +112,17 @@ class KindWorkload:
         return self.stream.name
 
     async def create(self) -> None:
-        """Create the topic and the consumer group in every broker group."""
+        """Create the topic and the consumer group in every broker group.
+
+        Delayed messages stay in one broker group. A client could otherwise repeat a send in another
+        group, and a recall would then cancel only one of the two copies.
+        """
         admin, name = Admin(self.cluster.namesrv_address), self.name
         topic_type = TOPIC_TYPES.get(self.kind) if self.protocol == "grpc" else None
         topic_type = "PRIORITY" if self.kind == "priority" else topic_type
         await admin.update_topic(
             name,
+            broker_address=(await admin.masters(None, None))[0] if self.kind == "delayed" else None,
             read_queues=QUEUES,
             write_queues=QUEUES,
             order=self.kind == "ordered",
@@ -134,7 +147,7 @@ class KindWorkload:
 
     async def open_producer(self) -> None:
         """Open the producer that all kinds share. It responds to the checks of this topic."""
-        self.driver.callbacks["producer"] = lambda message: _decision(_number(message["key"]))
+        self.driver.callbacks["producer"] = lambda message: decision_of(message["key"])
         await self._open("open", client="producer", kind="producer")
 
     async def open_consumer(self) -> None:
@@ -220,7 +233,8 @@ class KindWorkload:
 
     async def _transact(self, number: int) -> None:
         """Commit or roll back a half message, and leave every second pair to a check."""
-        key, decision, is_checked = self._key(number), _decision(number), number % 4 >= 2
+        key = self._key(number)
+        decision, is_checked = decision_of(key), number % 4 >= 2
         if decision == "ROLLBACK":
             self.stream.withdrawn.add(key)
         # If the half message expires, the other workloads' reader finds it.
@@ -300,8 +314,8 @@ def _number(key: str) -> int:
     return int(key.rpartition("-")[2])
 
 
-def _decision(number: int) -> str:
-    return "ROLLBACK" if number % 2 else "COMMIT"
+def decision_of(key: str) -> str:
+    return "ROLLBACK" if _number(key) % 2 else "COMMIT"
 
 
 def _command(protocol: str, home: Path) -> Sequence[str]:

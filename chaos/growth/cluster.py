@@ -17,7 +17,6 @@ import trio
 import trustme
 from attrs import define, field, frozen
 
-from chaos import semantics
 from chaos.machines import guide
 from chaos.machines.network import Machine, create_bridge, create_machine
 from chaos.server_logs import entries
@@ -41,7 +40,7 @@ BALANCERS: Final = ("haproxy", "keepalived")
 BALANCER_NETWORK: Final = "10.0.0.0/28"
 MIB: Final = 1024 * 1024
 LOG_BYTES: Final = 4 * MIB
-"""With the archive, this is the size of each group's log, which holds about a minute of traffic."""
+"""With the archive, this is the size of each log, which holds about two minutes of traffic."""
 DLEDGER: Final = (sys.executable, "-m", "dledger_py.cli")
 
 Settings = dict[str, object]
@@ -58,7 +57,7 @@ class _Layout:
 
 @define(eq=False, kw_only=True)
 class Machines:
-    """The machines that have been installed so far. They last until this process exits."""
+    """The machines that have been installed so far. The kernel stops them with this process."""
 
     directory: Path
     groups: int
@@ -170,8 +169,10 @@ class Machines:
         self.machines[node] = await create_machine(node, HOSTS[node], folder, services)
 
     def _broker_settings(self, node: str, members: Sequence[str]) -> Settings:
-        settings: Settings = {key: int(text) for key, text in semantics.SETTINGS.items()}
-        settings |= {
+        settings: Settings = {
+            "transaction_timeout_ms": 1000,
+            "transaction_check_interval_ms": 10_000,  # Java over gRPC handles one check at a time.
+            "transaction_check_max": 1000,  # No transaction may expire.
             "node": node,
             "group_count": self.groups,
             "namesrv": [DIRECT_NAMESRV],

@@ -14,26 +14,28 @@ from attrs import evolve, frozen
 from chaos import semantics
 from chaos.apache.kinds import java_load, open_java_clients
 from chaos.checkers.kinds import kind_findings
-from chaos.growth.cluster import FOUNDERS, LOG_BYTES, NEWCOMERS, STANDBYS, Machines
+from chaos.growth.cluster import FOUNDERS, LOG_BYTES, NAMESRV, NEWCOMERS, STANDBYS, Machines
 from chaos.growth.steps import Operator, draw
 from chaos.growth.watcher import POLL_INTERVAL_S, Watcher, files_with, misplaced, too_few_voters
 from chaos.load import RECOVERY_TIMEOUT_S, TOPIC, Load, Say, under_load
 from chaos.mixed import scenario as mixed
-from chaos.mixed.coverage import with_trimmed_reads_as_final
 from chaos.recorder import Recorder
 from chaos.server_logs import entries, unexpected_errors
-from chaos.verdict import Verdict
+from chaos.verdict import Verdict, check_history
+from chaos.workloads.kinds import open_our_clients
 from dledger_py.admin import retention
 from dledger_py.client import connect
 from toolchain.children import wait_until
 
-JAVA_KINDS: Final = ("backlog", "ordered", "delayed", "transactional")
+KINDS: Final = ("backlog", "ordered", "delayed", "transactional")
 """The kind `backlog` has plain messages. Its consumers do not stop in this scenario."""
-JAVA_DURATION_S: Final = 240.0
-"""Java sends its longest delays only within this time, so that they do not prolong the run."""
+DURATION_S: Final = 240.0
+"""The longest delays are used only within this time, so that they do not prolong the run."""
 SEND_PAUSE_S: Final = 0.1
 FILLER_BYTES: Final = 256 * 1024
 CHILD_EXITED: Final = "supervisor.exited"
+OUTDATED_PEER: Final = "member.folder_unknown"
+"""A removed member that still has its data causes this error on former peers that now wait."""
 
 
 @frozen(kw_only=True)
@@ -57,37 +59,36 @@ async def run(directory: Path, plan: Plan, *, say: Say) -> Verdict:
     try:
         async with (
             connect(cluster.namesrv_address) as client,
-            open_java_clients(cluster, recorder, directory / "clients", only=JAVA_KINDS) as java,
-            semantics.feature_workloads(cluster, recorder, say, far=True) as features_stopped,
-            java_load(java, client, duration_s=JAVA_DURATION_S) as java_stopped,
+            open_java_clients(cluster, recorder, directory / "clients", only=KINDS) as java,
+            open_our_clients(cluster, recorder, KINDS) as ours,
+            java_load([*java, *ours], client, duration_s=DURATION_S) as stopped,
             under_load(cluster, recorder, say, pause_s=SEND_PAUSE_S) as load,
         ):
             await _fill(cluster, load)
             findings = await _move(cluster, load, plan)
-            features_stopped.set()
-            java_stopped.set()
+            stopped.set()
             say("waiting for the last deliveries")
     finally:
         semantics.write_history(directory, recorder.history())
-    streams = [workload.stream for workload in java]
+    for node in (*cluster.running(), NAMESRV):  # The directory cannot be deleted while they write.
+        await cluster.machines[node].power_off()
+    streams = [workload.stream for workload in (*java, *ours)]
     findings += [finding for stream in streams for finding in kind_findings(stream)]
-    findings += unexpected_errors(directory, expected=[CHILD_EXITED])
+    findings += unexpected_errors(directory, expected=[CHILD_EXITED, OUTDATED_PEER])
     findings += [
         f"crashed: {entry['group']} on {node} exited with code {entry['exit_code']}"
         for node, entry in entries(directory)
         if entry["event"] == CHILD_EXITED and entry["exit_code"] != 128 + signal.SIGKILL
     ]
-    history = recorder.history()
-    if plan.secure:
-        history = with_trimmed_reads_as_final(history, mixed.TOPICS_WITHOUT_RULE)
-    return semantics.check(history, findings=findings, figures=[*map(mixed.figures_of, streams)])
+    figures = [*map(mixed.figures_of, streams)]
+    return check_history(recorder.history(), findings=findings, figures=figures)
 
 
 async def _fill(cluster: Machines, load: Load) -> None:
     """Store messages that a new member must copy. With the archive, wait until it has some."""
     admin, filler = cluster.admin(), evolve(load.workload, body_bytes=FILLER_BYTES)
     if cluster.secure:
-        await mixed.set_rules(admin)
+        await retention.set_rule(admin, TOPIC, "1d")
     for number in range(2 * cluster.groups * LOG_BYTES // FILLER_BYTES):
         await filler.send("filler", number)
 
@@ -128,7 +129,7 @@ async def _move(cluster: Machines, load: Load, plan: Plan) -> list[str]:
 
 
 def _misplaced_data(cluster: Machines, *, old: Sequence[str], new: Sequence[str]) -> list[str]:
-    """Search the data directories for the word with which the workloads' topics start."""
+    """Search the data directories for the name of a topic, which each of its messages contains."""
     found = {node: files_with(TOPIC, cluster.directory / node / "broker") for node in (*old, *new)}
     return [
         *(f"left_behind: {node} still has {found[node][0]}" for node in old if found[node]),

@@ -29,6 +29,8 @@ COMMAND_TIMEOUT_S: Final = 240.0
 ATTEMPTS_MAX: Final = 3
 """A command may be refused while the members recover from the faults."""
 RETRY_DELAY_S: Final = 10.0
+DELETION_ADVICE: Final = "`dledger machine remove "
+"""A command must give this advice if it may have left data on the machine that it removed."""
 
 
 @frozen(kw_only=True)
@@ -119,7 +121,7 @@ class Operator:
             self.load.fault("died", str(step.old))
             await cluster.machines[str(step.old)].power_off()
         await self._run_with_faults(step)
-        await self._repeat(step.arguments)
+        output = await self._repeat(step.arguments)
         if step.old is not None:
             self._members.remove(step.old)
             cluster.update_balancers(self._members)
@@ -127,7 +129,8 @@ class Operator:
             await cluster.machines[str(step.old)].boot()
             await cluster.wait_listening(str(step.old))
             await self.load.wait_for_sends()
-            await self._repeat(["remove", client_address(str(step.old))])  # This deletes its data.
+        if step.old is not None and DELETION_ADVICE in output:
+            await self._repeat(["remove", client_address(step.old)])
         await cluster.wait_healthy()
         await self.load.wait_for_sends()
         self.load.say(f"  finished after {trio.current_time() - started_s:.0f} s")
@@ -172,10 +175,11 @@ class Operator:
             await self.cluster.machines[node].boot()
         await self.cluster.wait_listening(node)
 
-    async def _repeat(self, arguments: Sequence[str]) -> None:
+    async def _repeat(self, arguments: Sequence[str]) -> str:
+        """Return the output of the attempt that succeeds."""
         for _ in range(ATTEMPTS_MAX):
             if await self._run(arguments):
-                return
+                return (self.cluster.directory / "commands.txt").read_text().rpartition("\n$ ")[2]
             await trio.sleep(RETRY_DELAY_S)
         raise ChildFailed(f"dledger machine {' '.join(arguments)} keeps failing; see commands.txt")
 

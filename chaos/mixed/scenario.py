@@ -167,7 +167,7 @@ async def _run_workloads(
         trio.open_nursery() as background,
     ):
         async with under_load(cluster, recorder, say, pause_s=SEND_PAUSE_S, batches=True) as load:
-            await set_rules(cluster.admin())
+            await _set_rules(cluster.admin())
             stopping = [workload for workload in java if workload.kind == "backlog"]
             backlog = Backlog(admin=cluster.admin(), workload=load.workload, java=stopping)
             nemesis = Nemesis(
@@ -257,7 +257,7 @@ async def _run_rounds(
     return unordered
 
 
-async def set_rules(admin: Admin) -> None:
+async def _set_rules(admin: Admin) -> None:
     for topic, queues in ((TOPIC, QUEUES), (FILLER_TOPIC, 1), (retries.DEAD_TOPIC, 1)):
         await admin.update_topic(topic, read_queues=queues, write_queues=queues)
     for topic, rule in RULES.items():
@@ -300,4 +300,4 @@ def figures_of(stream: KindStream) -> str:
         "retried": len(stream.failed_on_purpose),
         "delivered twice": stream.duplicate_count,
     }
-    return f"Java {stream.name}: " + ", ".join(f"{n} {what}" for what, n in counts.items() if n)
+    return f"{stream.name}: " + ", ".join(f"{n} {what}" for what, n in counts.items() if n)
