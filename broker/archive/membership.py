@@ -51,7 +51,7 @@ class ArchiveGuard:
             return None
         if not objection:
             log.info("archive.promotion_delayed", member=learner, missing_chunks=len(lacking))
-        objection = f"{learner} has not yet copied {len(lacking)} chunks of the archive"
+        objection = f"{learner} has not yet copied {len(lacking)} of the archive's chunks"
         self._objections[learner] = (trio.current_time() + RETRY_INTERVAL_S, objection)
         return objection
 
