@@ -2,6 +2,7 @@
 
 import json
 import shlex
+import shutil
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -47,12 +48,12 @@ class Machines:
     def address(self, node, group="broker-a"):
         return self.groups[group].group.config(node).advertised
 
-    async def start(self, *nodes):
+    async def start(self, *nodes, join=False):
         for processes in self.groups.values():
             configs = [
                 evolve(
                     processes.config(node, *FOUNDERS)
-                    if node in FOUNDERS
+                    if node in FOUNDERS and not join
                     else processes.config(node, node, join=True),
                     group_number=0,
                     machine_groups=tuple((name, self.address(node, name)) for name in self.groups),
@@ -152,6 +153,19 @@ async def test_a_dead_machine_is_replaced_and_loses_its_data_when_it_returns(ope
         assert not await machines.has_data("n0")
         assert await machines.members() == dict.fromkeys(("n1", "n2", "n3"), voters("a", "b"))
     assert "n0 may still have data of broker-a (it is not responding)" in replaced.err
+
+
+async def test_a_machine_that_lost_its_disk_is_filled_again(open_machines):
+    async with open_machines() as machines:
+        for processes in machines.groups.values():
+            await wait_until(lambda: processes["n2"].context.ledger.members.is_recorded)  # noqa: B023
+            await processes.stop("n2")
+            shutil.rmtree(processes.group.config("n2").data_dir)
+        await machines.start("n2", join=True)
+        await machines.run("balance")
+
+        assert await machines.members() == dict.fromkeys(FOUNDERS, voters("a", "b"))
+        assert await machines.has_data("n2")
 
 
 @pytest.mark.parametrize("sequel", ["cancel", "repeat"])

@@ -75,9 +75,14 @@ class _Planner:
             (move for site in sites for move in self._moves_at(site)),
             key=lambda move: layout.is_working(move.group, move.replaces),
         )
-        discards = list(self._discards(moves))
+        steps = [*self._discards(moves), *_with_leaders(layout, moves)]
+        for drop in reversed(drops):
+            # A voter stays listed until its turn, so an interruption does not make it forgotten.
+            is_voter = drop.node not in layout.groups[drop.group].arrivals
+            own = (move for move in moves if (move.group, move.node) == (drop.group, drop.node))
+            steps.insert(next(map(steps.index, own), 0) if is_voter else 0, drop)
         return Plan(
-            steps=(*drops, *discards, *_with_leaders(layout, moves)),
+            steps=tuple(steps),
             obstacles=tuple(dict.fromkeys((*self._obstacles, *obstacles_to_moves(layout, moves)))),
             notes=(*self._notes, *_unchecked_machines(layout, self.change)),
             leaving=self.change.leaving,
@@ -145,7 +150,7 @@ class _Planner:
                     f"no running machine at the site {site} can take over the members of {old}; "
                     f"use `dledger machine replace {old} ADDRESS`"
                 )
-        if len(before) < len(after) == 2:
+        if len(after) == 2:
             self._notes.append(
                 f"{group.name} will have two members at the site {site}, and needs a third to "
                 "tolerate a failure"

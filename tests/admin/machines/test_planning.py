@@ -135,10 +135,14 @@ def test_a_single_member_grows_to_three():
     assert model.change(add="n1 n2") == ["g00: copy 1 GiB to n1", "g00: copy 1 GiB to n2"]
 
 
-def test_a_member_that_lost_its_disk_is_filled_again():
-    assert Model.of(1, wiped={("g00", "n2")}).change() == [
+def test_a_machine_that_lost_its_disk_is_filled_again_one_group_at_a_time():
+    assert Model.of(2, wiped={("g00", "n2"), ("g01", "n2")}).change() == [
+        "g00: prefer n0 as the leader",
+        "g01: prefer n1 as the leader",
         "g00: remove n2, which has no complete copy",
         "g00: copy 1 GiB to n2",
+        "g01: remove n2, which has no complete copy",
+        "g01: copy 1 GiB to n2",
     ]
 
 
