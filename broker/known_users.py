@@ -59,7 +59,8 @@ class KnownUsers:
 
     @property
     def are_borrowed(self) -> bool:
-        self._follow_state()
+        if self._logged_index == maxsize:
+            self._follow_state()
         return self._logged_index == maxsize
 
     def borrow(self, users: Iterable[User]) -> None:
