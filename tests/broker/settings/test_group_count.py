@@ -1,12 +1,12 @@
 """Tests of the settings that `group_count` derives for each broker group's process."""
 
+import runpy
 import tomllib
 from pathlib import Path
 
 import pytest
 from attrs import evolve
 
-from dledger_py.broker.__main__ import main
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_count import default_leader
 from dledger_py.runtime.settings import SettingsError, load
@@ -104,6 +104,8 @@ def test_conflicting_settings_are_rejected(settings, complaint):
 
 
 def test_the_printed_settings_show_the_groups_and_can_be_loaded(capsys):
+    # Importing the module would make later runs of it in this process warn.
+    main = runpy.run_module("dledger_py.broker.__main__")["main"]
     assert main(["--set", MEMBERS, "--set", "group_count=2", "--print-config"]) == 0
 
     printed = capsys.readouterr().out
