@@ -34,9 +34,8 @@ def test_a_wheel_contains_the_servers_under_one_top_level_package(
         files = {name for name in wheel.namelist() if ".dist-info/" not in name}
 
     found = (path.relative_to(ROOT) for folder in FOLDERS for path in (ROOT / folder).rglob("*.*"))
-    sources = [
-        path for path in found if path.suffix in (".py", ".pyi", ".html", ".css", ".js", ".svg")
-    ]
+    suffixes = (".py", ".pyi", ".html", ".css", ".js", ".svg", ".j2")
+    sources = [path for path in found if path.suffix in suffixes]
     expected = {path.as_posix().removeprefix("dledger_py/") for path in sources} | {"py.typed"}
     if compiler == "cc":
         expected.add("native/_hot_path.abi3.so")

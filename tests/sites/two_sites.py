@@ -36,6 +36,7 @@ class TwoSites:
     addresses: dict[str, str]
     """The address of each site's name server."""
     nodes: dict[str, Node] = field(factory=dict)
+    _reopening: set[str] = field(factory=set, kw_only=True)
     _running: dict[str, tuple[trio.CancelScope, trio.Event]] = field(factory=dict)
 
     @property
@@ -74,9 +75,14 @@ class TwoSites:
             config = evolve(config, ledger=evolve(config.ledger, join=True))
         config.data_dir.mkdir(exist_ok=True)
 
+        def on_ready() -> None:
+            self._reopening.discard(name)
+            ready.set()
+
         def create() -> Node:
             environment = self.group.environments.get(name)
-            self.nodes[name] = Node(config, on_ready=ready.set, environment=environment)
+            self._reopening.add(name)
+            self.nodes[name] = Node(config, on_ready=on_ready, environment=environment)
             return self.nodes[name]
 
         scope, ended = self._running[name]
@@ -136,6 +142,7 @@ class TwoSites:
     async def read(self, name: str, offset: int = 0, topic: str = TOPIC) -> list[bytes]:
         """Read the first queue of a topic from `offset` to its end, as a consumer would."""
         found = []
+        await wait_until(lambda: name not in self._reopening, f"{name} to serve clients")
         async with self.dial(name) as connection:
             while True:
                 reply = await pull(connection, topic, offset)
