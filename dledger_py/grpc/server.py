@@ -118,7 +118,7 @@ class GrpcServer:
         self._dirty: set[Http2Connection] = set()
         self._is_corked = False
         self._is_stopping = False
-        self._flusher = trio.lowlevel.ParkingLot()
+        self._flusher = reactor.Signal()
         self._expiry = Alarm()  # for the earliest deadline of the calls that have no task
         self._buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._log_limit = LogRateLimiter()
@@ -135,8 +135,9 @@ class GrpcServer:
         with closing(system.open_poller()) as self._epoll:
             try:
                 async with trio.open_nursery() as self._nursery:
-                    for task in (self._read_ready, self._flush_dirty, self._sweep, self._expire):
+                    for task in (self._read_ready, self._sweep, self._expire):
                         self._nursery.start_soon(task)
+                    self._nursery.start_soon(self._flusher.serve, self._flush_all)
                     self._nursery.start_soon(self.freezes.run, self._review_stale)
                     async with trio.open_nursery() as accept_nursery:
                         accept_nursery.start_soon(self._accept, listener)
@@ -194,7 +195,7 @@ class GrpcServer:
     def flush_soon(self, connection: Http2Connection) -> None:
         """Schedule a flush, which sends the connection's output and updates its memory use."""
         if not (self._dirty or self._is_corked):
-            self._flusher.unpark()
+            self._flusher.set()
         self._dirty.add(connection)
 
     def cork(self, work: Callable[[], None]) -> None:
@@ -396,14 +397,6 @@ class GrpcServer:
             self._mark_used(connection)
         if connection.reader.has_settings:
             self._handshakes.discard(connection)
-
-    async def _flush_dirty(self) -> None:
-        while True:
-            if self._dirty:
-                await trio.lowlevel.checkpoint()
-            else:
-                await self._flusher.park()
-            self._flush_all()
 
     def _flush_all(self) -> None:
         dirty_connections, self._dirty = self._dirty, set()

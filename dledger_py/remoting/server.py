@@ -131,7 +131,7 @@ class Server(ConnectionTable):
         # only after the monotonic clock has reached `_iteration_checks_from_ns`.
         self._iteration_until_ns = self._iteration_checks_from_ns = self._slice_until_ns = 0
         self._flushing = False
-        self._wakeups = trio.lowlevel.ParkingLot()
+        self._has_deferred_work = reactor.Signal()
         self._requests = self._received_bytes = self._sent_bytes = 0
         self._nursery: trio.Nursery | None = None
 
@@ -149,7 +149,7 @@ class Server(ConnectionTable):
                 async with trio.open_nursery() as nursery:
                     self._nursery = nursery
                     nursery.start_soon(self._serve, epoll)
-                    nursery.start_soon(self._serve_deferred)
+                    nursery.start_soon(self._has_deferred_work.serve, self._serve_deferred)
                     nursery.start_soon(self._sweep)
                     if self._watches_freezes:
                         nursery.start_soon(self._freezes.run, self._review_stale)
@@ -182,7 +182,7 @@ class Server(ConnectionTable):
         finally:
             self._flushing = False
         if (self._large_senders or self._queue.waiting) and not self._in_iteration:
-            self._wakeups.unpark()
+            self._has_deferred_work.set()
 
     def _send_large_responses(self, until_ns: int) -> None:
         while self._large_senders:
@@ -208,19 +208,19 @@ class Server(ConnectionTable):
         connection.dirty = True
         self._dirty.append(connection)
         if wake and len(self._dirty) == 1 and not self._in_iteration and not self._flushing:
-            self._wakeups.unpark()
+            self._has_deferred_work.set()
 
     def establish(self, connection: InboundConnection) -> None:
         """Start serving a connection that has completed its handshakes, or close it."""
         super().establish(connection)
         if connection.tls is not None and connection.tls.has_unread:  # Epoll cannot detect this.
             self._pause(connection, queued=True)
-            self._wakeups.unpark()
+            self._has_deferred_work.set()
 
     def mark_readable(self, connection: InboundConnection) -> None:
         """Schedule a read of data that epoll cannot report. See `local_socket`."""
         self._unpolled[connection] = None
-        self._wakeups.unpark()
+        self._has_deferred_work.set()
 
     def use_routes(self, routes: Routes) -> None:
         """Use these routes for all subsequent requests."""
@@ -252,19 +252,16 @@ class Server(ConnectionTable):
 
         await reactor.while_readable(self._host, epoll.fileno(), iterate)
 
-    async def _serve_deferred(self) -> None:
+    def _serve_deferred(self) -> None:
         """Serve the fair queue, and send the responses that are completed between iterations."""
-        while True:
-            if self._unpolled and (ready := self._take_unpolled()):
-                self._iterate(ready)
-            if self._queue.waiting:
-                self._iterate(())
-            else:
-                self.flush()
-            if self._queue.waiting or self._large_senders or self._unpolled:
-                await trio.lowlevel.checkpoint()
-            else:
-                await self._wakeups.park()
+        if self._unpolled and (ready := self._take_unpolled()):
+            self._iterate(ready)
+        if self._queue.waiting:
+            self._iterate(())
+        else:
+            self.flush()
+        if self._queue.waiting or self._large_senders or self._unpolled:
+            self._has_deferred_work.set()
 
     def _take_unpolled(self) -> list[tuple[int, int]]:
         """Return events for the marked connections. `_resume` marks a paused connection again."""

@@ -1,9 +1,9 @@
-"""Calls a task's callback whenever a socket is readable or a deadline has passed.
+"""Calls a task's callback whenever a socket is readable, a deadline has passed or a signal is set.
 
-`while_readable` and `repeat` behave like a loop that waits and then makes the call, and by default
-that is how they work. However, waking a Trio task takes four system calls and as much Python code
-as Raft needs for a message. A standalone server therefore calls `install`, after which the
-callbacks run directly from Trio's wait for I/O, and the waiting task is not woken.
+`while_readable`, `repeat` and `Signal.serve` behave like a loop that waits and then makes the call,
+and by default that is how they work. However, waking a Trio task takes four system calls and as
+much Python code as Raft needs for a message. A standalone server therefore calls `install`, after
+which the callbacks run directly from Trio's wait for I/O, and the waiting task is not woken.
 
 Invariants:
 - A callback runs as its task: it has the task's context variables, its exceptions are raised in the
@@ -85,6 +85,44 @@ async def wait_period(interval_s: float) -> None:
 async def poll_until(condition: Callable[[], bool], interval_s: float) -> None:
     """Check `condition` at each `next_period`, and return once it is true."""
     await repeat(next_period(interval_s), lambda: None if condition() else next_period(interval_s))
+
+
+class Signal:
+    """Lets synchronous code have a task's callback called soon, but never from within `set`."""
+
+    def __init__(self) -> None:
+        self._is_set = False
+        self._wake: Callable[[], object] = lambda: None
+
+    def set(self) -> None:
+        """Request a call. Requests that are made before the call starts share it."""
+        if not self._is_set:
+            self._is_set = True
+            self._wake()
+
+    async def serve(self, call: Callable[[], None]) -> None:
+        """Call `call` after each `set`, until cancelled. Only one task may do this."""
+
+        def clear_and_call() -> bool:
+            self._is_set = False
+            call()
+            return True
+
+        if (reactor := _REACTOR.get()) is not None:
+            callback = _Callback(clear_and_call, lambda: None)
+            self._wake = reactor.waker(callback)
+            if self._is_set:
+                self._wake()
+            await callback.wait_finished()
+            return
+        lot = trio.lowlevel.ParkingLot()
+        self._wake = lot.unpark
+        while True:
+            if self._is_set:
+                await trio.lowlevel.checkpoint()
+            else:
+                await lot.park()
+            clear_and_call()
 
 
 def install() -> bool:
@@ -173,6 +211,16 @@ class _Reactor:
         heappush(timers, (deadline, number, callback))
         self._timers_due = min(self._timers_due, deadline)
         await callback.wait_finished()
+
+    def waker(self, callback: _Callback) -> Callable[[], None]:
+        """Return a function that schedules one call of `callback` as a timer that is due."""
+        timers, timer = self._timers, (-inf, next(self._timer_numbers), callback)
+
+        def wake() -> None:
+            heappush(timers, timer)
+            self._timers_due = -inf
+
+        return wake
 
     def poll(self, timeout_s: float, _events_max: int) -> list[tuple[int, int]]:
         """Run callbacks until Trio has something to do, and return the events that are Trio's."""

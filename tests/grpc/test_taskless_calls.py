@@ -52,7 +52,7 @@ async def test_corked_output_is_sent_without_waking_a_task(fails):
         with pytest.raises(ValueError) if fails else nullcontext():
             running.server.cork(work)
 
-        assert (0, 1) == (first._connection.out_bytes, len(running.server._flusher))
+        assert (0, False) == (first._connection.out_bytes, running.server._flusher._is_set)
         second.complete(b"hi")
         assert [GrpcStatus.OK] * 2 == [await client.status(1), await client.status(3)]
 

@@ -6,6 +6,7 @@ from contextvars import ContextVar
 
 import pytest
 import trio
+from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.runtime import reactor
 from dledger_py.runtime.host import RealHost
@@ -159,3 +160,53 @@ def test_timer_is_called_at_each_deadline_that_it_returns(installed):
 
     assert 3 == len(lateness_s)
     assert min(lateness_s) > -1e-5
+
+
+def test_signal_causes_one_later_call_however_often_it_is_set(installed):
+    signal, calls, steps = reactor.Signal(), [], []
+
+    class Steps(trio.abc.Instrument):
+        def before_task_step(self, task) -> None:
+            steps.append(task)
+
+    async def main() -> None:
+        async def serve() -> None:
+            OWNER.set("server")
+            await signal.serve(lambda: calls.append(OWNER.get()))
+
+        signal.set()  # This is not lost, although no task is serving the signal yet.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(serve)
+            await wait_all_tasks_blocked()
+            trio.lowlevel.add_instrument(Steps())
+            signal.set()
+            signal.set()
+            assert ["server"] == calls
+            await wait_all_tasks_blocked()
+            assert ["server", "server"] == calls
+            assert (not installed) == any(task in nursery.child_tasks for task in steps)
+            nursery.cancel_scope.cancel()
+        signal.set()
+        await wait_all_tasks_blocked()
+        assert 2 == len(calls)
+
+    run(installed, main)
+
+
+def test_signal_that_sets_itself_starves_no_task_or_socket(installed, readable):
+    signal, calls = reactor.Signal(), []
+
+    def call() -> None:
+        calls.append(None)
+        signal.set()
+
+    async def main() -> None:
+        signal.set()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(signal.serve, call)
+            await reactor.while_readable(RealHost(), readable, lambda: readable.recv(1) != b"c")
+            nursery.cancel_scope.cancel()
+
+    run(installed, main)
+
+    assert 0 < len(calls) <= 10
