@@ -54,11 +54,11 @@ class DueLanes(DueList[Queue]):
     def __contains__(self, key: Queue) -> bool:
         return key in self._lanes.get(lane_of_queue(*key), ())
 
-    def add(self, key: Queue, due_ms: int) -> None:
+    def add(self, key: Queue, due_ms: int) -> bool:
         lane = lane_of_queue(*key)
         if lane not in self._lanes:
             self._lanes[lane] = DueList()
-        self._lanes[lane].add(key, due_ms)
+        return self._lanes[lane].add(key, due_ms)
 
     def first(self) -> tuple[int, Queue]:
         return min(self.heads())

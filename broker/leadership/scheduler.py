@@ -46,11 +46,13 @@ class DueList(Generic[KeyT]):
     def __contains__(self, key: KeyT) -> bool:
         return key in self._due_ms
 
-    def add(self, key: KeyT, due_ms: int) -> None:
-        """Add a key. If it is already present, the earlier due time is kept."""
-        if key not in self._due_ms or due_ms < self._due_ms[key]:
-            self._due_ms[key] = due_ms
-            heappush(self._heap, (due_ms, key))
+    def add(self, key: KeyT, due_ms: int) -> bool:
+        """Add a key, unless it is already due by that time. Return whether the list has changed."""
+        if key in self._due_ms and self._due_ms[key] <= due_ms:
+            return False
+        self._due_ms[key] = due_ms
+        heappush(self._heap, (due_ms, key))
+        return True
 
     def first(self) -> tuple[int, KeyT]:
         """Return the earliest due time and its key. The list must not be empty."""
@@ -87,9 +89,8 @@ class DueTurns(DueList[KeyT]):
     def __contains__(self, key: KeyT) -> bool:
         return key in self._overdue_ms or super().__contains__(key)
 
-    def add(self, key: KeyT, due_ms: int) -> None:
-        if key not in self._overdue_ms:
-            super().add(key, due_ms)
+    def add(self, key: KeyT, due_ms: int) -> bool:
+        return key not in self._overdue_ms and super().add(key, due_ms)
 
     def first(self) -> tuple[int, KeyT]:
         for key, due_ms in self._overdue_ms.items():
@@ -163,8 +164,7 @@ class Scheduler(SupervisedTask, Generic[KeyT]):
         if key in self._in_flight or not self.broker.leadership.leads:
             return
         due_ms = self.due_ms(key)
-        if due_ms is not None:
-            self.due.add(key, max(due_ms, not_before_ms))
+        if due_ms is not None and self.due.add(key, max(due_ms, not_before_ms)):
             self._wakeup.set()
 
     def finish(self, key: KeyT, *, not_before_ms: int = 0) -> None:

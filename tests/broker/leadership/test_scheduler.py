@@ -17,9 +17,8 @@ def test_keys_are_returned_in_time_order_and_never_early() -> None:
 
 def test_a_key_with_several_times_is_due_once_at_the_earliest() -> None:
     due = DueList()
-    for due_ms in (20, 10, 30):
-        due.add("a", due_ms)
 
+    assert [True, True, False, False] == [due.add("a", due_ms) for due_ms in (20, 10, 10, 30)]
     assert (["a"], [], 0) == (drained(due, 10), drained(due, 99), len(due))
 
 
