@@ -108,9 +108,11 @@ class RaftTicker(SupervisedTask):
             self._record_delay(now, late_s)
         self.ticks += 1
         self._tick()
-        self._frozen_at = self._next_tick_at + self._tick_s + FREEZE_S
-        self.deferred = min(self._idle_ticks(), self._deferred_max)
-        self._next_tick_at += (1 + self.deferred) * self._tick_s
+        self._next_tick_at += self._tick_s
+        self._frozen_at = self._next_tick_at + FREEZE_S
+        if idle_ticks := self._idle_ticks():
+            self.deferred = min(idle_ticks, self._deferred_max)
+            self._next_tick_at += self.deferred * self._tick_s
         return self._next_tick_at
 
     def _record_delay(self, now: float, late_s: float) -> None:
