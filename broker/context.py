@@ -29,6 +29,7 @@ from dledger_py.broker.consume.filter_warnings import FilterWarnings
 from dledger_py.broker.consume.long_polls import LongPolls
 from dledger_py.broker.consume.lost_pulls import LostPulls
 from dledger_py.broker.consume.offset_commits import OffsetCommits
+from dledger_py.broker.consume.pull_pacing import PullPacer
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.known_users import KnownUsers
@@ -201,6 +202,7 @@ class BrokerContext:
         self.connection_reporter = ConnectionReporter()
         self.filter_warnings = FilterWarnings()
         self.long_polls = LongPolls()
+        self.pull_pacer = PullPacer(self.long_polls, self.queues)
         self.lost_pulls = LostPulls(self.client_table)
         self.held_pops = HeldPops(environment=self.environment, limits=self.limits)
 

@@ -38,6 +38,7 @@ class Ticker(SupervisedTask):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(broker.proposer.run_timer, broker.flush)
             nursery.start_soon(broker.long_polls.run, broker.flush)
+            nursery.start_soon(broker.pull_pacer.run, broker.flush)
             nursery.start_soon(broker.held_pops.polls.run, broker.flush)
             nursery.start_soon(broker.held_pops.run_paused, broker.flush)
             nursery.start_soon(self._report_slow_writes)

@@ -238,6 +238,10 @@ class LongPolls:
             for pull in self._by_owner.get(owner, {}).get(group, ())
             if (pull.subscribed_topic or pull.topic) not in kept_topics
         ]
+        self.resume(pulls)
+
+    def resume(self, pulls: Collection[HeldPull]) -> None:
+        """Resume these pulls regardless of their filters."""
         for pull in pulls:
             self._remove_from_queue(pull)
         self._end_waits(pulls)

@@ -184,8 +184,19 @@ class PullHandler:
         ):
             broker.offset_commits.add(*key, request.commit_offset)
         pull = self._start(request, message_filter, context)
-        self._run(pull)
+        if not self._should_pause(pull):
+            self._run(pull)
+        elif held_pull := self._hold_or_respond_empty(pull):
+            broker.pull_pacer.pause(held_pull, offset)
         return pull.deferred
+
+    def _should_pause(self, pull: _Pull) -> bool:
+        return (
+            self.broker.proposer.is_loaded()
+            and pull.hold_connection is not None
+            and pull.message_filter is None
+            and self.broker.pull_pacer.should_pause(pull.request, pull.owner)
+        )
 
     def _start(
         self, request: PullMessage, message_filter: MessageFilter, context: RequestContext
@@ -536,7 +547,7 @@ class PullHandler:
         else:
             self._run_or_refuse(pull)
 
-    def _hold_or_respond_empty(self, pull: _Pull) -> None:
+    def _hold_or_respond_empty(self, pull: _Pull) -> HeldPull | None:
         broker = self.broker
         request, connection = pull.request, pull.hold_connection
         owner = pull.owner
@@ -550,13 +561,13 @@ class PullHandler:
         if connection is None:
             if pull.offset > request.queue_offset:
                 self._respond_empty(pull, RETRY, NO_MATCH, pull.offset)
-                return
+                return None
             status = "OFFSET_OVERFLOW_ONE" if request.queue_offset else "NO_MESSAGE_IN_QUEUE"
             self._respond_empty(pull, NOT_FOUND, status, request.queue_offset)
-            return
+            return None
         # `on_close` would run its callback immediately, before the pull has been suspended.
         if connection.closed:
-            return
+            return None
         if _CLOSE_CALLBACK_KEY not in connection.attributes:
             connection.attributes[_CLOSE_CALLBACK_KEY] = True
             connection.on_close(lambda: broker.long_polls.drop(connection.id))
@@ -579,6 +590,7 @@ class PullHandler:
         else:
             held_pull.tag_codes = message_filter
         broker.long_polls.hold(held_pull)
+        return held_pull
 
     def scan(
         self, request: PullMessage, message_filter: SqlFilter, offset: int

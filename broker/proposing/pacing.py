@@ -37,6 +37,9 @@ EXPECTED_SHARE: Final = 0.75
 EXPECTED_MIN: Final = 16
 """If fewer requests than this are expected, the load is light and no request waits for others."""
 
+LOADED_MIN: Final = 16
+"""If at least this many requests are expected, the leader is *loaded*."""
+
 
 @define(eq=False)
 class Pacer:
@@ -67,6 +70,11 @@ class Pacer:
         if self._rounds_in_flight:
             return True
         return self._target > 0 and self._monotonic_ns() < self._target_until_ns
+
+    def is_loaded(self) -> bool:
+        """Check whether at least `LOADED_MIN` requests are expected."""
+        is_high = self._target >= LOADED_MIN * EXPECTED_SHARE
+        return is_high and self._monotonic_ns() < self._target_until_ns
 
     def remaining_s(self) -> float:
         """Return the time until `is_due` can change without a new request or a completed round."""

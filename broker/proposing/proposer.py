@@ -129,6 +129,10 @@ class Proposer:
             self._alarm_due_ns = 0
             flush()
 
+    def is_loaded(self) -> bool:
+        """Check whether the load is high. See `Pacer.is_loaded`."""
+        return self._pacer.is_loaded()
+
     def _waiting(self) -> int:
         return sum(map(_WAITING, self.batches), len(self._queued))
 
