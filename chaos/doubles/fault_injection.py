@@ -321,6 +321,11 @@ class FaultyFile:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
         self._write(content, offset)
 
+    def pwrite_durably(self, content: bytes, offset: int) -> None:
+        """Count as a "pwrite" and an "fdatasync", but leave all earlier writes unsynced."""
+        self.pwrite(content, offset)
+        self._sync("fdatasync", first=len(self._inode.unsynced) - 1)
+
     def truncate(self, size: int) -> None:
         self._check("truncate", change=True)
         _resize(self._inode.cache, size)
@@ -346,7 +351,7 @@ class FaultyFile:
         _store(self._inode.cache, offset, content)
         self._inode.unsynced.append((offset, content))
 
-    def _sync(self, operation: str) -> None:
+    def _sync(self, operation: str, *, first: int = 0) -> None:
         try:
             self._check(operation, change=True)
         except OSError:
@@ -355,13 +360,13 @@ class FaultyFile:
             self._inode.unsynced.clear()
             raise
         # Only pending writes reach the disk. Data that a failed sync dropped stays lost.
-        pending_writes = self._inode.unsynced.copy()  # Another thread may write concurrently.
+        pending_writes = self._inode.unsynced[first:]  # Another thread may write concurrently.
         for offset, content in pending_writes:
             if content is None:
                 _resize(self._inode.disk, offset)
             else:
                 _store(self._inode.disk, offset, content)
-        del self._inode.unsynced[: len(pending_writes)]
+        del self._inode.unsynced[first : first + len(pending_writes)]
 
     def _check(self, operation: str, *, change: bool = False) -> None:
         assert not self._closed, f"{operation} was called on the closed file {self.path}"

@@ -39,6 +39,7 @@ class MemoryFile:
     def close(self) -> None:
         """Do nothing. Memory needs no syncing, and a file with a single user needs no lock."""
 
+    pwrite_durably = pwrite
     fdatasync = fsync = drop_cache = release = close
 
 

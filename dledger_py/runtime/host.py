@@ -257,10 +257,7 @@ class RealWorker(Generic[T]):
         threading.Thread(target=self._run, args=(work,), name=self._name, daemon=True).start()
 
     def take_nowait(self) -> T | None:
-        try:
-            return self._queue.get_nowait()
-        except Empty:
-            return None
+        return None if self._queue.empty() else self._queue.get_nowait()
 
     def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
         assert self._token is not None

@@ -9,6 +9,14 @@ following sections describe the effect of a crash during each operation.
 the group as durable, and the newest readable watermark covers at most the previous group. Recovery
 therefore removes the torn tail.
 
+*Overwrite.* A sync is much slower if the file has grown, because the file system must then sync its
+own metadata too. After a small group, the file is therefore filled with zeros for some distance,
+and this *reserve* is synced with the group. A group that fits into the reserve is written over it,
+followed by a *trailer*, which is a copy of the watermark. Only those bytes are synced. The slot in
+the header is written too, but it may stay in the page cache until the reserve is used up or the log
+is idle. A crash has the same effect as during an append, and recovery uses the newer of the header
+and the trailer. The reserve never extends past the end of a full segment, and closing removes it.
+
 *Roll.* The full segment is synced. The next segment is then created, with watermarks that cover the
 full segment. Its header and the directory are synced before the first entry is written. A crash
 during these steps can leave a last file with no entries and possibly no readable header. Recovery
@@ -52,6 +60,7 @@ from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
     NO_SUCCESSOR,
     SUCCESSOR_OFFSET,
+    TRAILER_BYTES,
     End,
     Identity,
     LogFailed,
@@ -59,6 +68,7 @@ from dledger_py.storage.formats import (
     Watermark,
     encode_header_block,
     encode_successor,
+    encode_trailer,
     encode_watermark,
     peek_entry_header,
     segment_name,
@@ -71,6 +81,14 @@ from dledger_py.storage.start_configuration import (
     write_start_configuration,
 )
 from dledger_py.storage.summaries import remove_summaries
+
+RESERVE_BYTES = 256 << 10
+"""The size of a new reserve. Writing it delays one group by about two syncs."""
+
+SMALL_GROUP_BYTES_MAX = 32 << 10
+"""The largest group that adds a reserve. For larger groups, writing every block twice costs about
+as much as growing the file.
+"""
 
 _DATA = attrgetter("data")
 
@@ -99,6 +117,7 @@ class Appender:
     """
     # Adding this value to a log position gives the offset in the active segment.
     _file_shift: int = field(init=False)
+    _reserve_end: int = field(init=False)  # The file contains zeros up to this position.
 
     def __attrs_post_init__(self) -> None:
         self._use_last_segment()
@@ -150,6 +169,34 @@ class Appender:
         self._put(parts, last.end)
         self._advance_watermark()
         return full_segments
+
+    def overwrite_reserve(self, batches: Sequence[Batch]) -> bool:
+        """Durably write the batches over the reserve. Return False if that is not possible."""
+        start, end = self.end, batches[-1].end
+        if end.position + TRAILER_BYTES > self._reserve_end or self.durable is not start:
+            return False
+        assert batches[0].previous_end == start
+        self._advance_watermark()
+        content = b"".join([*map(_DATA, batches), encode_trailer(self.watermark, end.position)])
+        self._file.pwrite_durably(content, start.position + self._file_shift)
+        self.end = self.durable = end
+        return True
+
+    def add_reserve(self) -> None:
+        """Write a new reserve if the unsynced entries are a small group. Call `sync` next."""
+        position, shift = self.end.position, self._file_shift
+        if 0 < position - self.durable.position <= SMALL_GROUP_BYTES_MAX:
+            stop = position + RESERVE_BYTES
+            stop = min(stop - (stop + shift) % HEADER_BLOCK_BYTES, self.full_position)
+            if (start := max(position, self._reserve_end)) < stop:
+                self._file.pwrite(bytes(stop - start), start + shift)
+                self._reserve_end = stop
+
+    def remove_reserve(self) -> None:
+        """Cut the file after its last entry. A reserve that reappears after a crash is harmless."""
+        if self.end.position < self._reserve_end:
+            self._reserve_end = 0
+            self._file.truncate(self.end.position + self._file_shift)
 
     def sync(self) -> None:
         """Make everything that has been written durable."""
@@ -203,6 +250,7 @@ class Appender:
         start = self._segments.last.position
         self.full_position = start + self._segment_size_bytes
         self._file_shift = HEADER_BLOCK_BYTES - start
+        self._reserve_end = 0
 
     def _put(self, parts: Iterable[bytes | memoryview], end: End) -> None:
         if content := b"".join(parts):  # A single bytes object is not copied.

@@ -6,7 +6,7 @@ The rest of the package uses only `FileSystem`, so the same code runs on a fault
 Every implementation follows these rules:
 - `pwrite` writes all the data or raises an exception. A short write is an error, after which the
   caller must stop rather than retry.
-- Data is durable only after `fdatasync` or `fsync` on the file.
+- Data is durable only after `fdatasync` or `fsync` on the file, or after `pwrite_durably`.
 - A file name is durable only after `fsync_directory` on its directory.
 """
 
@@ -48,6 +48,10 @@ class File(Protocol):
         ...
 
     def pwrite(self, content: bytes | memoryview, offset: int) -> None: ...
+
+    def pwrite_durably(self, content: bytes, offset: int) -> None:
+        """Write these bytes and make them durable, without waiting for the rest of the file."""
+        ...
 
     def truncate(self, size: int) -> None: ...
 
@@ -197,6 +201,7 @@ class RealFile:
     def __init__(self, path: str, flags: int) -> None:
         self.path = path
         self._fd = os.open(path, flags | os.O_CLOEXEC, 0o644)
+        self._synchronous: RealFile | None = None
 
     def pread(self, size: int, offset: int) -> bytes:
         content = os.pread(self._fd, size, offset)
@@ -238,6 +243,12 @@ class RealFile:
                 self.path,
             )
 
+    def pwrite_durably(self, content: bytes, offset: int) -> None:
+        # RWF_DSYNC would need no second descriptor, but not every file system honours it.
+        if self._synchronous is None:
+            self._synchronous = RealFile(self.path, os.O_WRONLY | os.O_DSYNC)
+        self._synchronous.pwrite(content, offset)
+
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
 
@@ -254,6 +265,8 @@ class RealFile:
         return os.fstat(self._fd).st_size
 
     def close(self) -> None:
+        if self._synchronous is not None:
+            self._synchronous.close()
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
             os.close(fd)

@@ -29,9 +29,10 @@ import struct
 from collections.abc import Sequence
 from typing import Protocol
 
-from attrs import evolve, field, frozen
+from attrs import field, frozen
 from crc32c import crc32c
 from msgspec import Struct
+from msgspec.structs import replace
 
 from dledger_py import native
 
@@ -363,9 +364,14 @@ def _decode_id(padded: bytes) -> str:
 # --------------------------------------------------------------------------- durable watermark
 
 WATERMARK = struct.Struct(">IQQQQI")
+_WATERMARK_CHECKED = struct.Struct(">IQQQQ")
 WATERMARK_BYTES = 40
 WATERMARK_MAGIC = 0xA77E57ED
 WATERMARK_OFFSETS = (SECTOR_BYTES, 2 * SECTOR_BYTES)  # Each slot has its own sector.
+
+_TRAILER_CHECKED = struct.Struct(">QQQQ")
+TRAILER_BYTES = ENTRY_HEADER_BYTES  # The next entry therefore overwrites all of it.
+TRAILER_MAGIC = bytes.fromhex("7A11ED01")
 
 SUCCESSOR_MAGIC = 0x5CCE5504
 SUCCESSOR_OFFSET = 3 * SECTOR_BYTES
@@ -378,8 +384,7 @@ assert SUCCESSOR_OFFSET + SECTOR_BYTES <= START_OFFSETS[0]
 assert START_OFFSETS[1] + SECTOR_BYTES <= HEADER_BLOCK_BYTES
 
 
-@frozen
-class Watermark:
+class Watermark(Struct, frozen=True):
     """Records that the log was durable up to `position` at the time of writing.
 
     `index` and `term` identify the last entry below that position. The watermark with the highest
@@ -393,10 +398,10 @@ class Watermark:
 
 
 def encode_watermark(watermark: Watermark) -> bytes:
-    packed = WATERMARK.pack(
-        WATERMARK_MAGIC, watermark.seq, watermark.position, watermark.index, watermark.term, 0
+    packed = _WATERMARK_CHECKED.pack(
+        WATERMARK_MAGIC, watermark.seq, watermark.position, watermark.index, watermark.term
     )
-    return packed[:-4] + _U32.pack(crc32c(packed[:-4]))
+    return packed + _U32.pack(crc32c(packed))
 
 
 def watermark_offset(seq: int) -> int:
@@ -414,6 +419,26 @@ def decode_watermarks(block: bytes) -> list[Watermark]:
         if magic == WATERMARK_MAGIC and crc32c(block[offset : offset + WATERMARK_BYTES - 4]) == crc:
             watermarks.append(Watermark(seq, position, index, term))
     return watermarks
+
+
+def encode_trailer(watermark: Watermark, position: int) -> bytes:
+    """Encode the copy of a watermark that follows the entries, which end at `position`.
+
+    The CRC depends on the position, so a trailer inside a message is not valid. The magic comes
+    last, so the trailer ends where the zeros begin.
+    """
+    packed = _TRAILER_CHECKED.pack(
+        watermark.seq, watermark.position, watermark.index, watermark.term
+    )
+    return packed + _U32.pack(crc32c(packed, position & 0xFFFFFFFF)) + TRAILER_MAGIC
+
+
+def decode_trailer(content: bytes, position: int) -> Watermark | None:
+    """Return the watermark if `content` is a valid trailer for this position."""
+    if len(content) != TRAILER_BYTES:
+        return None
+    watermark = Watermark(*_TRAILER_CHECKED.unpack_from(content))
+    return watermark if content == encode_trailer(watermark, position) else None
 
 
 def encode_successor(end: End) -> bytes:
@@ -472,7 +497,7 @@ def encode_header_block(header: SegmentHeader, watermark: Watermark) -> bytes:
     block[:SEGMENT_HEADER_BYTES] = encode_segment_header(header)
     for seq in (watermark.seq, watermark.seq + 1):
         at = watermark_offset(seq)
-        block[at : at + WATERMARK_BYTES] = encode_watermark(evolve(watermark, seq=seq))
+        block[at : at + WATERMARK_BYTES] = encode_watermark(replace(watermark, seq=seq))
     return bytes(block)
 
 

@@ -55,11 +55,11 @@ from dledger_py.storage.scan import (
     check_end,
     find_segments,
     has_no_entry,
-    is_zero,
     log_bytes,
     missing_predecessor,
     newest_watermark,
     read_at,
+    read_tail,
     scan_segment,
     walk_segment,
 )
@@ -261,7 +261,7 @@ def _entries(
             )
             yield entry, End(index, term, position + stop, crc)
         end = walk_result.end
-        if bad is not None and not is_zero(file, bad.at):
+        if bad is not None and read_tail(file, segment.start, bad.at).stop > bad.at:
             raise Corrupt(
                 file.path, bad.at, bad.reason, "Run `dledger log verify` for an explanation"
             )
@@ -401,20 +401,20 @@ class _Inspector:
         except Corrupt as error:
             self._report_damage(error, scan.end.index + 1)
             return False
-        if bad is not None and not is_zero(file, bad.at):
-            self._report_torn_tail(file, bad, scan.end)
+        if bad is not None and scan.torn_bytes:
+            self._report_torn_tail(file, bad, scan)
         return True
 
-    def _report_torn_tail(self, file: File, bad: WalkError, end: End) -> None:
+    def _report_torn_tail(self, file: File, bad: WalkError, scan: LogScan) -> None:
         self._findings.append(
             Finding(
                 severity=Severity.TORN,
                 file=file.path,
                 offset=bad.at,
-                index=end.index + 1,
+                index=scan.end.index + 1,
                 reason=bad.reason,
                 meaning=(
-                    f"{file.size() - bad.at} bytes are from an interrupted write; they were "
+                    f"{scan.torn_bytes} bytes are from an interrupted write; they were "
                     "never synced, so the member never acknowledged them"
                 ),
                 advice="no action is needed, because the next startup removes them and logs a "

@@ -346,18 +346,22 @@ class Log:
         durable.
 
         **Blocks** for one pwrite of the joined batches, one pwrite of a watermark, and one
-        fdatasync. More I/O is needed to truncate the log, or to start a new segment and write the
+        sync. More I/O is needed to truncate the log, or to start a new segment and write the
         summary of the full one. **Durability**: with `sync`, everything written so far is on disk
         on return. A truncation is always durable on return. **Raises** OSError if I/O fails, and
         LogFailed on every later call. The process must then exit.
         """
-        with self._appender:
+        appender = self._appender
+        with appender:
             if truncation is not None:
                 self._perform(truncation)
-            for before, end in self._appender.append(batches) if batches else ():
+            if sync and batches and appender.overwrite_reserve(batches):
+                return
+            for before, end in appender.append(batches) if batches else ():
                 self._summarise(before, end)
             if sync:
-                self._appender.sync()
+                appender.add_reserve()
+                appender.sync()
 
     def sync(self) -> None:
         """Make everything that was written before this call durable. Only the writer may call this.
@@ -445,11 +449,13 @@ class Log:
     def close(self) -> None:
         """Close all files and unlock the directory.
 
-        The watermark is persisted first, unless an earlier write has failed.
+        First, the watermark is persisted and the reserve is removed, unless a write has failed.
         """
         try:
             if not self._appender.broken:
                 self.persist_watermark()
+                with self._appender:
+                    self._appender.remove_reserve()
         finally:
             self._appender.close()
             self._segments.close()

@@ -8,7 +8,8 @@ remains of an interrupted, unacknowledged write. A torn tail is removed and repo
 There is one exception. The last write before a crash may have been synced without being covered by
 a watermark. The watermark catches up only with the next write, or after the log has been idle for
 100 ms. Corruption in such an uncovered write is mistaken for a torn tail, unless the hard state
-shows that its entries were committed.
+shows that its entries were committed. A power failure that also tears the trailer (see `appender`)
+extends this exception to the writes that overwrote the current reserve.
 
 A full segment is not read if it has a valid summary (see `summaries`), so a ten-gigabyte log opens
 as quickly as a one-gigabyte log. Corruption in such a segment is detected the next time the segment
@@ -78,7 +79,6 @@ from dledger_py.storage.scan import (
     check_continues,
     check_end,
     has_no_entry,
-    is_zero,
     missing_predecessor,
     newest_watermark,
     read_at,
@@ -477,18 +477,16 @@ class _Recovery:
 def _truncate_torn_tail(file: File, start: int, scan: LogScan) -> TornTail | None:
     """Truncate the file after the last intact entry, and return what was removed.
 
-    A tail of zeros is removed without being reported, because it never contained data.
+    A trailer and a reserve are removed without being reported, because they contain no data.
     """
     offset = HEADER_BLOCK_BYTES + scan.end.position - start
-    size = file.size() - offset
-    only_zeros = is_zero(file, offset)
     file.truncate(offset)
-    if size == 0 or only_zeros:
+    if scan.bad is None or not scan.torn_bytes:
         return None
     return TornTail(
         file=file.path,
         offset=offset,
         position=scan.end.position,
-        size_bytes=size,
-        reason=scan.bad.reason if scan.bad is not None else "unknown",
+        size_bytes=scan.torn_bytes,
+        reason=scan.bad.reason,
     )

@@ -80,6 +80,7 @@ from dledger_py.storage.scan import (
     newest_watermark,
     read_at,
     read_header_block,
+    read_tail,
     walk_segment,
 )
 from dledger_py.storage.start_configuration import read_start_configuration
@@ -409,12 +410,13 @@ class _DamageScan:
         if not starts:
             return None
         with closing(self._files.open(f"{self._directory}/{segment_name(starts[-1])}")) as file:
-            block, size = read_at(file, HEADER_BLOCK_BYTES, 0), file.size()
+            block = read_at(file, HEADER_BLOCK_BYTES, 0)
+            written_end = _written_end(file, starts[-1])
         # The marks have their own checksums, so they are usable even if the header is not.
-        if size < HEADER_BLOCK_BYTES or decode_successor(block):
+        if len(block) < HEADER_BLOCK_BYTES or decode_successor(block):
             return None
         durable_ends = [watermark.position for watermark in decode_watermarks(block)]
-        return max(starts[-1] + size - HEADER_BLOCK_BYTES, *durable_ends) if durable_ends else None
+        return max(written_end, *durable_ends) if durable_ends else None
 
     def _read_identities(self, segments: list[ScannedSegment]) -> HardRecord:
         hard_record = require_hard_state(self._files, self._directory)
@@ -478,6 +480,10 @@ class _DamageScan:
 
     def _examine(self, segment: ScannedSegment, target: RepairTarget) -> SegmentRepair | None:
         end, bad = self._intact_end(segment)
+        if target.exact_end is None and bad is not None:
+            with closing(self._files.open(segment.path)) as file, suppress(Corrupt):
+                tail = read_tail(file, segment.start, bad.at)
+                target = evolve(target, watermark=tail.newer_of(target.watermark))
         stop = target.exact_end.position if target.exact_end is not None else None
         headerless_files = [
             (f"{self._directory}/{segment_name(start)}", start)
@@ -504,7 +510,7 @@ class _DamageScan:
         end, walk_error = segment.header.before, None
         file = self._files.open(segment.path)
         buffer = memoryview(bytearray(SCAN_BYTES))
-        self.end_position = max(segment.start, segment.start + file.size() - HEADER_BLOCK_BYTES)
+        self.end_position = _written_end(file, segment.start)
         try:
             for walk_result, view, _offset, bad in walk_segment(file, segment.start, end, buffer):
                 end, walk_error = walk_result.end, bad
@@ -516,3 +522,16 @@ class _DamageScan:
         finally:
             file.close()
         return end, walk_error
+
+
+def _written_end(file: File, start: int) -> int:
+    """Return the position at which a segment's entries end, whether or not they are intact.
+
+    The reserve does not count, or else a member would wait for the leader to commit that far. Zeros
+    at the end of the last entry are omitted too, but a commit position is never inside an entry.
+    """
+    try:
+        stop = read_tail(file, start).stop
+    except Corrupt:
+        stop = max(file.size(), HEADER_BLOCK_BYTES)
+    return start + stop - HEADER_BLOCK_BYTES

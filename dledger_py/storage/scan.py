@@ -18,6 +18,7 @@ from dledger_py.storage.formats import (
     ENTRY_HEADER_BYTES,
     HEADER_BLOCK_BYTES,
     KIND_CONFIG,
+    TRAILER_BYTES,
     Corrupt,
     End,
     SegmentHeader,
@@ -27,6 +28,7 @@ from dledger_py.storage.formats import (
     count_starts,
     decode_segment_header,
     decode_successor,
+    decode_trailer,
     decode_watermarks,
     segment_name,
     segment_starts,
@@ -105,6 +107,33 @@ def find_segments(
     return segments[::-1]
 
 
+@frozen
+class Tail:
+    """The end of a file whose writer may have left a trailer and a reserve (see `appender`)."""
+
+    stop: int
+    """The offset at which the trailer or the final zeros begin."""
+    trailer: Watermark | None
+
+    def newer_of(self, watermark: Watermark) -> Watermark:
+        """Return the trailer if it is newer than `watermark`, and otherwise `watermark`."""
+        return self.trailer if self.trailer and self.trailer.seq > watermark.seq else watermark
+
+
+def read_tail(file: File, start: int, offset: int = HEADER_BLOCK_BYTES) -> Tail:
+    """Examine a segment from `offset` on.
+
+    A message can contain any bytes, so trust the trailer only if `offset` is after the intact
+    entries.
+    """
+    stop = _start_of_zeros(file, offset)
+    if (at := stop - TRAILER_BYTES) >= offset:
+        content = read_at(file, TRAILER_BYTES, at)
+        if trailer := decode_trailer(content, start + at - HEADER_BLOCK_BYTES):
+            return Tail(at, trailer)
+    return Tail(stop, None)
+
+
 @define(eq=False)
 class LogScan:
     """The results of scanning the log's entries.
@@ -116,6 +145,7 @@ class LogScan:
     watermark: Watermark
     end: End = EMPTY
     bad: WalkError | None = None
+    torn_bytes: int = 0  # The size of the data from `bad.at` on, without a trailer or a reserve.
     sparse_index: SparseIndex = field(factory=SparseIndex)
     terms: list[tuple[int, int]] = field(factory=list)
     configurations: list[tuple[int, bytes]] = field(factory=list)
@@ -168,7 +198,9 @@ def scan_segment(
         scan.add_entries(walk_result, view, file.path, offset)
         progress.advance(walk_result.at)
         if bad is not None:
-            scan.bad = bad
+            tail = read_tail(file, start, bad.at)
+            scan.bad, scan.torn_bytes = bad, tail.stop - bad.at
+            scan.watermark = tail.newer_of(scan.watermark)
 
 
 def log_bytes(files: FileSystem, segments: Sequence[ScannedSegment]) -> int:
@@ -253,7 +285,7 @@ def check_end(
 
 def has_no_entry(file: File) -> bool:
     """Check whether only zeros follow the header block."""
-    return is_zero(file, HEADER_BLOCK_BYTES)
+    return _start_of_zeros(file, HEADER_BLOCK_BYTES) == HEADER_BLOCK_BYTES
 
 
 def missing_predecessor(path: str) -> Corrupt:
@@ -262,12 +294,15 @@ def missing_predecessor(path: str) -> Corrupt:
     return Corrupt(path, 0, reason)
 
 
-def is_zero(file: File, offset: int) -> bool:
-    while content := read_at(file, SCAN_BYTES, offset):
-        if content.count(0) != len(content):
-            return False
-        offset += len(content)
-    return True
+def _start_of_zeros(file: File, offset: int) -> int:
+    """Return the lowest offset, but at least `offset`, after which the file has only zeros."""
+    stop = file.size()
+    while stop > offset:
+        at = max(offset, stop - SCAN_BYTES)
+        if content := read_at(file, stop - at, at).rstrip(b"\0"):
+            return at + len(content)
+        stop = at
+    return offset
 
 
 def read_at(file: File, size: int, offset: int) -> bytes:

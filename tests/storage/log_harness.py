@@ -7,7 +7,7 @@ from attrs import define, field, frozen
 from chaos.doubles.fault_injection import FaultyFiles
 from dledger_py.storage import HardState, Identity, Log, RecoveryResult, recover
 from dledger_py.storage.files import FileSystem
-from dledger_py.storage.formats import INITIAL_HARD_STATE
+from dledger_py.storage.formats import HEADER_BLOCK_BYTES, INITIAL_HARD_STATE
 
 ME = Identity(cluster="cluster-a", group="group-1", member="n0")
 DIRECTORY = "data"
@@ -71,9 +71,10 @@ class LogModel:
     states: list[Entries] = field(factory=lambda: [()])
     hard_states: list[HardState] = field(factory=lambda: [INITIAL_HARD_STATE])
     starts: tuple[int, int] = (1, 1)
+    segment_size_bytes: int = 700
 
     def open(self) -> None:
-        self.opened = open_log(self.files)
+        self.opened = open_log(self.files, segment_size_bytes=self.segment_size_bytes)
         self.check(self.opened)
 
     def check(self, opened: RecoveryResult) -> None:
@@ -230,7 +231,10 @@ def common_prefix(states: Sequence[Entries]) -> Entries:
 
 
 def small_model(*, persisted: bool) -> LogModel:
-    """Create a log with three segments. If `persisted`, a watermark covers the last group."""
+    """Create a log with three segments. If `persisted`, a watermark covers the last group.
+
+    The last file ends with its last entry, as it does after large groups.
+    """
     model = LogModel(FaultyFiles())
     model.open()
     model.save(4, "n1")
@@ -241,6 +245,9 @@ def small_model(*, persisted: bool) -> LogModel:
     if persisted:
         model.idle()
     model.files.kill()
+    log, path = model.opened.log, segments_of(model)[-1]
+    size = HEADER_BLOCK_BYTES + log.end_position - log.boundaries[-1].position
+    model.files.put(path, model.files.content(path)[:size])
     return model
 
 

@@ -20,7 +20,13 @@ from chaos.sim.nodes.site_faults import lose_site, switch
 from chaos.sim.nodes.world import World
 from dledger_py.broker.state.feature_level import GAPS, HIGHEST
 from dledger_py.ledger.machine import LOSS_COMMAND
-from dledger_py.storage.formats import HEADER_BLOCK_BYTES, SEGMENT_SUFFIX, segment_start
+from dledger_py.storage.formats import (
+    HEADER_BLOCK_BYTES,
+    SEGMENT_SUFFIX,
+    TRAILER_BYTES,
+    TRAILER_MAGIC,
+    segment_start,
+)
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
 
 _NEED_SPARE_MEMBER = frozenset(
@@ -284,7 +290,9 @@ def _flip_a_bit(world: World, fault: Fault, member: Member) -> None:
     random = random_source(world.seed, f"rot {fault.at_s}")
     if segments:
         path = f"{folder}/{random.choice(segments)}"
-        content = disk.content(path)
+        content = disk.content(path).rstrip(b"\0")
+        if content.endswith(TRAILER_MAGIC):
+            content = content[:-TRAILER_BYTES]
         if len(content) > HEADER_BLOCK_BYTES:
             offset = random.randrange(HEADER_BLOCK_BYTES, len(content))
             bit = random.randrange(8)
