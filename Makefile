@@ -264,7 +264,7 @@ bench-standby: $(READY)  ## Measure a standby site against its goals (needs root
 bench-groups: $(READY)  ## Measure several groups, idle members and a move against their goals (needs cc, and 30 GB for a move). Options: LOAD=rate, idle, memory, projection, move or move-leader; SCALE, ROUNDS, FLUSH
 	$(BENCH) groups $(LOAD) $(BENCH_OPTIONS)
 
-bench-forwarding: $(READY)  ## Measure the CPU time of sends that a follower forwards (needs cc)
+bench-forwarding: $(READY)  ## Measure sends through a follower, with TLS (needs cc and libssl-dev)
 	$(BENCH) forwarding $(BENCH_OPTIONS)
 
 bench-client: $(READY)  ## Measure the client's CPU time per send under Trio and asyncio

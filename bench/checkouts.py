@@ -21,6 +21,7 @@ from dledger_py.cluster.state import read_state
 HERE: Final = "."
 """This checkout, in the environment that runs the benchmark."""
 
+S = TypeVar("S")
 T = TypeVar("T")
 
 
@@ -57,7 +58,7 @@ def checkouts(run: Run) -> list[str]:
     return [run.baseline, HERE] if run.baseline else [HERE]
 
 
-def alternate(sides: Sequence[Side], rounds: int, load: Callable[[Side], T]) -> list[list[T]]:
+def alternate(sides: Sequence[S], rounds: int, load: Callable[[S], T]) -> list[list[T]]:
     """Return each side's results. The order reverses in each round, after a round of warm-up."""
     results: list[list[T]] = [[] for _ in sides]
     turns = list(zip(sides, results, strict=True))

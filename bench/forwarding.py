@@ -1,58 +1,122 @@
-"""Measure the CPU cost of forwarding sends to the leader.
+"""Compare sends through a follower, with access control and TLS, with plain sends to the leader.
 
-Two connections keep 64 sends of 1 KiB in flight in total. The benchmark varies the fraction of
-sends that arrive at a follower, and reports the medians of the rounds.
+One cluster has the default settings. The other is set up as the Helm chart does with all of its
+security enabled: it has a stable address, enforces access control, and uses TLS for clients, for
+forwarding and for replication. The leader and a follower of each cluster receive alternating
+bursts of 1 KiB messages. The first round is discarded. The ratio is the median ratio to the plain
+leader's rate in the same round, and the CPU times are per message. Those of the members include
+the TLS handshakes, which matter only with 64 connections.
+
+The generator signs its requests in advance, but encrypts them during the measurement.
 """
 
+import ssl
 from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
 from typing import Final
 
 import trio
+import trustme
+from attrs import frozen
 
-from bench.cluster import generate, open_bench
+from bench.checkouts import alternate, median_ratio
+from bench.cluster import Bench, generate, open_bench
 from bench.measure import cpu_seconds, medians
 from bench.runner import Benchmark, Run
+from bench.signing import add_publisher
+from dledger_py.access.cluster_keys import ClusterKeys
+from dledger_py.client.credentials import Credentials
 
-MESSAGES: Final = 10_000
-IN_FLIGHT: Final = 64
 TOPIC: Final = "Forwarding"
+
+LOADS: Final = {
+    "64": ("64 in flight", 20_000, ("--in-flight", 64)),
+    "1": ("1 in flight", 700, ("--in-flight", 1)),
+    "connections": ("64 connections", 8_000, ("--connections", 64, "--in-flight", 1)),
+    "batches": ("batches of 32", 32_000, ("--in-flight", 8, "--batch", 32)),
+}
+"""The title, the messages per burst and the generator's arguments of each load."""
+
+
+@frozen
+class Target:
+    """A member that receives sends. `pids` starts with the leader and the forwarding follower."""
+
+    name: str
+    address: str
+    pids: Sequence[int]
+    credentials: Credentials | None
 
 
 async def measure(run: Run) -> None:
+    keys = ClusterKeys.create(run.scratch / "cluster.key")
+    async with (
+        open_bench(run) as plain,
+        open_bench(run, settings=_secure_settings(run.scratch), stable_address=True) as secure,
+    ):
+        await plain.create_topic(TOPIC, queues=4)
+        context = ssl.create_default_context(cafile=run.scratch / "ca")
+        user = await add_publisher(await secure.leader(), keys, TOPIC, context)
+        targets = await _targets(plain, "plain", None) + await _targets(secure, "secure", user)
+        await trio.to_thread.run_sync(_compare, run, targets)
+
+
+def _compare(run: Run, targets: Sequence[Target]) -> None:
     table = run.report.table(
-        "CPU time per message",
-        "Forwarded | Leader (µs) | Forwarding follower (µs) | Other follower (µs)",
+        "Sends",
+        "Load | Sent to | Rate (messages/s) | Ratio | p50 (ms) | p99 (ms) | Leader (µs)"
+        " | Forwarding follower (µs) | Other follower (µs) | Generator (µs)",
     )
-    async with open_bench(run) as bench:
-        await bench.create_topic(TOPIC, queues=8)
-        address, members = await bench.leader(), bench.cluster.members.values()
-        leader, follower, other = sorted(members, key=lambda member: member.address != address)
-        pids = [member.pid for member in (leader, follower, other) if member.pid]
-        cases = {
-            "none": [leader.address, leader.address],
-            "half": [leader.address, follower.address],
-            "all": [follower.address, follower.address],
-        }
-        count = run.scaled(MESSAGES, minimum=IN_FLIGHT)
-        for name, addresses in cases.items():
-            rounds = [await _burst(addresses, pids, count) for _ in range(run.rounds)]
-            table.add(name, *medians(rounds))
+    for title, count, words in (LOADS[name] for name in run.loads):
+        burst = partial(_burst, count=run.scaled(count, minimum=64), words=words)
+        results = alternate(targets, run.rounds, burst)
+        for target, rounds in zip(targets, results, strict=True):
+            rate, *others = medians(rounds)
+            table.add(title, target.name, rate, median_ratio(rounds, results[0]), *others)
+            table.show_progress()
 
 
-async def _burst(addresses: Sequence[str], pids: Sequence[int], count: int) -> list[float]:
-    """Split the sends evenly among the addresses, and return each process's CPU µs per message."""
-    args = ("--count", count // len(addresses), "--in-flight", IN_FLIGHT // len(addresses))
-    before = [cpu_seconds(pid) for pid in pids]
-    async with trio.open_nursery() as nursery:
-        for address in addresses:
-            nursery.start_soon(generate, address, "send", TOPIC, "--body-bytes", 1024, *args)
+def _burst(target: Target, count: int, words: Sequence[object]) -> list[float]:
+    """Return the rate, p50, p99, and the CPU µs per message of the members and the generator."""
+    words = (*words, "--tls") if target.credentials else words
+    send = partial(generate, target.address, "send", TOPIC, credentials=target.credentials)
+    before = [cpu_seconds(pid) for pid in target.pids]
+    row = trio.run(send, "--prepared", "--count", count, *words)
+    used = [cpu_seconds(pid) - earlier for pid, earlier in zip(target.pids, before, strict=True)]
+    cpu_us = [seconds * 1e6 / count for seconds in (*used, row["client_cpu_s"])]
+    return [row["per_s"], row["p50_ms"], row["p99_ms"], *cpu_us]
+
+
+async def _targets(bench: Bench, kind: str, credentials: Credentials | None) -> list[Target]:
+    address = await bench.leader()
+    members = sorted(bench.cluster.members.values(), key=lambda member: member.address != address)
+    pids = [member.pid for member in members if member.pid]
     return [
-        (cpu_seconds(pid) - earlier) * 1e6 / count
-        for pid, earlier in zip(pids, before, strict=True)
+        Target(f"{kind} {role}", member.address, pids, credentials)
+        for role, member in zip(("leader", "follower"), members, strict=False)
     ]
 
 
-BENCHMARK = Benchmark("forwarding", __doc__, measure, flush="sync", rounds=5)
+def _secure_settings(folder: Path) -> dict[str, str]:
+    """Write a certificate for all members, and return the settings of the secure cluster."""
+    ca = trustme.CA()
+    certificate = ca.issue_cert("127.0.0.1", "n0", "n1", "n2")
+    files = {
+        "ca": ca.cert_pem,
+        "certificate": certificate.cert_chain_pems[0],
+        "key": certificate.private_key_pem,
+    }
+    settings = {"access.mode": "enforcing", "access.key_file": str(folder / "cluster.key")}
+    settings |= {"tls.mode": "enforcing", "tls.connect": "true"}
+    for name, content in files.items():
+        (folder / name).touch(0o600)
+        content.write_to_path(folder / name)
+        settings[f"tls.{name}"] = settings[f"ledger.tls_{name}"] = str(folder / name)
+    return settings
+
+
+BENCHMARK = Benchmark("forwarding", __doc__, measure, flush="sync", rounds=7, loads=tuple(LOADS))
 
 if __name__ == "__main__":
     BENCHMARK.main()

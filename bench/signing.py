@@ -1,6 +1,7 @@
 """Sets up a cluster that enforces access control, with a normal user for the load generator."""
 
 import secrets
+import ssl
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,7 +35,9 @@ def enforcing_settings(key_file: Path) -> list[str]:
     return ["access.mode=enforcing", f"access.key_file={key_file}"]
 
 
-async def add_publisher(broker: str, keys: ClusterKeys, topic: str) -> Credentials:
+async def add_publisher(
+    broker: str, keys: ClusterKeys, topic: str, tls: ssl.SSLContext | None = None
+) -> Credentials:
     """Create the topic and a user whose only permission is to publish to it."""
     host, _, port = broker.rpartition(":")
     secret, subject = secrets.token_urlsafe(), f"User:{USER}"
@@ -48,7 +51,7 @@ async def add_publisher(broker: str, keys: ClusterKeys, topic: str) -> Credentia
     accept = (ResponseCode.SUCCESS, ResponseCode.SERVICE_NOT_AVAILABLE)
     server = Credentials(SERVER_USER, keys.server_secrets[0])
     with trio.fail_after(SETUP_TIMEOUT_S):
-        async with open_connection(host, int(port), credentials=server) as connection:
+        async with open_connection(host, int(port), credentials=server, tls=tls) as connection:
             for request, body in requests:
                 while (await connection.call(request, body, accept=accept)).code:  # noqa: ASYNC110
                     await trio.sleep(RETRY_DELAY_S)

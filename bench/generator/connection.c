@@ -306,7 +306,12 @@ struct connection *connection_open(const struct options *o, unsigned number, con
     c->address = address;
     c->dialect = o->dialect;
     window_init(&c->window, o->in_flight);
-    if (!c->dialect->handshake(c, o, until_ns)) {
+    if (o->tls)
+        tls_start(c);
+    bool is_open = true;
+    while (is_open && c->tls && !tls_is_established(c))
+        is_open = connection_wait(c, until_ns);
+    if (!is_open || !c->dialect->handshake(c, o, until_ns)) {
         snprintf(failure, FAILURE_MAX, "%s", c->failure);
         connection_close(c);
         return NULL;
@@ -318,6 +323,7 @@ void connection_close(struct connection *c) {
     loop_remove(c);
     close(c->fd);
     c->dialect->forget(c);
+    tls_free(c);
     buffer_free(&c->in);
     buffer_free(&c->out);
     free(c->window.began_ns);
@@ -326,6 +332,8 @@ void connection_close(struct connection *c) {
 
 /* Send once. Anything that the socket does not accept stays in the buffer. */
 static void flush(struct connection *c) {
+    if (c->tls && !c->lost)
+        tls_encrypt(c);
     if (c->lost || c->out.start == c->out.end)
         return;
     ssize_t sent = send(c->fd, c->out.bytes + c->out.start, c->out.end - c->out.start,
@@ -334,19 +342,22 @@ static void flush(struct connection *c) {
         c->out.start += (size_t)sent;
     else if (sent < 0 && errno != EAGAIN && errno != EINTR)
         lose(c, strerror(errno));
+    c->encrypted_bytes = c->out.end - c->out.start;
 }
 
 /* Receive once. Return false if no data was available. */
 static bool receive(struct connection *c) {
     uint8_t *room = buffer_room(&c->in, RECEIVE_BYTES);
     ssize_t got = recv(c->fd, room, c->in.capacity - c->in.end, 0);
-    woken_ns = clock_ns();
-    if (got > 0)
-        c->in.end += (size_t)got;
-    else if (got == 0)
+    if (got == 0)
         lose(c, "the server closed the connection");
-    else if (errno != EAGAIN && errno != EINTR)
+    else if (got < 0 && errno != EAGAIN && errno != EINTR)
         lose(c, strerror(errno));
+    else if (got > 0 && !c->tls)
+        c->in.end += (size_t)got;
+    else if (got > 0 && !tls_decrypt(c, room, (size_t)got))
+        lose(c, "the TLS connection failed or was closed");
+    woken_ns = clock_ns();
     return got > 0;
 }
 

@@ -53,6 +53,7 @@ struct options {
     uint64_t count, warm;
     size_t body_bytes;
     double rate, seconds, timeout_s;
+    bool tls;
     bool prepared; /* whether `load prepare` has already created the topics */
 };
 
@@ -131,6 +132,8 @@ struct connection {
     const struct listener *listener;
     void *own; /* the protocol's private state */
     struct buffer in, out;
+    struct ssl_st *tls;     /* NULL for a plain connection */
+    size_t encrypted_bytes; /* how much of the start of `out` has been encrypted */
     struct window window;
     bool lost, waits_to_send;
     char failure[FAILURE_MAX]; /* why the connection was lost or setup failed */
@@ -155,6 +158,15 @@ bool connection_flush(struct connection *c, int64_t until_ns);
 /* Record the reason for a failure. This always returns false, so a caller can return its result. */
 bool connection_fail(struct connection *c, const char *format, ...)
     __attribute__((format(printf, 2, 3)));
+
+/* Start the handshake, which continues as the connection sends and receives. */
+void tls_start(struct connection *c);
+bool tls_is_established(const struct connection *c);
+/* Replace the plain text at the end of `out` with its ciphertext. */
+void tls_encrypt(struct connection *c);
+/* Append the plain text to `in`. Return false if the TLS connection has failed or ended. */
+bool tls_decrypt(struct connection *c, const uint8_t *received, size_t size);
+void tls_free(struct connection *c);
 
 void loop_add(struct connection *c);
 void loop_remove(struct connection *c);

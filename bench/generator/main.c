@@ -12,7 +12,7 @@
 static const char USAGE[] =
     "load send    --dialect D --address H:P --topic T --count C [--connections N] [--in-flight K]\n"
     "             [--body-bytes B] [--batch M] [--queues Q] [--topics N] [--warm W]\n"
-    "             [--access-key A] [--prepared]\n"
+    "             [--access-key A] [--prepared] [--tls]\n"
     "load drain   --dialect D --address H:P --topic T --count C [--queues Q]\n"
     "load e2e     --dialect D --address H:P --topic T [--rate R] [--seconds S] [--body-bytes B]\n"
     "             [--groups G] [--queues Q] [--warm W]\n"
@@ -97,7 +97,7 @@ static const struct dialect *dialect_of(const char *name) {
 
 enum {
     DIALECT, ADDRESS, ADDRESSES, TOPIC, CONNECTIONS, IN_FLIGHT, BATCH, QUEUES, TOPICS, GROUPS,
-    REPLICAS, COUNT, WARM, BODY_BYTES, RATE, SECONDS, TIMEOUT, ACCESS_KEY, PREPARED,
+    REPLICAS, COUNT, WARM, BODY_BYTES, RATE, SECONDS, TIMEOUT, ACCESS_KEY, PREPARED, TLS,
 };
 
 static const struct option NAMES[] = {
@@ -110,7 +110,8 @@ static const struct option NAMES[] = {
     {"warm", 1, NULL, WARM},               {"body-bytes", 1, NULL, BODY_BYTES},
     {"rate", 1, NULL, RATE},               {"seconds", 1, NULL, SECONDS},
     {"timeout", 1, NULL, TIMEOUT},         {"access-key", 1, NULL, ACCESS_KEY},
-    {"prepared", 0, NULL, PREPARED},       {NULL, 0, NULL, 0},
+    {"prepared", 0, NULL, PREPARED},       {"tls", 0, NULL, TLS},
+    {NULL, 0, NULL, 0},
 };
 
 static void set(struct options *o, int option, const char *name, char *text) {
@@ -121,6 +122,7 @@ static void set(struct options *o, int option, const char *name, char *text) {
     case TOPIC: o->topic = plain(name, text); break;
     case ACCESS_KEY: o->access_key = plain(name, text); break;
     case PREPARED: o->prepared = true; break;
+    case TLS: o->tls = true; break;
     case CONNECTIONS: o->connections = (unsigned)whole(name, text, 1, CONNECTIONS_MAX); break;
     case IN_FLIGHT: o->in_flight = (unsigned)whole(name, text, 1, IN_FLIGHT_MAX); break;
     case BATCH: o->batch = (unsigned)whole(name, text, 1, BATCH_MAX); break;
@@ -148,6 +150,8 @@ static void check(const struct options *o) {
         die("--batch: only `load send` supports batches");
     if (o->access_key && (strcmp(o->load, "send") != 0 || o->dialect != &remoting))
         die("--access-key: only `load send --dialect remoting` supports signing");
+    if (o->tls && o->dialect != &remoting)
+        die("--tls: only --dialect remoting supports TLS");
     if (o->access_key && (!o->secret_key || strlen(o->secret_key) > SECRET_BYTES_MAX))
         die("--access-key: set DLEDGER_SECRET_KEY to a secret of at most %d bytes",
             SECRET_BYTES_MAX);
