@@ -36,7 +36,7 @@ from attrs import define, field, frozen
 from dledger_py.access.users import User
 from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
-from dledger_py.broker.leadership.leadership import LocalMember
+from dledger_py.broker.leadership.forwarder import LocalMember
 from dledger_py.broker.registration.name_claim import NameClaim
 from dledger_py.broker.registration.name_server_addresses import (
     NameServerAddress,

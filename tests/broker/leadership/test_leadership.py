@@ -12,7 +12,7 @@ from attrs import define, field
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.errors import DiskLow, NoLeader, OutcomeUnknown, TooBusy
-from dledger_py.broker.leadership import leadership as module
+from dledger_py.broker.leadership import forwarder as module
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations

@@ -11,7 +11,7 @@ from attrs import evolve
 from dledger_py.broker import client_listener
 from dledger_py.broker.clients import sharing
 from dledger_py.broker.consume.lost_pulls import PLACEHOLDER_CONSUMER_ID
-from dledger_py.broker.leadership import leadership
+from dledger_py.broker.leadership import forwarder, leadership
 from dledger_py.broker.message_states.positions import pull_offsets
 from dledger_py.broker.produce import deduplication_loader
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
@@ -391,8 +391,9 @@ async def test_pipelined_sends_succeed_in_order_during_a_handover(
     tmp_path, monkeypatch, connected_to
 ) -> None:
     # A stall of this process would exceed these limits, and fail the sends in flight by design.
-    for limit in ("DEPOSED_GRACE_S", "DRAIN_TIMEOUT_S", "RESPONSE_TIMEOUT_S"):
-        monkeypatch.setattr(leadership, limit, PATIENCE_S)
+    for limit in ("DEPOSED_GRACE_S", "RESPONSE_TIMEOUT_S"):
+        monkeypatch.setattr(forwarder, limit, PATIENCE_S)
+    monkeypatch.setattr(leadership, "DRAIN_TIMEOUT_S", PATIENCE_S)
     request = SendMessage(producer_group="pg", topic="orders", queue_id=0)
     responses: list[Frame] = []
     numbers = count(1)
