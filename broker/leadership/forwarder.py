@@ -6,6 +6,9 @@ response. If there is no leader, the request waits up to `forward_wait_ms` and i
 a code that makes every client retry. An isolated member rejects the request immediately, so that
 clients can try another member without delay.
 
+A write that can be sent immediately needs no task. A client connection has one task while any of
+its writes have to wait.
+
 Invariants:
 
 - A forwarded request carries the name of the member that forwarded it, and is never forwarded
@@ -28,10 +31,8 @@ Invariants:
 - For the same reason, a write that has waited through a freeze of this member is refused.
 """
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from itertools import count
 from math import inf
 from typing import Any, Final, Never, Protocol, cast
 
@@ -39,24 +40,21 @@ import trio
 from attrs import define, field, frozen
 from msgspec.structs import replace
 
+from dledger_py import native
 from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
 from dledger_py.actors import Inbox, SharedNursery
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
+from dledger_py.broker.leadership.links import RUN_BYTES_MAX, RUN_SENDS_MAX, Link, SendRun
 from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
-from dledger_py.client.errors import (
-    ClientClosed,
-    ClientError,
-    ConnectionLost,
-    Indefinite,
-    Unreachable,
-)
-from dledger_py.client.transport.connection import Connection
+from dledger_py.broker.owners import owner_name
+from dledger_py.client.errors import ClientClosed, ClientError, Indefinite, Unreachable
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
 from dledger_py.limits import ReachedLimits, Usage
+from dledger_py.native.interface import PublisherSecret
 from dledger_py.remoting.router import (
     DeferredResponse,
     RequestContext,
@@ -67,7 +65,7 @@ from dledger_py.remoting.router import (
 from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire import progress
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
-from dledger_py.remoting.wire.frame import Frame, render_fields
+from dledger_py.remoting.wire.frame import Frame, encode_frame, render_fields
 from dledger_py.runtime.freezes import FreezeWatch
 
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
@@ -84,6 +82,7 @@ RECONNECT_DELAY_S: Final = (
 ORDERING_TIMEOUT_S: Final = (
     1.5  # The minimum time that a write waits for earlier writes on its connection.
 )
+STEPS_MAX: Final = 256  # How many waiting writes of a connection are handled before others run.
 
 
 @frozen(kw_only=True)
@@ -128,21 +127,17 @@ class Forwarder:
     """The number of forwarded writes that are waiting for a response."""
     on_forwarding_ended: Callable[[], None] = field(default=lambda: None, init=False)
     """Called on an elected member once `in_flight` is zero, which may make the member ready."""
-    _changed: trio.Event = field(factory=trio.Event)
     _nursery: SharedNursery = field(factory=SharedNursery, init=False)
-    _connections: dict[str, Connection] = field(factory=dict)
+    _links: dict[str, Link] = field(factory=dict)
     _dial_locks: dict[str, trio.Lock] = field(factory=dict)
-    # The member that each request in flight was sent to.
-    _leader_calls: dict[trio.CancelScope, str] = field(factory=dict)
+    # The scopes that end once a member has stopped being the leader.
+    _leader_scopes: dict[trio.CancelScope, str] = field(factory=dict)
     _orders: dict[int, ConnectionOrder] = field(factory=dict)  # By client connection id.
-    _unstarted_writes: deque[ForwardedWrite] = field(factory=deque)
-    _numbers: Iterator[int] = field(factory=count)
     _pending: Usage[str] = field(factory=Usage)
     _pending_bytes: Usage[str] = field(factory=Usage)
     _sent_bytes: Usage[str] = field(factory=Usage)
-    _window_opened: dict[str, trio.Event] = field(factory=dict)  # By owner.
+    _window_waiters: dict[str, dict[ConnectionOrder, None]] = field(factory=dict)  # By owner.
     _forwarded: int = 0  # This also numbers the attempts.
-    _last_answered_attempt: int = 0
     _refused: int = 0
 
     @property
@@ -154,7 +149,7 @@ class Forwarder:
         """Check whether forwarded writes are waiting for a slow transfer that makes progress."""
         recently = trio.current_time() - 2 * progress.INTERVAL_S
         return self.in_flight > 0 and any(
-            connection.transfers.progress_at > recently for connection in self._connections.values()
+            link.connection.transfers.progress_at > recently for link in self._links.values()
         )
 
     def relay(self, context: RequestContext, *, repeatable: bool = False) -> DeferredResponse[Any]:
@@ -178,23 +173,81 @@ class Forwarder:
         ):
             self.broker.limits.record("forwarded_requests", owner)
             raise TooBusy
+        order, now = self._order_of(context.connection), trio.current_time()
         write = ForwardedWrite(
             context=context,
             deferred=context.deferred(),
+            order=order,
             owner=owner,
             repeatable=repeatable,
             freezes_before=self.freezes.count,
-            received_at=trio.current_time(),
-            number=next(self._numbers),
+            received_at=now,
+            waits_until=now + self.wait_ms / 1000,
+            number=order.take_number(),
         )
-        self._pending.add(owner)
-        self._pending_bytes.add(owner, size)
-        if context.connection.id not in self._orders:
-            self._orders[context.connection.id] = ConnectionOrder()
-        self._orders[context.connection.id].add(write)
-        self._unstarted_writes.append(write)
-        self._nursery.current.start_soon(self._forward_next)
+        self._count_pending(owner, 1, size)
+        order.unsent.append(write)
+        if not (order.unsent[0] is write and self._has_turn(write) and self._try_send(write)):
+            self._drain_soon(order)
         return write.deferred
+
+    def relay_sends(
+        self,
+        connection: ResponseWriter,
+        received: memoryview,
+        requests_max: int,
+        publisher_secret: PublisherSecret | None,
+        is_repeatable: Callable[[Frame], bool],
+    ) -> tuple[int, int]:
+        """Forward the leading sends that `relay` would send immediately, as runs (see `links`).
+
+        This has the contract of `BulkHandler.try_handle_bulk`. If `publisher_secret` is given, it
+        also does the guard's work.
+        """
+        compiled, order = native.compiled, self._orders.get(connection.id)
+        if not compiled or (order is not None and not order.may_send_run):
+            return 0, 0
+        # Within these totals, no owner's share matters.
+        requests_max = min(requests_max, PENDING_MAX - self._pending.total, RUN_SENDS_MAX)
+        room_bytes = min(
+            PENDING_BYTES_MAX - self._pending_bytes.total, WINDOW_BYTES - self._sent_bytes.total
+        )
+        received = received[: max(0, min(room_bytes, RUN_BYTES_MAX))]
+        requests = used_bytes = 0
+        while used_bytes < len(received) and (link := self._link_with_room()):
+            copied = compiled.forward_sends(
+                received[used_bytes:],
+                connection,
+                requests_max - requests,
+                link.next_id,
+                self.node,
+                _address_of(connection),
+                publisher_secret,
+                self.dialer.keys.forwarding_secrets if self.dialer.keys else (),
+            )
+            if copied is None:
+                break
+            size_bytes, user, topic, copies, originals = copied
+            order, owner = self._order_of(connection), owner_name(user, "topic", topic)
+            count = len(copies)
+            self._count_pending(owner, count, size_bytes)
+            run = _Run(
+                link=link,
+                ids=range(link.next_id, link.next_id + count),
+                unanswered=count,
+                forwarder=self,
+                connection=connection,
+                order=order,
+                owner=owner,
+                is_repeatable=is_repeatable,
+                freezes_before=self.freezes.count,
+                first_number=order.mark_run_sent(count),
+                first_attempt=self._count_sent(link, owner, count, size_bytes),
+            )
+            link.start_run(run, copies, originals, RESPONSE_TIMEOUT_S)
+            requests += count
+            used_bytes += size_bytes
+        return requests, used_bytes
 
     def serve_waiting(self) -> None:
         """Handle the queued writes once this member has been elected.
@@ -202,18 +255,18 @@ class Forwarder:
         These writes were waiting for a leader, so they are handled before any newer ones.
         """
         for order in list(self._orders.values()):
-            for write in order.unsent():
-                if self.leads and not write.has_ended:
-                    self._serve_locally(write, order)
+            while self.leads and order.unsent:
+                self._serve_locally(order.unsent[0])
 
-    def _serve_locally(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
-        self._end(write, order)
+    def _serve_locally(self, write: ForwardedWrite) -> None:
+        if rejection := self._rejection_if_outdated(write):
+            self._give_up(write, rejection)
+            return
+        self._end(write)
         connection = write.context.connection
         if write.may_be_stored:
             connection = cast(ResponseWriter, UncertainWriter(connection))
-        if rejection := self._rejection_if_outdated(write):
-            write.deferred.respond(self._give_up(write, rejection))
-        elif not write.deferred.abandoned:
+        if not write.deferred.abandoned:
             self.broker.redispatch(connection, write.context.frame)
 
     def _rejection_if_outdated(self, write: ForwardedWrite) -> Response[Any] | None:
@@ -227,8 +280,8 @@ class Forwarder:
 
     def discard_unsent(self) -> None:
         """Keep the requests that are in this member's send buffers from reaching other members."""
-        for connection in self._connections.values():
-            connection.abort_if_unsent(f"member {self.node} was frozen")
+        for link in self._links.values():
+            link.connection.abort_if_unsent(f"member {self.node} was frozen")
 
     async def relay_to_member(
         self, member: str, context: RequestContext, timeout_s: float
@@ -243,7 +296,7 @@ class Forwarder:
         connection = None
         try:
             with trio.move_on_after(DIAL_TIMEOUT_S):
-                connection = await self._connection(member)
+                connection = (await self._link(member)).connection
             if connection is None:
                 return None
             return await connection.call_frame(self._forwarded_frame(context), timeout_s=timeout_s)
@@ -252,13 +305,10 @@ class Forwarder:
 
     def role_changed(self) -> None:
         """Wake the waiting requests. Call this immediately when the role or the leader changes."""
-        view = self.broker.view()
-        self._changed.set()
-        self._changed = trio.Event()
         for order in self._orders.values():
             order.leader_changed()
-        leader = view.leader
-        for scope, member in self._leader_calls.items():
+        leader = self.broker.view().leader
+        for scope, member in self._leader_scopes.items():
             if member == leader:
                 scope.deadline = inf
             else:
@@ -276,188 +326,313 @@ class Forwarder:
             await inbox.wait_closed()
             nursery.cancel_scope.cancel()
 
-    async def _forward_next(self) -> None:
-        """Forward the oldest write that no other task is forwarding.
+    # --- writes that have to wait -----------------------------------------------------------------
 
-        The write is not passed as an argument, because Trio may start tasks in any order.
-        """
-        write = self._unstarted_writes.popleft()
-        connection_id = write.context.connection.id
+    def _drain_soon(self, order: ConnectionOrder) -> None:
+        assert self._nursery.current is not None
+        if not order.has_task:
+            order.has_task = True
+            self._nursery.current.start_soon(self._drain, order)
+
+    async def _drain(self, order: ConnectionOrder) -> None:
+        """Work on the oldest unsent write of a connection, until none is left."""
+        steps = 0
         try:
-            response = await self._forward(write)
+            while order.unsent:
+                await self._advance(order.unsent[0])
+                if (steps := steps + 1) % STEPS_MAX == 0:
+                    await trio.lowlevel.checkpoint()
         finally:
-            if not write.has_ended:
-                self._end(write, self._orders[connection_id])
-        if response is not None:
-            write.deferred.respond(response)
-            self._check_forwarding_ended()
-            self.broker.flush()
+            order.has_task = False
+            while order.unsent:  # The actor is stopping.
+                self._end(order.unsent[0])
 
-    def _check_forwarding_ended(self) -> None:
-        if not (self.in_flight or self.leads) and self.broker.view().leader == self.node:
-            self.on_forwarding_ended()
+    async def _advance(self, write: ForwardedWrite) -> None:
+        """Send, serve or refuse the write, or wait until that may have become possible."""
+        now, leader, order = trio.current_time(), self.broker.view().leader, write.order
+        if write.deferred.abandoned:
+            self._end(write)
+        elif leader == write.failed_member and now >= write.waits_until:
+            self._give_up(write)
+        elif leader == write.failed_member and now < write.retry_at:
+            await self._wait(order, write.retry_at)
+        elif not self._has_turn(write):
+            if self._is_window_full(write.owner):
+                self._window_waiters.setdefault(write.owner, {})[order] = None
+            await self._wait(order, inf)
+        elif self.leads:
+            self._serve_locally(write)
+        elif outdated := self._rejection_if_outdated(write):
+            self._give_up(write, outdated)
+        elif leader is None or leader == self.node:
+            if now >= write.waits_until or (leader is None and self.broker.ledger.alone):
+                self._give_up(write)
+            else:
+                await self._wait(order, write.waits_until)
+        elif not self._try_send(write):
+            if not await self._wait_link(leader, write):
+                _postpone(write, leader)
+            self._refuse_overdue(order)
 
-    def _end(self, write: ForwardedWrite, order: ConnectionOrder) -> None:
-        self.in_flight -= write.is_in_flight
-        order.end(write)
-        self._pending.add(write.owner, -1)
-        self._pending_bytes.add(write.owner, -write.context.frame.size)
-        if order.is_empty:
-            del self._orders[write.context.connection.id]
+    def _has_turn(self, oldest: ForwardedWrite) -> bool:
+        return oldest.order.may_send and not self._is_window_full(oldest.owner)
 
-    async def _forward(self, write: ForwardedWrite) -> Response[Any] | None:
-        """Forward a write, retrying where that is safe, and return the response for the client.
+    def _is_window_full(self, owner: str) -> bool:
+        return self._sent_bytes.of(owner) >= WINDOW_BYTES
 
-        Return None if the client has disconnected, or if this member became the leader and handled
-        the write itself.
-        """
-        deadline = write.received_at + self.wait_ms / 1000
-        rejection: Response[Any] = refusal(NoLeader())
-        while write.is_open():
-            order = self._orders[write.context.connection.id]
-            with trio.move_on_at(
-                max(deadline, write.received_at + ORDERING_TIMEOUT_S)
-            ) as turn_scope:
-                await order.wait_turn(write)
-                while write.is_open() and self._sent_bytes.of(write.owner) >= WINDOW_BYTES:
-                    await self._window_opened.setdefault(write.owner, trio.Event()).wait()
-                    await order.wait_turn(write)
-            if not write.is_open():
-                break
-            if outdated := self._rejection_if_outdated(write):
-                return self._give_up(write, outdated)
-            role_change, leader = self._changed, self.broker.view().leader
-            if turn_scope.cancelled_caught and self._sent_bytes.of(write.owner) >= WINDOW_BYTES:
+    async def _wait(self, order: ConnectionOrder, until: float) -> None:
+        with trio.move_on_at(min(until, *map(_overdue_at, order.unsent))):
+            await order.wait_changed()
+        self._refuse_overdue(order)
+
+    def _refuse_overdue(self, order: ConnectionOrder) -> None:
+        now = trio.current_time()
+        for write in [write for write in order.unsent if now >= _overdue_at(write)]:
+            if self._is_window_full(write.owner):
                 self.broker.limits.record("forwarded_requests", write.owner)
-                return self._give_up(write, refusal(TooBusy()))
-            is_alone = leader is None and self.broker.ledger.alone
-            if turn_scope.cancelled_caught or is_alone:
-                return self._give_up(write, rejection)
-            if self.leads:
-                self._serve_locally(write, order)
-                break
-            pause_until = deadline
-            if leader is not None and leader != self.node:
-                connection = self._connections.get(leader)
-                if connection is not None and not (connection.closed or connection.is_congested):
-                    response = await self._send_to_leader(connection, leader, write, order)
-                    if write.was_rejected:
-                        rejection = response
-                    elif write.repeatable and _is_outcome_unknown(response):
-                        write.may_be_stored = True
-                        deadline = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
-                    else:
-                        return _account_for_unknown_outcome(write, response)
-                elif await self._wait_connection(leader, write, deadline):
-                    continue  # The leader or the next write may have changed meanwhile.
-                pause_until = min(trio.current_time() + RECONNECT_DELAY_S, deadline)
-            if write.has_ended:
-                break
-            self.in_flight -= write.is_in_flight
-            order.requeue(write)
-            self._check_forwarding_ended()
-            with trio.move_on_at(pause_until):
-                await role_change.wait()
-            if trio.current_time() >= deadline and write.is_open():
-                return self._give_up(write, rejection)
-        return None
+                write.rejection = refusal(TooBusy())
+            self._give_up(write)
 
-    def _give_up(self, write: ForwardedWrite, rejection: Response[Any]) -> Response[Any]:
-        self._refused += 1
-        return _account_for_unknown_outcome(write, rejection)
-
-    async def _wait_connection(self, leader: str, write: ForwardedWrite, deadline: float) -> bool:
-        """Wait until the connection to the leader can accept a write, and return whether it can.
-
-        Writes that waited for capacity inside `call_frame` would continue in any order.
-        """
+    async def _wait_link(self, leader: str, write: ForwardedWrite) -> bool:
+        """Wait until the link to the leader can accept a write, and return whether it can."""
         with self._cancel_if_deposed(leader), suppress(ClientError):
-            with trio.move_on_at(max(deadline, write.received_at + DIAL_TIMEOUT_S)):
-                connection = await self._connection(leader)
+            with trio.move_on_at(max(write.waits_until, write.received_at + DIAL_TIMEOUT_S)):
+                connection = (await self._link(leader)).connection
                 await connection.wait_capacity(RESPONSE_TIMEOUT_S)
                 return not connection.closed
         return False
 
-    async def _send_to_leader(
-        self, connection: Connection, leader: str, write: ForwardedWrite, order: ConnectionOrder
-    ) -> Response[Any]:
-        """Send a write to the leader, set `write.was_rejected`, and return the response."""
-        self._forwarded += 1
-        self.in_flight += 1
-        write.was_rejected = False
-        order.mark_sent(write)
-        remaining_s = max(
-            write.received_at + RESPONSE_TIMEOUT_S - trio.current_time(), DEPOSED_GRACE_S
+    def _give_up(self, write: ForwardedWrite, rejection: Response[Any] | None = None) -> None:
+        self._refused += 1
+        self._respond(write, rejection or write.rejection or refusal(NoLeader()))
+
+    # --- attempts ---------------------------------------------------------------------------------
+
+    def _link_with_room(self) -> Link | None:
+        """Return the link to the leader, if it can accept a write immediately."""
+        link = self._links.get(self.broker.view().leader or "")
+        return None if not link or link.connection.closed or link.connection.is_congested else link
+
+    def _try_send(self, write: ForwardedWrite) -> bool:
+        """Send a write whose turn it is, unless it has to wait for the link to the leader."""
+        if (link := self._link_with_room()) is None:
+            return False
+        write.order.mark_sent(write)
+        number = self._count_sent(link, write.owner, 1, write.context.frame.size)
+        remaining_s = write.received_at + RESPONSE_TIMEOUT_S - trio.current_time()
+        opaque = link.connection.next_opaque()
+        data = encode_frame(self._forwarded_frame(write.context, opaque))
+        attempt = _Attempt(self, link, write, number)
+        return link.connection.try_start(opaque, data, max(remaining_s, DEPOSED_GRACE_S), attempt)
+
+    def _forwarded_frame(self, context: RequestContext, opaque: int = 0) -> Frame:
+        """Copy the request, adding this member's name and the client's address."""
+        client = _address_of(context.connection)
+        fields = forwarded_fields(
+            context.frame.fields, member=self.node, client=client, keys=self.dialer.keys
         )
-        reply, size_bytes, attempt = None, write.context.frame.size, self._forwarded
-        self._sent_bytes.add(write.owner, size_bytes)
-        try:
-            with self._cancel_if_deposed(leader):
-                reply = await connection.call_frame(
-                    self._forwarded_frame(write.context), timeout_s=remaining_s
-                )
-        except (Indefinite, ClientClosed):  # The request may already have been written.
-            pass
-        finally:
-            self._sent_bytes.add(write.owner, -size_bytes)
-            if (opened := self._window_opened.pop(write.owner, None)) is not None:
-                opened.set()
-        if reply is None:
-            if self._last_answered_attempt < attempt or self.broker.view().leader != leader:
-                connection.abort(lambda: ConnectionLost(f"{leader} did not respond"))
-            return refusal(OutcomeUnknown())
-        self._last_answered_attempt = max(self._last_answered_attempt, attempt)
-        write.was_rejected = (
+        return replace(context.frame, fields=fields, flag=0, opaque=opaque)
+
+    def _attempt_answered(self, attempt: "_Attempt", reply: Frame) -> None:
+        attempt.link.last_answered = max(attempt.link.last_answered, attempt.number)
+        attempt.write.was_rejected = (
             reply.code == ResponseCode.SERVICE_NOT_AVAILABLE and PERMANENT_FIELD not in reply.fields
         )
-        return Response(
-            body=reply.body,
-            code=reply.code,
-            remark=reply.remark,
-            rendered=render_fields(reply.fields),
+        fields = render_fields(reply.fields)
+        self._end_attempt(
+            attempt,
+            Response(body=reply.body, code=reply.code, remark=reply.remark, rendered=fields),
         )
 
-    def _forwarded_frame(self, context: RequestContext) -> Frame:
-        """Copy the request, adding this member's name and the client's address."""
-        host, port = context.connection.remote[:2]
-        fields = forwarded_fields(
-            context.frame.fields, member=self.node, client=f"{host}:{port}", keys=self.dialer.keys
-        )
-        return replace(context.frame, fields=fields, flag=0)
+    def _attempt_failed(self, attempt: "_Attempt") -> None:
+        """Handle a timeout or a lost connection in a task, which may then abort the connection."""
+
+        async def handle() -> None:
+            link = attempt.link
+            if link.last_answered < attempt.number or self.broker.view().leader != link.member:
+                link.abort()
+            self._end_attempt(attempt, refusal(OutcomeUnknown()))
+            self._after_responses()
+
+        if self._nursery.current is None:
+            self._end_attempt(attempt, refusal(OutcomeUnknown()))
+        else:
+            self._nursery.current.start_soon(handle)
+
+    def _end_attempt(self, attempt: "_Attempt", response: Response[Any]) -> None:
+        """Pass the response on to the client, or queue the write again if that is safe."""
+        write = attempt.write
+        self._count_returned(attempt.link, write.owner, 1, write.context.frame.size)
+        if self._nursery.current is None:  # The server has stopped before this actor.
+            self._end(write)
+            return
+        if write.was_rejected:
+            write.rejection = response
+        elif write.repeatable and _is_outcome_unknown(response):
+            write.may_be_stored = True
+            write.waits_until = write.received_at + RESPONSE_TIMEOUT_S - DEPOSED_GRACE_S
+        else:
+            self._respond(write, response)
+            return
+        _postpone(write, attempt.link.member)
+        write.order.requeue(write)
+        self._drain_soon(write.order)
+
+    def _after_responses(self) -> None:
+        if not (self.in_flight or self.leads) and self.broker.view().leader == self.node:
+            self.on_forwarding_ended()
+        self.broker.flush()
+
+    # --- accounting -------------------------------------------------------------------------------
+
+    def _order_of(self, connection: ResponseWriter) -> ConnectionOrder:
+        if (order := self._orders.get(connection.id)) is None:
+            order = self._orders[connection.id] = ConnectionOrder(connection.id)
+        return order
+
+    def _count_pending(self, owner: str, count: int, size_bytes: int) -> None:
+        self._pending.add(owner, count)
+        self._pending_bytes.add(owner, size_bytes)
+
+    def _count_sent(self, link: Link, owner: str, count: int, size_bytes: int) -> int:
+        """Count writes that are being sent, and return the number of the first attempt."""
+        self.in_flight += count
+        link.in_flight += count
+        self._sent_bytes.add(owner, size_bytes)
+        self._forwarded += count
+        return self._forwarded - count + 1
+
+    def _count_returned(self, link: Link, owner: str, count: int, size_bytes: int) -> None:
+        self.in_flight -= count
+        link.in_flight -= count
+        self._sent_bytes.add(owner, -size_bytes)
+        for order in self._window_waiters.pop(owner, ()):
+            order.wake()
+
+    def _count_ended(self, order: ConnectionOrder, owner: str, count: int, size_bytes: int) -> None:
+        self._count_pending(owner, -count, -size_bytes)
+        if order.is_empty:
+            del self._orders[order.connection_id]
+
+    def _end(self, write: ForwardedWrite) -> None:
+        write.order.end(write)
+        self._count_ended(write.order, write.owner, 1, write.context.frame.size)
+
+    def _respond(self, write: ForwardedWrite, response: Response[Any]) -> None:
+        self._end(write)
+        write.deferred.respond(_account_for_unknown_outcome(write, response))
+
+    # --- links ------------------------------------------------------------------------------------
 
     @contextmanager
     def _cancel_if_deposed(self, member: str) -> Iterator[None]:
         """Cancel the block `DEPOSED_GRACE_S` after `member` stops being the leader."""
         with trio.CancelScope() as scope:
-            self._leader_calls[scope] = member
+            self._leader_scopes[scope] = member
             try:
                 yield
             finally:
-                del self._leader_calls[scope]
+                del self._leader_scopes[scope]
 
-    async def _connection(self, member: str) -> Connection:
-        """Return the connection to a member, opening it if necessary.
+    async def _link(self, member: str) -> Link:
+        """Return the link to a member, opening it if necessary.
 
         **Raises** Unreachable if the connection cannot be opened.
         """
         async with self._dial_locks.setdefault(member, trio.Lock()):
             if self._nursery.current is None:
                 raise Unreachable(member, "this member is stopping")
-            connection = self._connections.get(member)
-            if connection is None or connection.closed:
-                connection = await self._nursery.current.start(self._keep_connection, member)
-                self._connections[member] = connection
-            return connection
+            link = self._links.get(member)
+            if link is None or link.connection.closed:
+                link = await self._nursery.current.start(self._keep_link, member)
+                self._links[member] = link
+            return link
 
-    async def _keep_connection(self, member: str, task_status: trio.TaskStatus[Connection]) -> None:
+    async def _keep_link(self, member: str, task_status: trio.TaskStatus[Link]) -> None:
         address = self.broker.client_address_of(member)
         if address is None:
             raise Unreachable(member, "its client address is not known yet")
         host, port = split_address(address, owner=member)
         async with self.dialer.open_for_clients(host, port) as connection:
             connection.before_write = self.freezes.check
-            task_status.started(connection)
-            await connection.wait_closed()
+            link = Link(member, connection, self._after_responses)
+            task_status.started(link)
+            while not connection.closed:
+                with self._cancel_if_deposed(member):
+                    await connection.wait_closed()
+                if link.in_flight:
+                    link.abort()
+
+
+@define(eq=False)
+class _Attempt:
+    """The `ResponseHandler` of a write in flight."""
+
+    forwarder: Forwarder
+    link: Link
+    write: ForwardedWrite
+    number: int
+    sent_at: float = 0.0
+    due: float = 0.0
+    deadline: float = 0.0
+
+    def set_response(self, frame: Frame) -> None:
+        self.forwarder._attempt_answered(self, frame)
+
+    def fail(self, error: Exception) -> None:
+        self.forwarder._attempt_failed(self)
+
+
+@define(eq=False, kw_only=True)
+class _Run(SendRun):
+    """What the sends of a run would have in common as separate writes."""
+
+    forwarder: Forwarder
+    connection: ResponseWriter
+    order: ConnectionOrder
+    owner: str
+    is_repeatable: Callable[[Frame], bool]
+    freezes_before: int
+    first_number: int
+    first_attempt: int
+
+    def succeed(self, last_index: int, count: int, size_bytes: int, responses: bytes) -> None:
+        link = self.link
+        link.last_answered = max(link.last_answered, self.first_attempt + last_index)
+        self.forwarder._count_returned(link, self.owner, count, size_bytes)
+        self.order.end_attempts(count, self.first_number + last_index)
+        self.forwarder._count_ended(self.order, self.owner, count, size_bytes)
+        self.connection.respond_all(count, size_bytes, responses)
+
+    def detach(self, index: int, request: Frame) -> _Attempt:
+        context = RequestContext(self.connection, request)
+        write = ForwardedWrite(
+            context=context,
+            deferred=context.deferred(),
+            order=self.order,
+            owner=self.owner,
+            repeatable=self.is_repeatable(request),
+            freezes_before=self.freezes_before,
+            received_at=self.sent_at,
+            waits_until=self.sent_at + self.forwarder.wait_ms / 1000,
+            number=self.first_number + index,
+            is_in_flight=True,
+        )
+        return _Attempt(self.forwarder, self.link, write, self.first_attempt + index)
+
+
+def _address_of(connection: ResponseWriter) -> str:
+    return f"{connection.remote[0]}:{connection.remote[1]}"
+
+
+def _postpone(write: ForwardedWrite, failed_member: str) -> None:
+    write.failed_member = failed_member
+    write.retry_at = min(trio.current_time() + RECONNECT_DELAY_S, write.waits_until)
+
+
+def _overdue_at(write: ForwardedWrite) -> float:
+    """Return when a write stops waiting for its turn."""
+    return max(write.waits_until, write.received_at + ORDERING_TIMEOUT_S)
 
 
 def _is_outcome_unknown(response: Response[Any]) -> bool:

@@ -27,6 +27,7 @@ class Leadership(Forwarder):
     on_handover: Callable[[], None] = field(default=lambda: None, init=False)
     """Called when a handover starts or ends. Either event may change `leads`."""
     _handovers: int = field(default=0, init=False)
+    _changed: trio.Event = field(factory=trio.Event, init=False)
 
     async def hand_over(self, successor: str, *, prepare_s: float = PREPARE_TIMEOUT_S) -> None:
         """Transfer leadership without failing any write.
@@ -81,6 +82,8 @@ class Leadership(Forwarder):
         """
         view = self.broker.view()
         self.leads = view.role == "leader" and view.ready and not self._handovers
+        self._changed.set()
+        self._changed = trio.Event()
         super().role_changed()
 
     def next_role_change(self) -> trio.Event:

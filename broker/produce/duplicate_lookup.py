@@ -42,6 +42,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.replies import MessageReply, Reason
 from dledger_py.broker.store.message_lookup import confirm_record
+from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, record_size
 
@@ -120,12 +121,13 @@ class DuplicateLookup:
             or names.is_dead_letter_topic(topic)
         )
 
-    def covers(self, topic: str, sent_properties: str) -> bool:
-        """Check whether a message with this topic and these properties is deduplicated."""
+    def covers(self, request: SendMessage) -> bool:
+        """Check whether the leader is certain to detect a duplicate of this send."""
         return (
-            _BROKER_ORIGIN_MARKER not in sent_properties
-            and bool(props.find(sent_properties, props.UNIQ_KEY))
-            and self.is_checked(topic)
+            not request.batch
+            and _BROKER_ORIGIN_MARKER not in request.properties
+            and bool(props.find(request.properties, props.UNIQ_KEY))
+            and self.is_checked(request.topic)
         )
 
     def identity_of(self, message: Message, sent_properties: str) -> int:

@@ -47,8 +47,9 @@ class FastQuotas:
 
     def respond_to_rejected(self, connection: ResponseWriter) -> None:
         for budget, sends in self.rejected:
-            self._quotas.sends.reject(connection, budget, sends, JSON)
-            connection.mark_throttled(len(sends))
+            if sends:  # Forwarded sends are left to `SendHandler`.
+                self._quotas.sends.reject(connection, budget, sends, JSON)
+                connection.mark_throttled(len(sends))
         self.rejected.clear()
 
 

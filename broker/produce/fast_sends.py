@@ -5,6 +5,8 @@ to an existing topic and have a unique id, and `SendHandler` handles all others.
 special properties, such as a delay or a transaction, the compiled code asks `MessageEncoder.place`
 where to store it. The rules for these properties therefore have only one implementation.
 
+A member that is not the leader passes the received bytes to `Forwarder.relay_sends` instead.
+
 Invariants:
 
 - The fast path stores the same bytes and sends the same response as `SendHandler.send` would.
@@ -50,8 +52,8 @@ from dledger_py.remoting.commands.send import with_recall_handle
 from dledger_py.remoting.router import Refused, ResponseWriter
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
+from dledger_py.remoting.wire.frame import Frame
 from dledger_py.remoting.wire.message import TOPIC_SIZE_V1_MAX
-from dledger_py.remoting.wire.signatures import hmac_states
 
 _SPECIAL_WORDS: Final = (
     props.DELAY,
@@ -107,7 +109,7 @@ class _Rules(NamedTuple):
     add_topic: Callable[[str], _FastTopic | None]
     place: Callable[..., _NativePlacement | None]
     is_cached: Callable[[int], bool]
-    hmac_states: Callable[[bytes], tuple[object, object]]
+    member_secrets: tuple[bytes, ...]
     gate_for: Callable[[ResponseWriter, str, str], Gate]
     send_type: type[FastSend] = FastSend
 
@@ -175,7 +177,7 @@ class FastSends:
             add_topic=self._add_topic,
             place=self._place,
             is_cached=self._is_cached,
-            hmac_states=hmac_states,
+            member_secrets=keys.forwarding_secrets if (keys := self.broker.guard.keys) else (),
             gate_for=self._quotas.gate_for,
         )
 
@@ -184,12 +186,13 @@ class FastSends:
     ) -> tuple[int, int]:
         """Handle as many of the received sends as possible. See `router.BulkHandler`."""
         compiled, born_host, batch = native.compiled, connection.packed_remote, self._batch
-        if (
-            not compiled
-            or len(born_host) != 8
-            or self._disk.low_on_space
-            or not self._leadership.leads
-        ):
+        broker = self.broker
+        publisher_secret = broker.guard.publisher_secret if broker.guard.checks else None
+        if not self._leadership.leads:
+            return self._leadership.relay_sends(
+                connection, received, requests_max, publisher_secret, self._is_repeatable
+            )
+        if not compiled or len(born_host) != 8 or self._disk.low_on_space:
             return 0, 0
         if (
             self._settings.config is not self._config
@@ -201,7 +204,6 @@ class FastSends:
         ):
             self._reload_settings()
         cache_filter = self.duplicates.cache.filter() if self.duplicates else _EMPTY_CACHE_FILTER
-        broker = self.broker
         requests, bytes_read, record_bytes = compiled.read_sends(
             received,
             connection,
@@ -211,13 +213,17 @@ class FastSends:
             self._rules,
             batch.native_view(),
             cache_filter,
-            broker.guard.publisher_secret if broker.guard.checks else None,
+            publisher_secret,
             bool(broker.state.user_quotas.by_user or broker.quotas.sends.held),
         )
         batch.record_bytes += record_bytes
         if self._quotas.rejected:
             self._quotas.respond_to_rejected(connection)
         return requests, bytes_read
+
+    def _is_repeatable(self, frame: Frame) -> bool:
+        request = self.broker.routes.by_code[frame.code].decode(frame.fields)
+        return self.duplicates is not None and self.duplicates.covers(request)
 
     def _place(
         self,

@@ -74,7 +74,9 @@ class SendHandler:
         broker, body = self.broker, context.frame.body
         has_key = context.frame.code == RequestCode.SEND_ONCE
         if not broker.leadership.leads:
-            repeatable = has_key or self._is_deduplicated(request)
+            repeatable = has_key or (
+                self.duplicates is not None and self.duplicates.covers(request)
+            )
             return broker.leadership.relay(context, repeatable=repeatable)
         broker.disk.admit()
         key = self.idempotent_sends.key_of(request) if has_key else None
@@ -107,14 +109,6 @@ class SendHandler:
         else:
             send.store(0)
         return send.deferred
-
-    def _is_deduplicated(self, request: SendMessage) -> bool:
-        """Check whether the leader is certain to detect a duplicate of this send."""
-        return (
-            self.duplicates is not None
-            and not request.batch
-            and self.duplicates.covers(request.topic, request.properties)
-        )
 
     def _identity(self, request: SendMessage, messages: Sequence[Message]) -> int:
         """Return the identity used to find duplicates, or 0 if the send is not deduplicated."""

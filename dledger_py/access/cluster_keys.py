@@ -11,6 +11,7 @@ derived with HMAC-SHA256.
 import hmac
 import secrets
 from base64 import b64decode, b64encode
+from functools import cached_property
 from pathlib import Path
 from typing import Final
 
@@ -59,10 +60,10 @@ class ClusterKeys:
         """The secret keys of `SERVER_USER`. Servers sign with the first one."""
         return [key.hex() for key in self._derive_keys(b"requests")]
 
-    @property
-    def forwarding_secrets(self) -> list[bytes]:
+    @cached_property
+    def forwarding_secrets(self) -> tuple[bytes, ...]:
         """The keys for signing a forwarded request's origin. Members sign with the first key."""
-        return self._derive_keys(b"forwarding")
+        return tuple(self._derive_keys(b"forwarding"))
 
     def encrypt(self, user: str, secret: str) -> str:
         """Encrypt a user's secret for storage.

@@ -159,13 +159,16 @@ class Guard:
         account, _source = self._check(context.connection, context.frame, None, enforced=True)
         return account.user
 
-    def publisher_secret(self, connection: Connection, access_key: str, topic: str) -> bytes | None:
+    def publisher_secret(
+        self, connection: Connection, access_key: str, topic: str, source: str = ""
+    ) -> bytes | None:
         """Return the user's secret if the user may send to the topic over this connection.
 
         The user must already have signed a request on the connection. If the result is None, the
-        caller must check the request with `admit`.
+        caller must check the request with `admit`. `source` is the verified address of the client
+        of a forwarded request.
         """
-        return self._secret_for(connection, access_key, on_topic(topic, PUB))
+        return self._secret_for(connection, access_key, on_topic(topic.strip(), PUB), source)
 
     def connection_has_permission(self, connection: Connection, permission: Permission) -> bool:
         """Check whether any of the connection's authenticated users has the permission.
@@ -178,12 +181,12 @@ class Guard:
         )
 
     def _secret_for(
-        self, connection: Connection, access_key: str, permission: Permission
+        self, connection: Connection, access_key: str, permission: Permission, source: str = ""
     ) -> bytes | None:
         secret: bytes | None = connection.attributes.get(_SIGNERS, {}).get(access_key)
         for account in self._accounts(access_key) if secret else ():
             if account.secret == secret and account.has_permission(
-                permission, connection.remote[0]
+                permission, source or connection.remote[0]
             ):
                 return secret
         return None

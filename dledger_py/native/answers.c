@@ -42,17 +42,6 @@ static Outcome unpack_send(PyObject *tuple, PyObject *replies, Send *send) {
     return outcome;
 }
 
-static char *put_decimal(char *to, long long value) {
-    char digits[20], *end = digits + sizeof digits, *first = end;
-    uint64_t left = value < 0 ? -(uint64_t)value : (uint64_t)value;
-    do
-        *--first = (char)('0' + left % 10);
-    while (left /= 10);
-    if (value < 0)
-        *--first = '-';
-    return put_span(to, (Span){first, end - first});
-}
-
 static char *put_hexadecimal(char *to, uint64_t value) {
     for (int shift = 60; shift >= 0; shift -= 4)
         *to++ = "0123456789ABCDEF"[value >> shift & 15];

@@ -6,6 +6,10 @@ from typing import Any, Protocol, TypeVar
 T = TypeVar("T")
 Message = tuple[str, int, int, bytes]
 Run = tuple[int, int, Sequence[int]]
+PublisherSecret = Callable[[Any, str, str, str], bytes | None]
+
+Originals = dict[int, tuple[int, int, bytes]]
+"""For the new id of each forwarded send: the first id of its run, the client's id and the frame."""
 
 
 class HotPath(Protocol):
@@ -25,7 +29,7 @@ class HotPath(Protocol):
         rules: tuple[Any, ...],
         put_batch: tuple[Any, ...],
         cache_filter: tuple[bytearray, int],
-        publisher_secret: Callable[[Any, str, str], bytes | None] | None,
+        publisher_secret: PublisherSecret | None,
         gates_all_topics: bool,
         /,
     ) -> tuple[int, int, int]:
@@ -43,6 +47,35 @@ class HotPath(Protocol):
         self, sends: Sequence[Any], replies: Sequence[Any], template: tuple[bytes, ...], /
     ) -> tuple[list[tuple[Any, int, int, bytes]], list[tuple[Any, int, int]]] | None:
         """Render the responses to fast-path sends, like `FastResponses._render`. (answers.c)"""
+
+    def forward_sends(
+        self,
+        received: memoryview,
+        connection: object,
+        requests_max: int,
+        first_id: int,
+        member: str,
+        client: str,
+        publisher_secret: PublisherSecret | None,
+        member_secrets: tuple[bytes, ...],
+        /,
+    ) -> tuple[int, str, str, list[bytes], Originals] | None:
+        """Copy the leading sends of one user and topic for the leader, with consecutive ids.
+
+        This is equivalent to `Framer.feed`, `Guard.admit` and `forwarded_fields`, and has no side
+        effects. Return the size of the sends, the user, the topic, the copies and the originals.
+        (forwards.c, signatures.c)
+        """
+
+    def relay_responses(
+        self, data: bytes, originals: Originals, template: tuple[bytes, ...], /
+    ) -> tuple[list[tuple[int, int, int, int, bytes]], bytes]:
+        """Copy the successful responses to `originals` for their clients, and remove those sends.
+
+        This is equivalent to `Framer.feed` and `render_head`. For consecutive responses to one
+        run, return its first id, the highest id, the number and size of the requests, and the
+        responses. Also return all other bytes of `data`. (forwards.c)
+        """
 
     def parse_half(self, data: bytes, timing_keys: tuple[bytes, ...], /) -> tuple[Any, ...] | None:
         """Return the fields of a `StoredHalf`, like `stored_halves.parse_half`. (verdicts.c)"""

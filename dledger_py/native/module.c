@@ -5,6 +5,8 @@
 static PyMethodDef functions[] = {
     {"read_sends", read_sends, METH_VARARGS, NULL},
     {"render_answers", render_answers, METH_VARARGS, NULL},
+    {"forward_sends", forward_sends, METH_VARARGS, NULL},
+    {"relay_responses", relay_responses, METH_VARARGS, NULL},
     {"encode_batch", encode_batch, METH_VARARGS, NULL},
     {"encode_put_messages", encode_put_messages, METH_VARARGS, NULL},
     {"apply_put_messages", apply_put_messages, METH_VARARGS, NULL},
@@ -42,6 +44,6 @@ static PyModuleDef definition = {
 };
 
 PyMODINIT_FUNC PyInit__hot_path(void) {
-    bool ready = import_crc32() && intern_hash_methods() && intern_queue_attributes();
+    bool ready = import_crc32() && import_hashes() && intern_queue_attributes();
     return ready ? PyModule_Create(&definition) : NULL;
 }

@@ -74,6 +74,17 @@ static inline char *put_span(char *to, Span span) {
     return (char *)memcpy(to, span.at, span.size) + span.size;
 }
 
+static inline char *put_decimal(char *to, long long value) {
+    char digits[20], *end = digits + sizeof digits, *first = end;
+    uint64_t left = value < 0 ? -(uint64_t)value : (uint64_t)value;
+    do
+        *--first = (char)('0' + left % 10);
+    while (left /= 10);
+    if (value < 0)
+        *--first = '-';
+    return put_span(to, (Span){first, end - first});
+}
+
 /* Append a new reference to the list and release it. Return false if the item is NULL or an
  * exception was raised. */
 static inline bool append_new(PyObject *list, PyObject *item) {
@@ -103,7 +114,8 @@ char *put_code_point(char *to, int32_t point);
 bool is_utf8(Span text);
 
 /* send_header.c */
-enum { LETTERS = 'z' - 'a' + 1, ACCESS_KEY = LETTERS, SIGNATURE, FIELD_COUNT };
+enum { PREFIX_BYTES = 8, LETTERS = 'z' - 'a' + 1 };
+enum { ACCESS_KEY = LETTERS, SIGNATURE, FORWARDED_BY, CLIENT_ADDRESS, MEMBER_SIGNATURE, FIELD_COUNT };
 
 /* The header fields, starting with those that code 310 names with a single letter. Values are still
  * JSON-escaped, and `at` is NULL for a missing field. */
@@ -116,23 +128,42 @@ typedef struct {
     bool is_batch;
     Span topic;
     Span properties; /* still JSON-escaped */
+    Span opaque_text;
+    const char *fields_end; /* the brace that closes the fields */
 } SendHeader;
 
+static inline bool has_forwarding_fields(const SendHeader *header) {
+    const Span *fields = header->fields;
+    return fields[FORWARDED_BY].at || fields[CLIENT_ADDRESS].at || fields[MEMBER_SIGNATURE].at;
+}
+
+bool split_frame(Span rest, Span *json, Span *body);
+bool read_born_host(Span text, char packed[HOST_BYTES]);
 bool read_send_header(Span json, SendHeader *header);
 Py_ssize_t unescape(Span text, char *to);
 Py_ssize_t write_signed_values(const SendHeader *header, char *to);
 
+/* hmacs.c */
+typedef struct Hash Hash;
+extern Hash sha1, sha256;
+bool import_hashes(void);
+/* Write the HMAC of two spans. Return false if an exception was raised. */
+bool write_hmac(const Hash *hash, PyObject *secret, Span one, Span other, char *to);
+
 /* signatures.c */
+enum { MEMBER_SIGNATURE_BYTES = 64 };
+
 typedef struct {
     PyObject *publisher_secret; /* the guard's callback, or None if access control is off */
-    PyObject *hmac_states;
-    PyObject *asked; /* NULL, or an owned dict of HMAC states by (access key, topic) */
-    /* These fields describe the last send. `asked` owns the HMAC states. */
-    Span access_key, topic;
-    PyObject *inner, *outer;
+    PyObject *member_secrets; /* `ClusterKeys.forwarding_secrets`, or an empty tuple */
+    PyObject *asked; /* NULL, or an owned dict of secrets by (access key, topic, source) */
+    /* These fields describe the last send. `asked` owns the secret. */
+    Span access_key, topic, source;
+    PyObject *secret;
 } Verifier;
 
-bool intern_hash_methods(void);
+bool is_origin_text(Span text);
+Outcome sign_origin(PyObject *secret, Span member, Span client, Span signature, char *to);
 Outcome verify_send(Verifier *verifier, PyObject *connection, const SendHeader *header, Span body);
 
 /* records.c */
@@ -187,4 +218,4 @@ Function read_sends, render_answers, encode_batch, encode_put_messages, apply_pu
     encode_received_message, split_call_frames, decode_headers, read_grpc_send, encode_integers,
     decode_raft_message, walk_entries, add_identities, survey_apache_records, copy_apache_records,
     copy_records, index_records, sort_numbers, count_leading, split_peer_frames, encode_entries,
-    describe_entries;
+    describe_entries, forward_sends, relay_responses;

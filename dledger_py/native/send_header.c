@@ -8,6 +8,7 @@
 
 enum { SEND_MESSAGE = 10, SEND_MESSAGE_V2 = 310, SEND_BATCH_MESSAGE = 320 };
 enum { DIGITS_MAX = 18 /* the most digits that always fit in 63 bits */ };
+enum { JSON_HEADER_MAX = 0xFFFFFF };
 
 #define FIELD(letter) fields[(letter) - 'a']
 
@@ -139,37 +140,51 @@ static Span *find_field(Span name, int64_t code, Fields fields) {
         return &fields[ACCESS_KEY];
     if (equals(name, LITERAL("Signature")))
         return &fields[SIGNATURE];
+    if (equals(name, LITERAL("__forwardedBy")))
+        return &fields[FORWARDED_BY];
+    if (equals(name, LITERAL("__bornHost")))
+        return &fields[CLIENT_ADDRESS];
+    if (equals(name, LITERAL("__memberSignature")))
+        return &fields[MEMBER_SIGNATURE];
     char letter = letter_of(name, code);
     return letter ? &FIELD(letter) : NULL;
 }
 
-static bool take_fields(Span *rest, int64_t code, Fields fields) {
-    memset(fields, 0, sizeof(Fields)); /* If a key is repeated, the last value wins. */
+static bool take_fields(Span *rest, SendHeader *header) {
+    memset(header->fields, 0, sizeof(Fields)); /* If a key is repeated, the last value wins. */
     if (!take(rest, '{'))
         return false;
     do {
         Span name;
-        Span *field = take_string(rest, &name) ? find_field(name, code, fields) : NULL;
+        Span *field = take_string(rest, &name) ? find_field(name, header->code, header->fields) : NULL;
         if (!field || !take(rest, ':') || !take_string(rest, field))
             return false;
     } while (take(rest, ','));
+    header->fields_end = rest->at;
     return take(rest, '}');
 }
 
-static bool take_member(Span *rest, int64_t *code, int64_t *opaque, Fields fields) {
+static bool take_opaque(Span *rest, SendHeader *header) {
+    const char *start = rest->at;
+    bool is_taken = take_int32(rest, &header->opaque);
+    header->opaque_text = (Span){start, rest->at - start};
+    return is_taken;
+}
+
+static bool take_member(Span *rest, SendHeader *header) {
     Span name, text;
-    int64_t version;
+    int64_t version, *code = &header->code;
     if (!take_string(rest, &name) || !take(rest, ':'))
         return false;
     if (equals(name, LITERAL("code")))
         return !*code && take_int32(rest, code) &&
                (*code == SEND_MESSAGE || *code == SEND_MESSAGE_V2 || *code == SEND_BATCH_MESSAGE);
     if (equals(name, LITERAL("extFields")))
-        return *code && take_fields(rest, *code, fields);
+        return *code && take_fields(rest, header);
     if (equals(name, LITERAL("flag")))
         return take(rest, '0'); /* neither a response nor one-way */
     if (equals(name, LITERAL("opaque")))
-        return take_int32(rest, opaque);
+        return take_opaque(rest, header);
     if (equals(name, LITERAL("version")))
         return take_int32(rest, &version);
     bool ignored = equals(name, LITERAL("language")) || equals(name, LITERAL("remark")) ||
@@ -183,6 +198,32 @@ static bool read_number(Span field, int64_t maximum, int64_t *value) {
     return !field.at || (take_natural(&field, maximum, value) && !field.size);
 }
 
+/* Split off the first frame of `rest`. Return false if it is incomplete or has no JSON header. */
+bool split_frame(Span rest, Span *json, Span *body) {
+    if (rest.size < PREFIX_BYTES)
+        return false;
+    int64_t size = 4 + get_number(rest.at, 4), json_size = get_number(rest.at + 4, 4);
+    if (size > rest.size || json_size > JSON_HEADER_MAX || PREFIX_BYTES + json_size > size)
+        return false;
+    *json = (Span){rest.at + PREFIX_BYTES, json_size};
+    *body = (Span){json->at + json_size, size - PREFIX_BYTES - json_size};
+    return true;
+}
+
+/* Encode an IPv4 address and its port as in a record, like `request_checks.client_host`. */
+bool read_born_host(Span text, char packed[HOST_BYTES]) {
+    int64_t number;
+    for (int i = 0; i < 4; i++) {
+        if (!take_natural(&text, UINT8_MAX, &number) || !take(&text, i < 3 ? '.' : ':'))
+            return false;
+        packed[i] = (char)number;
+    }
+    if (!read_number(text, UINT16_MAX, &number))
+        return false;
+    put_number(packed + 4, number, 4);
+    return true;
+}
+
 bool read_send_header(Span json, SendHeader *header) {
     *header = (SendHeader){.size = json.size};
     Span *fields = header->fields;
@@ -190,7 +231,7 @@ bool read_send_header(Span json, SendHeader *header) {
     if (!take(&json, '{'))
         return false;
     do {
-        if (!take_member(&json, &header->code, &header->opaque, fields))
+        if (!take_member(&json, header))
             return false;
     } while (take(&json, ','));
     if (!take(&json, '}') || json.size)

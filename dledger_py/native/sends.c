@@ -4,12 +4,13 @@
 
 #include "native.h"
 
-enum { PREFIX_BYTES = 8, JSON_HEADER_MAX = 0xFFFFFF, PROPERTIES_BYTES = 4096 /* on the stack */ };
+enum { PROPERTIES_BYTES = 4096 /* on the stack */ };
 enum { ACCEPTS_NORMAL = 1, ACCEPTS_FIFO = 2 }; /* `_FastTopic.accepted_types` */
 
 typedef struct {
     PyObject *connection;
-    Record record; /* The hosts and time are set once, and the other fields for each send. */
+    Span peer;     /* the connection's address, as in a record */
+    Record record; /* The store's host and time are set once, and the other fields for each send. */
     Verifier verifier;
     /* These fields come from `_Rules`. */
     Span added_properties;
@@ -315,9 +316,12 @@ static Outcome store_special(Reader *reader, const SendHeader *header, Span sent
 
 static Outcome read_send(Reader *reader, Span json, Span body) {
     SendHeader header;
-    char properties[PROPERTIES_BYTES];
+    char properties[PROPERTIES_BYTES], born_host[HOST_BYTES];
     if (!body.size || body.size > reader->body_bytes_max || !read_send_header(json, &header) ||
         header.properties.size + 1 + reader->added_properties.size > PROPERTIES_BYTES)
+        return DECLINED;
+    bool is_relayed = has_forwarding_fields(&header);
+    if (is_relayed && !read_born_host(header.fields[CLIENT_ADDRESS], born_host))
         return DECLINED;
     Span sent = {properties, unescape(header.properties, properties)}, id;
     if (!find_unique_id(sent, &id))
@@ -333,6 +337,8 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     if ((outcome = look_up_gate(reader, &header)) != DONE)
         return outcome;
     if (reader->gate && PyList_Check(reader->gate)) {
+        if (is_relayed) /* Rejections here would slow down the other clients of the connection. */
+            return DECLINED;
         Py_ssize_t frame_bytes = PREFIX_BYTES + json.size + body.size;
         PyObject *rejected = Py_BuildValue("in", (int)header.opaque, frame_bytes);
         return append_new(reader->gate, rejected) ? DONE : FAILED;
@@ -340,6 +346,7 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     reader->sent_bytes = sent.size + body.size;
 
     Record *record = &reader->record;
+    record->born_host = is_relayed ? (Span){born_host, HOST_BYTES} : reader->peer;
     record->flag = header.flag;
     record->sys_flag = header.sys_flag & COMPRESSION_BITS;
     record->born_ms = header.born_ms;
@@ -355,31 +362,20 @@ static Outcome read_send(Reader *reader, Span json, Span body) {
     return outcome;
 }
 
-/* Split off the first frame of `rest`. Return false if it is incomplete or has no JSON header. */
-static bool split_frame(Span rest, Span *json, Span *body) {
-    if (rest.size < PREFIX_BYTES)
-        return false;
-    int64_t size = 4 + get_number(rest.at, 4), json_size = get_number(rest.at + 4, 4);
-    if (size > rest.size || json_size > JSON_HEADER_MAX || PREFIX_BYTES + json_size > size)
-        return false;
-    *json = (Span){rest.at + PREFIX_BYTES, json_size};
-    *body = (Span){json->at + json_size, size - PREFIX_BYTES - json_size};
-    return true;
-}
-
 PyObject *read_sends(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Reader r = {0};
     Py_buffer received;
     Py_ssize_t requests_max, requests = 0, used = 0;
-    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOOOO!)(O!O!O!O!O!nn)(Yi)Op", &received,
-                          &r.connection, &r.record.born_host.at, &r.record.born_host.size,
-                          &r.record.stored_ms, &requests_max,
+    if (!PyArg_ParseTuple(arguments, "y*Oy#Ln(y#y#nO!O!O!OOOO!OO!)(O!O!O!O!O!nn)(Yi)Op", &received,
+                          &r.connection, &r.peer.at, &r.peer.size, &r.record.stored_ms,
+                          &requests_max,
                           /* rules */
                           &r.record.store_host.at, &r.record.store_host.size,
                           &r.added_properties.at, &r.added_properties.size, &r.body_bytes_max,
                           &PyTuple_Type, &r.special_words, &PyDict_Type, &r.topics, &PyDict_Type,
-                          &r.configs, &r.add_topic, &r.place, &r.is_cached, &r.verifier.hmac_states,
-                          &r.gate_for, &PyType_Type, &r.send_type,
+                          &r.configs, &r.add_topic, &r.place, &r.is_cached, &PyTuple_Type,
+                          &r.verifier.member_secrets, &r.gate_for, &PyType_Type,
+                          &r.send_type,
                           /* gathered */
                           &PyList_Type, &r.messages, &PyList_Type, &r.sends, &PyDict_Type,
                           &r.identities, &PyList_Type, &r.other_identities, &PyDict_Type,

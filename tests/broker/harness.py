@@ -298,6 +298,9 @@ class FakeLeadership:
     def serve_waiting(self) -> None:
         """Do nothing, because this fake never queues writes."""
 
+    def relay_sends(self, *_arguments: object) -> tuple[int, int]:
+        return 0, 0
+
     def relay(self, context: RequestContext, **_options: bool) -> DeferredResponse[Any]:
         self.relayed.append(context.frame)
         return context.deferred()

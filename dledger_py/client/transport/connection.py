@@ -196,6 +196,8 @@ class Connection:
         self.on_identified: Callable[[Software], None] | None = None
         self.before_write: Callable[[], None] | None = None
         """Called just before queued requests are written to the socket. It may call `abort`."""
+        self.framer = Framer()
+        """A subclass may take its place before the first call, to see the received bytes."""
         self.was_silent = False
         """Whether the connection was aborted because the server did not respond."""
         self.expects_requests = False
@@ -539,13 +541,12 @@ class Connection:
             self.abort(partial(ConnectionLost, reason))
 
     async def _read(self) -> None:
-        framer = Framer()
         while True:
             try:
                 data = await self._stream.receive(READ_BYTES)
                 self._received_at = self._now()
-                frames = framer.feed(data)
-                if framer.pending_bytes:
+                frames = self.framer.feed(data)
+                if self.framer.pending_bytes:
                     self.transfers.progress_at = self._received_at
             except FrameError as error:
                 self._dispatch(error.frames)

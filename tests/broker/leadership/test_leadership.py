@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from importlib import import_module
 from types import SimpleNamespace
 
 import anyio
@@ -9,11 +10,13 @@ import pytest
 import trio
 from attrs import define, field
 
+from dledger_py import native
 from dledger_py.access.forwarding import BORN_HOST, FORWARDED_BY
 from dledger_py.actors import Child, Supervisor
 from dledger_py.broker.errors import DiskLow, NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership import forwarder as module
 from dledger_py.broker.leadership.leadership import Leadership
+from dledger_py.broker.leadership.links import FIRST_ID, RUN_SENDS_MAX
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.ledger.machine import RoleView
@@ -27,6 +30,14 @@ from tests.polling import wait_until
 
 FORWARD = 10
 PATIENCE_S = 30
+SEND = {"producerGroup": "1", "topic": "T", "queueId": "0", "properties": ""}
+
+
+@pytest.fixture(autouse=True, params=["separately", "in runs"])
+def _how_sends_are_forwarded(request, monkeypatch) -> None:
+    """Run each test on separate writes, and on the runs that the compiled code forwards."""
+    compiled = import_module("dledger_py.native._hot_path") if request.param == "in runs" else None
+    monkeypatch.setattr(native, "compiled", compiled)
 
 
 @define(eq=False)
@@ -65,10 +76,21 @@ class Gate:
     def relay(
         self, body: bytes = b"x", *, one_way: bool = False, repeatable: bool = False, **fields: str
     ) -> None:
+        self.receive(self.encode(body, one_way=one_way, **fields), repeatable=repeatable)
+
+    def encode(self, body: bytes, *, one_way: bool = False, **fields: str) -> bytes:
         self._opaque += 1
-        data = encode_request(FORWARD, self._opaque, {"a": "1"} | fields, body, one_way=one_way)
-        context = RequestContext(self.client, Framer().feed(data)[0])
-        self.leadership.relay(context, repeatable=repeatable)
+        common = {} if "b" in fields else SEND
+        return encode_request(FORWARD, self._opaque, common | fields, body, one_way=one_way)
+
+    def receive(self, data: bytes, *, repeatable: bool = False) -> int:
+        """Forward the requests of one read, and return how many were forwarded in runs."""
+        in_runs, used = self.leadership.relay_sends(
+            self.client, memoryview(data), 10_000, None, lambda _frame: repeatable
+        )
+        for frame in Framer().feed(data[used:]):
+            self.leadership.relay(RequestContext(self.client, frame), repeatable=repeatable)
+        return in_runs
 
     def freeze(self) -> None:
         """Make the next check find that the member was frozen."""
@@ -93,6 +115,8 @@ async def gate(*leaders: FakeServer, addresses: tuple[str, ...] = (), **how) -> 
     async with trio.open_nursery() as nursery:
         await nursery.start(lambda task_status: supervisor.serve(task_status=task_status))
         with trio.fail_after(PATIENCE_S):
+            if leaders and native.compiled:  # A run needs an open link.
+                await member.leadership._link("n1")
             yield member
         nursery.cancel_scope.cancel()
 
@@ -124,7 +148,7 @@ async def test_the_leaders_response_is_returned_unchanged() -> None:
 
     assert (0, b"body", "said 0") == (answer.code, answer.body, answer.remark)
     assert {"queueOffset": "7"} == answer.fields
-    assert (b"message", "1", 0) == (request.body, request.fields["a"], request.flag)
+    assert (b"message", "1", 0) == (request.body, request.fields["producerGroup"], request.flag)
     assert ("n0", "10.0.0.9:54321") == (request.fields[FORWARDED_BY], request.fields[BORN_HOST])
 
 
@@ -403,7 +427,7 @@ async def test_a_forwarded_request_is_not_forwarded_again() -> None:
             member.relay(**{FORWARDED_BY: "n2"})
 
 
-@pytest.mark.parametrize("name, bound", [("PENDING_MAX", 3), ("PENDING_BYTES_MAX", 3_500)])
+@pytest.mark.parametrize("name, bound", [("PENDING_MAX", 3), ("PENDING_BYTES_MAX", 3_700)])
 async def test_waiting_requests_are_bounded(monkeypatch, name, bound) -> None:
     monkeypatch.setattr(module, name, bound)
     async with gate(wait_ms=60) as member:
@@ -478,12 +502,12 @@ async def test_a_slow_request_does_not_fail_the_others_of_a_responsive_leader(mo
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 1.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda _peer, frame: (
-            None if frame.fields["topic"] == "A" else encode_response(frame, 0)
+            None if frame.fields["topic"] == "A" else stored_or(frame)
         )
         async with gate(leader) as member:
             member.relay(topic="A")
             await member.answer(topic="B")
-            assert not member.leadership._connections["n1"].closed
+            assert not member.leadership._links["n1"].connection.closed
 
     assert [0, 1] == [answer.code for answer in member.client.answers]
 
@@ -497,15 +521,20 @@ async def test_requests_share_one_connection_which_is_replaced_if_it_breaks() ->
             await member.wait_idle()
             dialled = len(leader.peers)
             await leader.drop_all()
-            while not member.leadership._connections["n1"].closed:
+            while not member.leadership._links["n1"].connection.closed:
                 await trio.lowlevel.checkpoint()
             answer = await member.answer()
 
     assert (1, 0) == (dialled, answer.code)
 
 
+def stored_or(request: Frame, code: int = 0) -> bytes:
+    """Return a response that has the form of a send's response if `code` is 0."""
+    return encode_response(request, code, {"queueOffset": request.body.decode()})
+
+
 def bodies_at(leader: FakeServer) -> list[bytes]:
-    return [request.body for request in leader.requests]
+    return [request.body for request in leader.requests if request.code == FORWARD]
 
 
 async def test_a_write_to_the_next_leader_waits_for_those_at_the_old_leader(monkeypatch) -> None:
@@ -537,11 +566,10 @@ async def test_a_rejected_write_is_not_repeated_after_a_later_one_was_executed(
     async with server() as leader:
         leader.handlers[FORWARD] = lambda peer, frame: None
         async with gate(leader) as member:
-            for body in (b"1", b"2", b"3"):
-                member.relay(body)
+            member.receive(b"".join(map(member.encode, (b"1", b"2", b"3"))))
             await leader.wait_for(lambda: len(leader.requests) == 3)
             leader.handlers[FORWARD] = responding_with(0)
-            await leader.peers[0].send(b"".join(map(encode_response, leader.requests, (14, 0, 14))))
+            await leader.peers[0].send(b"".join(map(stored_or, leader.requests, (14, 0, 14))))
             if is_elected:
                 await wait_until(lambda: member.client.answers and not member.leadership.in_flight)
                 member.become("leader", "n0", ready=True)
@@ -590,7 +618,7 @@ async def test_a_write_that_was_in_the_send_buffer_during_a_freeze_is_discarded(
         leader.handlers[FORWARD] = responding_with(0)
         async with gate(leader) as member:
             await member.answer(body=b"connect")
-            member.leadership._connections["n1"]._out = FreezingBuffer(member)
+            member.leadership._links["n1"].connection._out = FreezingBuffer(member)
             old = await member.answer(body=b"old", repeatable=True)
             await member.answer(body=b"new")
 
@@ -615,10 +643,108 @@ async def test_a_write_that_may_still_be_in_transit_is_discarded_when_it_times_o
     monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", 1.0)
     async with server() as leader:
         leader.handlers[FORWARD] = lambda _peer, frame: (
-            None if frame.body == b"last" else encode_response(frame, 0)
+            None if frame.body == b"last" else stored_or(frame)
         )
         async with gate(leader) as member:
-            member.relay(b"first")
-            await member.answer(body=b"last")
+            member.receive(member.encode(b"first") + member.encode(b"last"))
+            await member.wait_idle()
 
-            assert member.leadership._connections["n1"].closed
+            assert member.leadership._links["n1"].connection.closed
+
+
+def _tasks() -> int:
+    return trio.lowlevel.current_statistics().tasks_living
+
+
+async def test_writes_that_can_be_sent_immediately_need_no_tasks() -> None:
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda _peer, frame: stored_or(frame)
+        async with gate(leader) as member:
+            await member.answer(body=b"1")
+            await trio.testing.wait_all_tasks_blocked()
+            tasks = _tasks()
+            data = b"".join(member.encode(b"%d" % n, topic="AB"[n // 20]) for n in range(2, 40))
+
+            assert (38 if native.compiled else 0, tasks) == (member.receive(data), _tasks())
+            await member.wait_idle()
+
+    client = member.client
+    assert [(n, str(n)) for n in range(1, 40)] == [
+        (answer.opaque, answer.fields["queueOffset"]) for answer in client.answers
+    ]
+    assert len(data) < client.completed_bytes < len(data) + 300
+    assert (0, False) == (member.leadership.in_flight, member.leadership.is_relaying)
+
+
+async def test_a_backlog_reaches_the_next_leader_in_few_writes() -> None:
+    sent = [b"%d" % number for number in range(100)]
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda _peer, frame: stored_or(frame)
+        async with gate(leader) as member:
+            member.become("follower", None)
+            member.receive(b"".join(map(member.encode, sent[:50])))
+            member.become("follower", "n1")
+            assert 0 == member.receive(b"".join(map(member.encode, sent[50:])))
+            await member.wait_idle()
+
+            assert 2 == member.leadership._links["n1"].connection.statistics().sends
+    assert sent == bodies_at(leader)
+
+
+async def test_responses_may_be_split_anywhere_and_arrive_in_any_order() -> None:
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda _peer, _frame: None
+        async with gate(leader) as member:
+            for cut in range(0, 500, 13):
+                member.receive(b"".join(map(member.encode, (b"1", b"2", b"3"))))
+                await leader.wait_for(lambda: len(bodies_at(leader)) == 3)
+                data = b"".join(map(stored_or, leader.requests[::-1], (0, 13, 0)))
+                leader.requests.clear()
+                link = member.leadership._links["n1"]
+                link.feed(data[:cut])
+                link.feed(data[cut:])
+
+                answers = sorted(member.client.answers[-3:], key=lambda answer: answer.opaque)
+                assert [(0, "1"), (13, "2"), (0, "3")] == [
+                    (answer.code, answer.fields["queueOffset"]) for answer in answers
+                ]
+                assert (0, 0) == (link.in_flight, link.connection.statistics().pending)
+
+
+async def test_only_the_unanswered_sends_of_a_read_are_repeated(monkeypatch) -> None:
+    monkeypatch.setattr(module, "RESPONSE_TIMEOUT_S", PATIENCE_S)
+    async with server() as leader, server() as next_leader:
+        leader.handlers[FORWARD] = lambda _peer, f: stored_or(f) if f.body == b"1" else None
+        next_leader.handlers[FORWARD] = lambda _peer, frame: stored_or(frame)
+        async with gate(leader, next_leader) as member:
+            member.receive(b"".join(map(member.encode, (b"1", b"2", b"3"))), repeatable=True)
+            await wait_until(lambda: member.client.answers)
+            member.become("follower", "n2")
+            member.relay(b"4")
+            await member.wait_idle()
+
+    assert [b"2", b"3", b"4"] == bodies_at(next_leader)
+    assert [(n, 0) for n in (1, 2, 3, 4)] == [(a.opaque, a.code) for a in member.client.answers]
+
+
+@pytest.mark.parametrize("name, bound", [("PENDING_MAX", 3), ("PENDING_BYTES_MAX", 3_700)])
+async def test_writes_in_flight_are_bounded(monkeypatch, name, bound) -> None:
+    monkeypatch.setattr(module, name, bound)
+    async with server() as leader, gate(leader) as member:
+        with pytest.raises(TooBusy):
+            member.receive(b"".join(member.encode(bytes(1_000)) for _ in range(4)))
+
+        assert 3 == member.leadership.statistics().pending
+
+
+async def test_the_ids_of_runs_start_again_before_they_reach_zero() -> None:
+    async with server() as leader:
+        leader.handlers[FORWARD] = lambda _peer, frame: stored_or(frame)
+        async with gate(leader) as member:
+            await member.answer()
+            member.leadership._links["n1"].next_id = -RUN_SENDS_MAX - 1
+            member.relay()
+            await member.answer()
+
+    expected = [-RUN_SENDS_MAX - 1, FIRST_ID] if native.compiled else [2, 3]
+    assert expected == [request.opaque for request in leader.requests[1:]]

@@ -57,6 +57,7 @@ COMMON = {
     "delayed half message": {"f": "5", "i": HALF + "DELAY\x011"},
     "priority": {"i": "UNIQ_KEY\x01U1\x02_SYS_MSG_PRIORITY_\x013\x02"},
     "popped before": {"i": "UNIQ_KEY\x01U1\x02POP_CK\x01receipt\x02"},
+    "forwarded": {BORN_HOST: "10.0.0.7:4444"},
 }
 SPECIAL = {
     "another topic": {"b": "unknown"},
@@ -93,5 +94,5 @@ SPECIAL = {
     "half message by property": {"i": "UNIQ_KEY\x01U1\x02TRAN_MSG\x01true\x02"},
     "from another region": {"i": "UNIQ_KEY\x01U1\x02MSG_REGION\x01far\x02"},
     "properties too long": {"i": "UNIQ_KEY\x01U1\x02k\x01" + "v" * 32_700 + "\x02"},
-    "forwarded": {BORN_HOST: "10.0.0.7:4444"},
+    "forwarded from IPv6": {BORN_HOST: "2001:db8::7:4444"},
 }

@@ -11,6 +11,7 @@ from dledger_py.monitoring.samples import Samples
 from dledger_py.remoting.commands.access import DeleteUser
 from dledger_py.remoting.commands.quotas import is_throttled
 from dledger_py.remoting.wire.codes import ResponseCode as Code
+from dledger_py.remoting.wire.frame import Framer, encode_frame
 from dledger_py.remoting.wire.message import BatchItem, encode_batch_body
 from tests.access.users import user
 from tests.broker.pop.pop_harness import GROUP, pop
@@ -188,6 +189,17 @@ def test_a_forwarded_send_is_charged_to_its_user_by_the_leader_alone(broker):
     broker.end_iteration()
     assert (3, 2) == (len(broker.leadership.relayed), stored(broker))
     assert 0 == broker.client.throttled, "other clients share the follower's connection"
+
+
+def test_rejecting_forwarded_sends_does_not_slow_down_the_followers_connection(broker):
+    shop = user(broker, user_type="Super")
+    limit(broker, "user", "shop", messages=1)
+    offer(broker, by=shop, times=10)
+    throttled, (frame,) = shop.throttled, Framer().feed(send_bytes(shop))
+    keys = broker.context.guard.keys
+    frame.fields = forwarded_fields(frame.fields, member="n1", client="10.0.0.9:1", keys=keys)
+    broker.fast_sends.try_handle_bulk(shop, memoryview(encode_frame(frame)), 1)
+    assert throttled == shop.throttled
 
 
 def test_held_sends_are_forwarded_when_leadership_moves(broker):
