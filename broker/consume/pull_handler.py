@@ -192,7 +192,7 @@ class PullHandler:
 
     def _should_pause(self, pull: _Pull) -> bool:
         return (
-            self.broker.proposer.is_loaded()
+            self.broker.proposer.pacer.is_loaded()
             and pull.hold_connection is not None
             and pull.message_filter is None
             and self.broker.pull_pacer.should_pause(pull.request, pull.owner)

@@ -97,6 +97,8 @@ class AckHandler:
             return broker.leadership.relay(context)
         handle, revive_qid = self._handle_in_flight(request) or self._checked_handle(request)
         deferred = context.deferred()
+        if revive_qid == IN_ORDER:
+            broker.proposer.pacer.has_ordered_acks = True
         if revive_qid == RENEWABLE:
             self._ack_renewable(handle, request.offset, deferred)
         else:

@@ -37,8 +37,12 @@ EXPECTED_SHARE: Final = 0.75
 EXPECTED_MIN: Final = 16
 """If fewer requests than this are expected, the load is light and no request waits for others."""
 
-LOADED_MIN: Final = 16
-"""If at least this many requests are expected, the leader is *loaded*."""
+ORDERED_EXPECTED_MIN: Final = 4
+"""The same while ordered messages are being acknowledged.
+
+Such a consumer has only one request in flight per queue, and sends the next one right after the
+response. Without waiting, its queues split into groups that wait for each other's rounds.
+"""
 
 
 @define(eq=False)
@@ -48,6 +52,8 @@ class Pacer:
     _monotonic_ns: Callable[[], int]
     due_ns: int = field(default=0, init=False)
     """The time until which the batched requests may wait, or 0 if no request is waiting."""
+    has_ordered_acks: bool = field(default=False, init=False)
+    """Set this when an ordered message is acknowledged. It applies to the next estimate."""
     _rounds_in_flight: int = field(default=0, init=False)
     _wait_ns: int = field(default=WAIT_MAX_NS, init=False)
     _target: float = field(default=0, init=False)
@@ -72,8 +78,8 @@ class Pacer:
         return self._target > 0 and self._monotonic_ns() < self._target_until_ns
 
     def is_loaded(self) -> bool:
-        """Check whether at least `LOADED_MIN` requests are expected."""
-        is_high = self._target >= LOADED_MIN * EXPECTED_SHARE
+        """Check whether at least `EXPECTED_MIN` requests are expected."""
+        is_high = self._target >= EXPECTED_MIN * EXPECTED_SHARE
         return is_high and self._monotonic_ns() < self._target_until_ns
 
     def remaining_s(self) -> float:
@@ -94,5 +100,8 @@ class Pacer:
         self._rounds_in_flight -= 1
         now_ns, expected = self._monotonic_ns(), requests + waiting
         self._wait_ns = min(max((now_ns - started_ns) * WAIT_ROUNDS, WAIT_MIN_NS), WAIT_MAX_NS)
-        self._target = expected * EXPECTED_SHARE if expected >= EXPECTED_MIN else 0
+        expected_min = EXPECTED_MIN
+        if self.has_ordered_acks:
+            self.has_ordered_acks, expected_min = False, ORDERED_EXPECTED_MIN
+        self._target = expected * EXPECTED_SHARE if expected >= expected_min else 0
         self._target_until_ns = now_ns + self._wait_ns

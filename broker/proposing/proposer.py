@@ -87,7 +87,7 @@ class Proposer:
 
     _ledger: Ledger
     _registrar: Registrar
-    _pacer: Pacer
+    pacer: Pacer
     messages: Batch = field(init=False)
     """The batch of messages from producers. This field is set after construction, because the batch
     depends on the proposer.
@@ -108,7 +108,7 @@ class Proposer:
 
     def propose_batches(self) -> None:
         """Start a round if one is due. Call this at the end of each event-loop iteration."""
-        pacer, waiting = self._pacer, self._waiting()
+        pacer, waiting = self.pacer, self._waiting()
         if not waiting:
             pacer.due_ns = 0
         elif pacer.is_due(waiting):
@@ -129,10 +129,6 @@ class Proposer:
             self._alarm_due_ns = 0
             flush()
 
-    def is_loaded(self) -> bool:
-        """Check whether the load is high. See `Pacer.is_loaded`."""
-        return self._pacer.is_loaded()
-
     def _waiting(self) -> int:
         return sum(map(_WAITING, self.batches), len(self._queued))
 
@@ -147,10 +143,10 @@ class Proposer:
         finally:
             self._round = None
         last_payload, complete_last = proposals[-1]
-        started_ns = self._pacer.start()
+        started_ns = self.pacer.start()
 
         def complete_round(outcome: object) -> None:
-            self._pacer.complete(started_ns, requests, self._waiting())
+            self.pacer.complete(started_ns, requests, self._waiting())
             complete_last(outcome)
 
         proposals[-1] = last_payload, complete_round
@@ -180,7 +176,7 @@ class Proposer:
 
     def submit_with_round(self, payload: bytes, applied: Applied, failed: Failed) -> None:
         """Like `submit`, but if the leader is busy, let the entry share the next round."""
-        if self._pacer.is_busy():
+        if self.pacer.is_busy():
             self._queued.append((payload, applied, failed))
             self.propose_batches()
         else:

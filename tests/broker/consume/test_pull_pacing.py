@@ -5,7 +5,7 @@ import trio
 
 from dledger_py.broker.consume import long_polls
 from dledger_py.broker.consume.pull_pacing import ENOUGH_MESSAGES, PAUSE_S
-from dledger_py.broker.proposing.pacing import LOADED_MIN, WAIT_MAX_NS
+from dledger_py.broker.proposing.pacing import EXPECTED_MIN, WAIT_MAX_NS
 from dledger_py.broker.store.message_reader import BYTES_MAX
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.send import SendMessage
@@ -19,10 +19,10 @@ SEND = SendMessage(producer_group="p", topic="orders", queue_id=0, properties="T
 
 @pytest.fixture
 async def harness(tmp_path) -> BrokerHarness:
-    """A leader that is loaded, because its last round had `LOADED_MIN` messages."""
+    """A leader that is loaded, because its last round had `EXPECTED_MIN` messages."""
     harness = BrokerHarness(tmp_path)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=1, write_queue_nums=1, perm=6))
-    run_round(harness, LOADED_MIN)
+    run_round(harness, EXPECTED_MIN)
     return harness
 
 
@@ -49,7 +49,7 @@ async def test_a_pull_collects_the_messages_of_several_rounds(harness, autojump_
     flushed = trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(harness.context.pull_pacer.run, flushed.set)
-        consumer = start_pull(harness, LOADED_MIN - 1)
+        consumer = start_pull(harness, EXPECTED_MIN - 1)
         run_round(harness, 2)
         run_round(harness, 3)
         assert [] == received(consumer)
@@ -60,7 +60,7 @@ async def test_a_pull_collects_the_messages_of_several_rounds(harness, autojump_
 
 
 async def test_a_pull_without_messages_is_an_ordinary_long_poll_after_its_pause(harness) -> None:
-    consumer = start_pull(harness, LOADED_MIN)
+    consumer = start_pull(harness, EXPECTED_MIN)
     harness.context.pull_pacer.end_pauses()
     assert [] == received(consumer)
     run_round(harness, 1)
@@ -71,33 +71,33 @@ async def test_a_pull_without_messages_is_an_ordinary_long_poll_after_its_pause(
 @pytest.mark.parametrize(
     "fields",
     [
-        {"max_msg_nums": LOADED_MIN},
+        {"max_msg_nums": EXPECTED_MIN},
         {"sys_flag": CARRIES_SUBSCRIPTION},
         {"expression": "a"},
     ],
 )
 async def test_a_pull_that_is_full_or_filtered_or_must_not_wait_is_not_paused(harness, fields):
-    assert [LOADED_MIN] == received(start_pull(harness, 0, **fields))
+    assert [EXPECTED_MIN] == received(start_pull(harness, 0, **fields))
 
 
-@pytest.mark.parametrize("messages, size", [(ENOUGH_MESSAGES, 1), (LOADED_MIN, BYTES_MAX // 16)])
+@pytest.mark.parametrize("messages, size", [(ENOUGH_MESSAGES, 1), (EXPECTED_MIN, BYTES_MAX // 16)])
 async def test_a_pull_with_enough_messages_or_bytes_is_not_paused(harness, messages, size) -> None:
     run_round(harness, messages, b"x" * size)
 
-    assert harness.context.proposer.is_loaded()
-    assert received(start_pull(harness, LOADED_MIN, max_msg_nums=1000))
+    assert harness.context.proposer.pacer.is_loaded()
+    assert received(start_pull(harness, EXPECTED_MIN, max_msg_nums=1000))
 
 
 async def test_a_pull_is_not_paused_once_the_load_has_ended(harness) -> None:
     harness.ticks_ms += WAIT_MAX_NS // 1_000_000
 
-    assert [LOADED_MIN] == received(start_pull(harness, 0))
+    assert [EXPECTED_MIN] == received(start_pull(harness, 0))
 
 
 async def test_a_pull_that_cannot_be_suspended_receives_its_messages(harness, monkeypatch) -> None:
     monkeypatch.setattr(long_polls, "HELD_MAX", 0)
 
-    assert [LOADED_MIN] == received(start_pull(harness, 0))
+    assert [EXPECTED_MIN] == received(start_pull(harness, 0))
 
 
 async def test_a_paused_pull_ends_with_its_topic_or_its_connection(harness) -> None:
