@@ -154,9 +154,7 @@ class BrokerContext:
         keys = config.access.read_keys()
         self.users = KnownUsers(state, ledger, Accounts(state.users, config.cluster_name, keys))
         self.guard = self._make_guard(keys)
-        self.quotas = Throttles(
-            state, queues, monotonic_ms, config.metrics.names_max, has_users=self.guard.checks
-        )
+        self.quotas = self._make_quotas()
         self.tls = ClientTls.of(config.tls)
         self.dialer = Dialer(
             environment.client.dial, self.guard.keys, self.tls, self.connection_reporter
@@ -187,6 +185,16 @@ class BrokerContext:
 
         self._make_batches()
 
+    def _make_quotas(self) -> Throttles:
+        return Throttles(
+            self.state,
+            self.queues,
+            self.monotonic_ms,
+            self.config.metrics.names_max,
+            has_users=self.guard.checks,
+            on_wait=self._wake_ticker,
+        )
+
     def _make_readers(self, cold_reads: ColdReads | None) -> None:
         """Create the objects that read messages from the log."""
         host = self.environment.host
@@ -201,10 +209,14 @@ class BrokerContext:
         self.client_table = ClientTable(self.limits)
         self.connection_reporter = ConnectionReporter()
         self.filter_warnings = FilterWarnings()
-        self.long_polls = LongPolls()
+        self.long_polls = LongPolls(on_hold=self._wake_ticker)
         self.pull_pacer = PullPacer(self.long_polls, self.queues)
         self.lost_pulls = LostPulls(self.client_table)
-        self.held_pops = HeldPops(environment=self.environment, limits=self.limits)
+        self.held_pops = HeldPops(
+            environment=self.environment,
+            limits=self.limits,
+            polls=LongPolls(on_hold=self._wake_ticker),
+        )
 
     def _make_batches(self) -> None:
         """Create the proposer, and the batches of frequent commands that share its rounds."""
@@ -215,7 +227,7 @@ class BrokerContext:
         self.put_batch = PutBatch(proposer, now_ms, self.deduplication_cache, self.put_durations)
         proposer.messages = self.put_batch
         self.pop_batch = PopBatch(proposer, now_ms)
-        self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms)
+        self.offset_commits = OffsetCommits(proposer, now_ms, monotonic_ms, self._wake_ticker)
         self.new_subscriptions = NewSubscriptions(
             state, proposer, now_ms, has_name_servers=bool(self.config.namesrv)
         )
@@ -357,9 +369,11 @@ class BrokerContext:
         return self.ledger.applied_index, self.ledger.committed_position
 
     def end_iteration(self) -> None:
-        """Propose the batched commands if they are due, and wake the ticker if it has work."""
+        """Propose the batched commands if they are due."""
         self.proposer.propose_batches()
-        if self.on_timed_work is not None and self.has_timed_work():
+
+    def _wake_ticker(self) -> None:
+        if self.on_timed_work is not None:
             self.on_timed_work()
 
     def has_timed_work(self) -> bool:
@@ -376,7 +390,7 @@ class BrokerContext:
 
         Call this after doing any work outside the server's request loop.
         """
-        self.end_iteration()
+        self.proposer.propose_batches()
         self.server.flush()
         if self.deduplication_cache is not None:
             self.deduplication_cache.read_entry()  # Done last so that it delays no response.

@@ -80,6 +80,8 @@ class HeldPull:
 class LongPolls:
     """Tracks the suspended pulls of this member."""
 
+    _on_hold: Callable[[], None] = lambda: None
+    """Called when a pull is suspended, so that `expire` is called in time."""
     busy: bool = field(default=False, init=False)
     """Whether any pull is suspended."""
     _by_queue: dict[tuple[str, int], dict[HeldPull, None]] = field(factory=dict)
@@ -119,6 +121,7 @@ class LongPolls:
         heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
         self._held.add(pull.charged_to)
         self.busy = True
+        self._on_hold()
         if len(self._by_deadline) > 2 * self._held.total + FINISHED_PULLS_MAX:
             # On a busy queue, pulls finish long before their deadlines, so remove them from the
             # heap early.

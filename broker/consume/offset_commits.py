@@ -33,6 +33,7 @@ class OffsetCommits:
     _proposer: Proposer
     _now_ms: Callable[[], int]
     _monotonic_ms: Callable[[], int]
+    _on_batch_started: Callable[[], None]
     _entries_in_flight: int = field(default=0, init=False)
     gathered: dict[tuple[str, str, int], int] = field(factory=dict, init=False)
     """The offsets in the current batch, keyed by consumer group, topic and queue id."""
@@ -54,6 +55,7 @@ class OffsetCommits:
         """
         if not self.gathered:
             self._batch_started_ms = self._monotonic_ms()
+            self._on_batch_started()
         self.gathered[group, topic, queue_id] = offset
         if on_committed is not None:
             self._callbacks.append(on_committed)

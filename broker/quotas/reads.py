@@ -36,6 +36,7 @@ class ReadThrottle:
 
     _budgets: Budgets
     _returns: Returns
+    _on_wait: Callable[[], None]
     waiting: dict[tuple[str, str], deque[_WaitingRead]] = field(factory=dict, init=False)
     """The waiting reads, keyed by consumer group and user. The next to be served comes first."""
     _is_resuming: bool = field(default=False, init=False)
@@ -67,6 +68,7 @@ class ReadThrottle:
         slowest.waiting_reads += 1
         read = _WaitingRead(slowest.refilled_ms + QUOTA_WAIT_MS, deferred, resume, slowest)
         self.waiting.setdefault((group, user), deque()).append(read)
+        self._on_wait()
 
     def release_due(self, now_ms: float) -> None:
         """Resume the reads that their budgets allow, and reject those that are overdue."""

@@ -98,6 +98,7 @@ class SendThrottle:
 
     _budgets: Budgets
     _returns: Returns
+    _on_wait: Callable[[], None]
     held: dict[tuple[str, str], deque[_HeldSend]] = field(factory=dict, init=False)
     """The sends that wait for their quota, keyed by topic and user. No queue is empty."""
     rejections: deque[_Rejections] = field(factory=deque, init=False)
@@ -131,6 +132,7 @@ class SendThrottle:
             return _store(send)
         _mark_throttled(context)
         self.held.setdefault((request.topic, user), deque()).append(send)
+        self._on_wait()
         _delayed(context.connection).add(1, context.frame.size)
         return context.deferred()  # `store` creates the one that is completed.
 
@@ -179,6 +181,7 @@ class SendThrottle:
             _delayed(connection).add(len(sends), request_bytes)
             due_ms = budget.refilled_ms + REJECTION_DELAY_MS
             self.rejections.append(_Rejections(due_ms, connection, *responses))
+            self._on_wait()
 
     def _reject_one(self, budget: Budget, context: RequestContext) -> SendResult:
         frame = context.frame

@@ -30,13 +30,17 @@ class Throttles:
         names_max: int,
         *,
         has_users: bool,
+        on_wait: Callable[[], None],
     ) -> None:
-        """`has_users` is whether access control is enabled. `names_max` limits the metrics."""
+        """`has_users` is whether access control is enabled. `names_max` limits the metrics.
+
+        `on_wait` is called when a request starts to wait for `release_due`.
+        """
         self._has_users = has_users
         self.budgets = Budgets(state, monotonic_ms, Totals(names_max))
         self.returns = Returns(state, queues, self.budgets)
-        self.sends = SendThrottle(self.budgets, self.returns)
-        self.reads = ReadThrottle(self.budgets, self.returns)
+        self.sends = SendThrottle(self.budgets, self.returns, on_wait)
+        self.reads = ReadThrottle(self.budgets, self.returns, on_wait)
         self.changes: list[tuple[set[str], DeferredResponse[Any]]] = []
         """The recent requests that change quotas. See `admin.quota_changes`."""
 

@@ -6,9 +6,12 @@ import trio.testing
 
 from dledger_py.broker.consume.offset_commits import BATCH_DELAY_MS
 from dledger_py.broker.ticker import TICK_S, Ticker
+from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, MAY_SUSPEND
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
+from tests.broker.consume.pull_requests import pull
 from tests.broker.harness import BrokerHarness
+from tests.broker.pop.pop_harness import PopHarness, pop
 
 
 async def test_an_idle_ticker_sleeps_until_there_is_timed_work(tmp_path, mock_clock) -> None:
@@ -19,7 +22,6 @@ async def test_an_idle_ticker_sleeps_until_there_is_timed_work(tmp_path, mock_cl
         assert trio.lowlevel.current_statistics().seconds_to_next_deadline > 10 * TICK_S
 
         harness.commits.add("TOOLS_CONSUMER", "orders", 0, 1)
-        harness.context.end_iteration()
         assert not harness.ledger.proposed
         harness.ticks_ms += BATCH_DELAY_MS
         mock_clock.jump(TICK_S)
@@ -27,6 +29,17 @@ async def test_an_idle_ticker_sleeps_until_there_is_timed_work(tmp_path, mock_cl
         nursery.cancel_scope.cancel()
 
     assert 1 == len(harness.ledger.proposed)
+
+
+@pytest.mark.parametrize(
+    "request_", [pull(sys_flag=MAY_SUSPEND | CARRIES_SUBSCRIPTION), pop(poll_time=1000)]
+)
+def test_a_suspended_request_wakes_the_ticker(tmp_path, request_) -> None:
+    harness, wakeups = PopHarness(tmp_path).populate(), []
+    harness.context.on_timed_work = lambda: wakeups.append(None)
+
+    assert harness.ask(request_) is None
+    assert wakeups
 
 
 @pytest.mark.parametrize(("sent", "reported"), [(2, {}), (3, {"topic loud": 1})])

@@ -28,6 +28,21 @@ from tests.broker.quotas.quota_requests import (
 MIB = 1 << 20
 
 
+def test_each_delayed_request_wakes_the_ticker(broker):
+    wakeups = []
+    broker.context.on_timed_work = lambda: wakeups.append(None)
+    limit(broker, "topic", "orders", messages=10)
+    limit(broker, "group", GROUP, messages=1)
+    counts = []
+    for count in (10, 10, 1):  # These are stored, delayed and rejected late.
+        offer(broker, times=count)
+        counts.append(len(wakeups))
+    while broker.ask(pull()) is not None:
+        pass
+
+    assert [0, 10, 11, 12] == [*counts, len(wakeups)]
+
+
 def test_sends_beyond_a_quota_are_delayed_and_then_rejected_late(broker):
     limit(broker, "topic", "orders", messages=10)
     broker.client.answers.clear()
