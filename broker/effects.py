@@ -70,17 +70,17 @@ class EffectPerformer:
         if broker.deduplication_cache is not None:
             broker.deduplication_cache.applied(committed, applied)
         effects = applied.effects
-        if is_plain_put := committed.payload[:2] == _PLAIN_PUT:
+        if committed.payload[:2] == _PLAIN_PUT:
             broker.half_messages.put_applied(committed)
-        # A plain put only indexes messages, unless it is the first entry after a loss. When a pop
-        # request wakes up, it claims messages from all queues. If any requests are waiting, index
-        # the queues one at a time, so that the first request does not take all the messages.
-        if is_plain_put and not broker.held_pops.polls.busy and type(effects[0]) is not LossCovered:
-            self._index(effects)
-        else:
-            for effect in effects:
-                self._perform(effect)
-            self.lite_clients.wake()
+            # A plain put only indexes messages, unless it is the first entry after a loss. A pop
+            # that wakes up claims messages from all queues. If any pops are waiting, index the
+            # queues one at a time, so that the first pop does not take all the messages.
+            if not broker.held_pops.polls.busy and type(effects[0]) is not LossCovered:
+                self._index(effects)
+                return
+        for effect in effects:
+            self._perform(effect)
+        self.lite_clients.wake()
 
     def _index(self, effects: Sequence[IndexMessages]) -> None:
         broker = self.broker

@@ -74,6 +74,8 @@ class HalfMessages:
     recent_entries: RecentEntries = field(factory=RecentEntries, init=False)
     overdue: Usage[str] = field(factory=Usage, init=False)
     """The number of half messages that `check_back` has read, by topic."""
+    waiting: int = field(default=0, init=False)
+    """The number of verdicts that are waiting for the next round."""
     _in_reserve: Usage[str] = field(factory=Usage, init=False)
     _unstored_count: int = 0
     _batch: list[_Ending] = field(factory=list, init=False)
@@ -157,21 +159,17 @@ class HalfMessages:
         """
         assert position not in self._verdicts_in_flight
         size = 0 if message is None else len(message[3])
-        if len(self._batch) >= MESSAGES_MAX or self._batch_bytes + size > BYTES_MAX:
+        if self.waiting >= MESSAGES_MAX or self._batch_bytes + size > BYTES_MAX:
             self.propose()
         ending = _Ending(position, verdict, message, [done], topic, body_bytes)
         self._verdicts_in_flight[position] = ending
         self._batch.append(ending)
         self._batch_bytes += size
-
-    @property
-    def waiting(self) -> int:
-        """The number of verdicts that are waiting for the next round."""
-        return len(self._batch)
+        self.waiting += 1
 
     def propose(self) -> None:
         """Propose the batched verdicts, if there are any."""
-        batch, self._batch, self._batch_bytes = self._batch, [], 0
+        batch, self._batch, self._batch_bytes, self.waiting = self._batch, [], 0, 0
         if not self.feature_level.has(VERDICT_BATCHES):
             for ending in batch:
                 self._propose_alone(ending)

@@ -262,14 +262,16 @@ class LogWriter:
                 return None
             batches.append(write.batch)
         end_position = batches[-1].end.position
-        self._unsynced_bytes = end_position - self._log.durable_position
         qualifies = (
             end_position - batches[0].previous_end.position <= self._fast_bytes_max
-            and self._unsynced_bytes <= INLINE_BACKLOG_BYTES_MAX
-            and (not self._inline_paused_until_s or self._is_inline_pause_over())
             and self._log.fits(batches[-1])
             and self._disk_is_fast()
         )
+        if qualifies and not self._sync:
+            self._unsynced_bytes = end_position - self._log.durable_position
+            qualifies = self._unsynced_bytes <= INLINE_BACKLOG_BYTES_MAX and (
+                not self._inline_paused_until_s or self._is_inline_pause_over()
+            )
         return batches if qualifies else None
 
     def _is_inline_pause_over(self) -> bool:

@@ -265,7 +265,7 @@ def parse_popped(reply: "PopReply") -> Mapping[tuple[Origin, int], PoppedQueue]:
         raise Malformed(f"cannot parse the offsets in a pop response: {error}") from error
 
 
-@frozen(kw_only=True)
+@define(kw_only=True)  # A frozen class takes twice as long to decode.
 class PopReply(Reply):
     """The response to a pop. The body contains the stored messages.
 
@@ -284,7 +284,7 @@ class PopReply(Reply):
     suspect: bool | None = None  # Extension: see `PopMessage.confirms_suspects`.
 
 
-@frozen(kw_only=True)
+@define(kw_only=True)  # A frozen class takes twice as long to decode.
 class PopMessage(Request[PopReply]):
     """Receive messages and make them temporarily invisible to other consumers. If no messages are
     available, the broker waits for up to `poll_time`. Code 200050.

@@ -67,16 +67,13 @@ class Framer:
     enough bytes are available.
     """
 
-    __slots__ = ("_buffered", "_needed_bytes")
+    __slots__ = ("_buffered", "_needed_bytes", "pending_bytes")
 
     def __init__(self) -> None:
         self._buffered = bytearray()
         self._needed_bytes = 8
-
-    @property
-    def pending_bytes(self) -> int:
+        self.pending_bytes = 0
         """The number of buffered bytes that belong to an incomplete frame."""
-        return len(self._buffered)
 
     def first_frame_bytes(self, data: memoryview) -> int:
         """Return how many bytes at the start of `data` belong to the next frame.
@@ -92,6 +89,7 @@ class Framer:
         if len(self._buffered) < 8 or len(self._buffered) + len(data) != self._needed_bytes:
             return None
         frame_bytes, self._buffered, self._needed_bytes = self._buffered, bytearray(), 8
+        self.pending_bytes = 0
         frame_bytes += data
         return memoryview(frame_bytes)
 
@@ -105,15 +103,18 @@ class Framer:
         if rest:
             rest += data
             if len(rest) < self._needed_bytes:
+                self.pending_bytes = len(rest)
                 return []
             buffer = bytes(rest)
             rest.clear()
+            self.pending_bytes = 0
         else:
             buffer = bytes(data)
         frames: list[Frame] = []
         consumed_bytes = self._parse(buffer, frames)
         if consumed_bytes < len(buffer):
             rest += buffer[consumed_bytes:] if consumed_bytes else buffer
+            self.pending_bytes = len(rest)
         return frames
 
     def _parse(self, data: bytes, frames: list[Frame]) -> int:
