@@ -66,6 +66,7 @@ from dledger_py.remoting.commands.routing import (
 from dledger_py.remoting.commands.sites import RegisterStandby
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.schema import Request
+from dledger_py.runtime.reactor import wait_period
 
 log = structlog.get_logger()
 
@@ -400,7 +401,7 @@ class Registrar:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(_wait_and_cancel, nursery, connection.wait_closed)
                     nursery.start_soon(_wait_and_cancel, nursery, changed.wait)
-                    nursery.start_soon(probe_silent, [connection], _may_be_apache)
+                    nursery.start_soon(probe_silent, [connection], _may_be_apache, wait_period)
 
     async def _claim_name(self, name_server: NameServerAddress, connection: Connection) -> bool:
         """Check whether this name server lets this member use its broker name."""

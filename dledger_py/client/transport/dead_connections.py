@@ -8,7 +8,7 @@ the idle ones are probed too. The next attempt then does not have to wait for ea
 Apache's servers are probed only after `APACHE_SILENCE_TIMEOUT_S`; see `connection`.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
 import anyio
@@ -20,12 +20,14 @@ CHECK_INTERVAL_S: Final = 1.0
 
 
 async def probe_silent(
-    connections: Collection[Connection], may_be_apache: Callable[[Connection], bool]
+    connections: Collection[Connection],
+    may_be_apache: Callable[[Connection], bool],
+    sleep: Callable[[float], Awaitable[None]] = anyio.sleep,
 ) -> None:
     """Probe *connections*, which is a live view, until it is empty."""
     awaited: set[Connection] = set()
     while connections:
-        await anyio.sleep(CHECK_INTERVAL_S)
+        await sleep(CHECK_INTERVAL_S)
         silent = [
             connection
             for connection in connections
