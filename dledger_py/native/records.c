@@ -9,20 +9,43 @@ static const uint32_t MAGIC_V1 = 0xDAA320A7, BODY_CRC_MASK = 0x7FFFFFFF;
  * through Python is cheaper than running zlib's loop over 1 KiB, and avoids a build dependency. */
 static PyObject *crc32;
 
+/* The argument of a CRC function. Creating a memoryview takes longer than the CRC of 1 KiB. */
+typedef struct {
+    PyObject base;
+    Span bytes;
+} Input;
+
+static PyObject *input_type;
+
+static int get_input(PyObject *self, Py_buffer *view, int flags) {
+    Span bytes = ((Input *)self)->bytes;
+    return PyBuffer_FillInfo(view, self, (char *)bytes.at, bytes.size, true, flags);
+}
+
+static PyType_Spec input_spec = {
+    .name = "dledger_py.native._hot_path.ChecksumInput",
+    .basicsize = sizeof(Input),
+    .slots = (PyType_Slot[]){{Py_bf_getbuffer, get_input}, {0, NULL}},
+};
+
 bool import_crc32(void) {
     PyObject *library = PyImport_ImportModule("zlib_ng.zlib_ng");
     crc32 = library ? PyObject_GetAttrString(library, "crc32") : NULL;
     Py_XDECREF(library);
-    return crc32 != NULL;
+    return crc32 && (input_type = PyType_FromSpec(&input_spec));
 }
 
 /* Call a library's CRC function. Return -1 if an exception was raised. */
 int64_t checksum(PyObject *function, Span bytes, uint32_t so_far) {
-    PyObject *view = PyMemoryView_FromMemory((char *)bytes.at, bytes.size, PyBUF_READ);
-    PyObject *start = view ? PyLong_FromUnsignedLong(so_far) : NULL;
-    PyObject *crc = start ? PyObject_CallFunctionObjArgs(function, view, start, NULL) : NULL;
+    Input *input = PyObject_New(Input, (PyTypeObject *)input_type);
+    if (!input)
+        return -1;
+    input->bytes = bytes;
+    PyObject *start = so_far ? PyLong_FromUnsignedLong(so_far) : NULL; /* The default is 0. */
+    PyObject *crc =
+        start || !so_far ? PyObject_CallFunctionObjArgs(function, input, start, NULL) : NULL;
     int64_t value = crc ? (int64_t)(uint32_t)PyLong_AsUnsignedLongMask(crc) : -1;
-    Py_XDECREF(view);
+    Py_DECREF(input);
     Py_XDECREF(start);
     Py_XDECREF(crc);
     return value;
