@@ -83,7 +83,7 @@ class RelayHandler:
             client = self._consumer(request.consumer_group, client_id)
             if client is None:
                 return await self._forward_to_peers(request.consumer_group, client_id, context)
-            message = (await self.lookups.view(ViewMessage(offset=position), context)).body
+            message = bytes((await self.lookups.view(ViewMessage(offset=position), context)).body)
             if self.broker.guard.enforces:
                 self._check_recipient(client, request.consumer_group, decode_record(message))
             with self.calls.track_in_flight(self.broker.owner_of(context), len(message)):

@@ -177,7 +177,7 @@ async def combine_responses(
         responses[member] = relayed_response(frame)
     leader = broker.view().leader
     bodies = [
-        responses[member].body
+        bytes(responses[member].body)
         for member in sorted(responses, key=lambda member: member != leader)
         if responses[member].code == ResponseCode.SUCCESS
     ]

@@ -465,7 +465,7 @@ class PullHandler:
         )
         pull.deferred.respond(
             Response(
-                body=result.body,
+                body=memoryview(result.body),
                 remark="FOUND",
                 rendered=self._fields(request, result.next_offset),
             )
@@ -488,7 +488,7 @@ class PullHandler:
         until_ms = broker.monotonic_ms() + FILTERING_MS_MAX
         is_own_topic = is_retry_topic_of(request.topic, request.consumer_group)
         retry_filter = own_retries_filter(broker.state, request.consumer_group, request.topic)
-        parts: list[bytes] = []
+        parts: list[bytes | bytearray] = []
         end, next_offset = 0, pull.offset
         for record in decode_records(result.body):
             start, end = end, end + record.size

@@ -350,13 +350,14 @@ class Deliveries(Scheduler[Queue]):
         **Raises** `FailStop` if the log is corrupt or cannot be read, `MessagesTrimmed` if the
         messages have just been trimmed, or `ArchiveUnavailable`.
         """
-        return self.broker.reader.read(
+        fetched = self.broker.reader.read(
             due_range.units,
             range(due_range.count),
             messages_max=due_range.count,
             bytes_max=1 << 62,
             nowait=nowait,
-        ).body
+        )
+        return bytes(fetched.body)
 
     def _propose(self, due_range: _DueRange, records: bytes) -> None:
         broker = self.broker

@@ -102,7 +102,7 @@ class SelectedMessages:
     def read(self, reader: MessageReader, *, nowait: bool) -> bytes:
         """Return the encoded records. See `MessageReader.read` for blocking and exceptions."""
         if self.fetched is not None:
-            return self.fetched.body
+            return bytes(self.fetched.body)
         return read_spans(reader, self.spans, nowait=nowait)
 
     @property

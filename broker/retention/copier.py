@@ -76,11 +76,14 @@ class Window:
             messages_max=count,
             bytes_max=len(self.data),
         )
-        return fetched.body
+        return bytes(fetched.body)
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
         """Return a copy of the bytes, as `ReadableLog.read_bytes` does."""
         return self.data[position - self.position : position - self.position + length]
+
+    def read_ranges(self, ranges: Sequence[tuple[int, int]], *, nowait: bool = False) -> bytearray:
+        return bytearray().join(self.read_bytes(*part) for part in ranges)
 
 
 @define(eq=False)

@@ -145,7 +145,7 @@ class ArchivedKeySearch:
             record = await broker.archive.cold_reads.wait_for(download, self.owner, chunk.id)
         else:
             read = partial(broker.reader.read, unit, (0,))
-            record = (await wait_for_read(read, broker.cold_reads, self.owner)).body
+            record = bytes((await wait_for_read(read, broker.cold_reads, self.owner)).body)
         return record if self.query.matches_record(decode_record(record)) else None
 
     def _download(self, chunk: Chunk, candidate: _Candidate) -> bytes:

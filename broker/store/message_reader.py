@@ -2,8 +2,9 @@
 
 Invariants: A consumer receives only complete records with intact bodies. The queue offset and the
 physical offset are blank in the log, and are filled in here. At least one message is returned, even
-if it exceeds the size limit. Records that are close together are fetched with a single read. No
-state is kept between calls, so a call that would block can be retried in a worker thread.
+if it exceeds the size limit. Records that are close together are fetched with one system call, and
+a response is verified and packed in the buffer that it was read into. No state is kept between
+calls, so a call that would block can be retried in a worker thread.
 
 See also: `consume_queues` finds the units, `units` reads the records in chunks,
 `dledger_py.remoting.wire.message` parses records, and `filters` matches their properties.
@@ -39,13 +40,14 @@ from dledger_py.remoting.wire.message import (
 )
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt
+from dledger_py.storage.segment import Range
 
 # The maximum number of messages per pull. RocketMQ returns at most 32.
 MESSAGES_MAX: Final = 256
 # The maximum size of a pull response, as in RocketMQ. A larger first message is sent alone.
 BYTES_MAX: Final = 256 * 1024
 
-READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits a single read, including its gaps.
+READ_BYTES_MAX: Final = 2 * BYTES_MAX  # This limits the buffer of a read, including its gaps.
 SELECT_UNITS: Final = 64  # Units are read in batches of this size. A response rarely needs more.
 # The maximum number of record bytes that one pull examines. Checking them takes 1 ms.
 SELECT_BYTES_MAX: Final = 4 * BYTES_MAX
@@ -57,12 +59,23 @@ _unpack_location = UNIT_LOCATION.unpack_from  # (log position, size)
 # A prefix of this size contains the store timestamp, even if the born host is an IPv6 address.
 _TIME_HEAD_BYTES: Final = 76
 
+Run = tuple[int, int, Sequence[int]]
+"""A range of the log: (log position, length, indexes of the units whose records it covers)."""
+
 
 class ReadableLog(Protocol):
-    """The part of the log's interface that this module uses."""
+    """The part of the log's interface that reads a single record."""
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
         """Return a copy of the bytes. With `nowait`, raise `BlockingIOError` instead of waiting."""
+        ...
+
+
+class MessageLog(ReadableLog, Protocol):
+    """The part of the log's interface that `MessageReader` uses."""
+
+    def read_ranges(self, ranges: Sequence[Range], *, nowait: bool = False) -> bytearray:
+        """Like `read_bytes`, but concatenate several ranges, in ascending order."""
         ...
 
 
@@ -75,7 +88,7 @@ class RememberingLog:
     """
 
     _log: ReadableLog
-    _reads: dict[tuple[int, int], bytes] = field(factory=dict, init=False)
+    _reads: dict[Range, bytes] = field(factory=dict, init=False)
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
         """Return a copy of the bytes, as `ReadableLog.read_bytes` does."""
@@ -86,6 +99,9 @@ class RememberingLog:
             self._reads[position, length] = bytes(buffer)
         return buffer
 
+    def read_ranges(self, ranges: Sequence[Range], *, nowait: bool = False) -> bytearray:
+        return bytearray().join(self.read_bytes(*part, nowait=nowait) for part in ranges)
+
 
 @define(kw_only=True)
 class FetchedRecords:
@@ -94,7 +110,7 @@ class FetchedRecords:
     Instances are never modified. A frozen class would slow down every pull.
     """
 
-    body: bytes
+    body: bytes | bytearray
     messages: int
     next_offset: int
     """The offset after the last unit that was examined."""
@@ -104,7 +120,7 @@ class FetchedRecords:
 class MessageReader:
     """Reads message records from one log, or from the archive if the units refer to it."""
 
-    log: ReadableLog
+    log: MessageLog
     _archived_records: dict[int, bytes] | None = None
     """The archived records that have been read, keyed by log position. See `remembering`."""
 
@@ -132,6 +148,7 @@ class MessageReader:
         cannot be read.
         """
         offsets = units.offsets
+        body: bytes | bytearray
         if units.chunks is not None:
             records = ArchivedRecords(units, units.chunks)
             messages = _count_within(units, selected[:messages_max], bytes_max)
@@ -140,16 +157,35 @@ class MessageReader:
             else:
                 body = b"".join(self._read_archived(records, selected[:messages], nowait))
         else:
-            data, parts, messages = units.data, [], 0
-            for start, length, numbers in _plan_reads(data, selected, messages_max, bytes_max):
-                buffer = self.log.read_bytes(start, length, nowait=nowait)
-                size = _extract_records(buffer, data, numbers, offsets[0])
-                del buffer[size:]
-                parts.append(buffer)
-                messages += len(numbers)
-            body = b"".join(parts)
+            runs = _plan_reads(units.data, selected, messages_max, bytes_max)
+            body, messages = self._read_runs(units, runs, nowait)
         next_offset = offsets[selected[messages]] if messages < len(selected) else units.next_offset
         return FetchedRecords(body=body, messages=messages, next_offset=next_offset)
+
+    def _read_runs(self, units: Units, runs: list[Run], nowait: bool) -> tuple[bytearray, int]:
+        """Return the records and their number. They usually stay in the buffer of the one read."""
+        body, messages = bytearray(), 0
+        while runs:
+            ranges: list[Range] = []
+            read_bytes = 0
+            for start, length, _numbers in runs:
+                read_bytes += length
+                if read_bytes > READ_BYTES_MAX and ranges:
+                    break
+                ranges.append((start, length))
+            buffer = self.log.read_ranges(ranges, nowait=nowait)
+            first_offset, run_at, total = units.offsets[0], 0, 0
+            for _start, length, numbers in runs[: len(ranges)]:
+                total = _extract_records(buffer, run_at, total, units.data, numbers, first_offset)
+                run_at += length
+                messages += len(numbers)
+            del buffer[total:]
+            if body:
+                body += buffer
+            else:
+                body = buffer
+            runs = runs[len(ranges) :]
+        return body, messages
 
     def select(
         self,
@@ -380,12 +416,16 @@ class LogReader:
     losses: LogLosses
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
+        return self.read_ranges([(position, length)], nowait=nowait)
+
+    def read_ranges(self, ranges: Sequence[Range], *, nowait: bool = False) -> bytearray:
         if self.losses.shift:
-            if self.losses.positions.skip(position) != position:
-                raise LookupError(f"the message at position {position} has been lost")
-            position = self.losses.in_log(position)
+            for position, _length in ranges:
+                if self.losses.positions.skip(position) != position:
+                    raise LookupError(f"the message at position {position} has been lost")
+            ranges = [(self.losses.in_log(position), length) for position, length in ranges]
         try:
-            return self.ledger.log.read_verified(position, length, nowait=nowait)
+            return self.ledger.log.read_verified(ranges, nowait=nowait)
         except BlockingIOError:
             raise
         except (Corrupt, OSError) as error:
@@ -417,10 +457,13 @@ class IndexedReader:
     log: LogReader
 
     def read_bytes(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
+        return self.read_ranges([(position, length)], nowait=nowait)
+
+    def read_ranges(self, ranges: Sequence[Range], *, nowait: bool = False) -> bytearray:
         try:
-            return self.log.read_bytes(position, length, nowait=nowait)
+            return self.log.read_ranges(ranges, nowait=nowait)
         except LookupError as error:
-            if self.log.losses.in_log(position) < self.log.ledger.first_position:
+            if self.log.losses.in_log(ranges[0][0]) < self.log.ledger.first_position:
                 raise MessagesTrimmed from error
             raise FailStop(
                 f"consume queue refers to a position outside the log: {error}"
@@ -443,22 +486,26 @@ def _join_records(parts: Sequence[memoryview], next_offset: int) -> FetchedRecor
     return FetchedRecords(body=b"".join(parts), messages=len(parts), next_offset=next_offset)
 
 
-Run = tuple[int, int, Sequence[int]]
-"""A single read: (log position, length, indexes of the units whose records it covers)."""
-
-
 def _extract_records(
-    buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int
+    buffer: bytearray,
+    run_at: int,
+    total: int,
+    units: bytes,
+    numbers: Sequence[int],
+    first_offset: int,
 ) -> int:
-    """Verify the records in a buffer, fill in their offsets, and pack them at the buffer's start.
+    """Verify the records of the run at `run_at`, fill in their offsets, and pack them.
 
-    Return their total size. **Raises** `Reopen` if a record is corrupt.
+    They follow the `total` bytes that are already packed at the buffer's start. Return the new
+    total. **Raises** `Reopen` if a record is corrupt.
     """
-    compiled = native.compiled
-    if compiled and (total := compiled.extract_records(buffer, units, numbers, first_offset)):
-        return total
-    start, _size = _unpack_location(units, numbers[0] * UNIT.size)
-    total = 0
+    if native.compiled and (
+        packed := native.compiled.extract_records(
+            buffer, run_at, total, units, numbers, first_offset
+        )
+    ):
+        return packed
+    start = _unpack_location(units, numbers[0] * UNIT.size)[0] - run_at
     with memoryview(buffer) as view:
         for number in numbers:
             position, size = _unpack_location(units, number * UNIT.size)

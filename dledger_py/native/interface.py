@@ -172,7 +172,14 @@ class HotPath(Protocol):
         """Group index entries into log read ranges, like `message_reader._plan_reads`. (pulls.c)"""
 
     def extract_records(
-        self, buffer: bytearray, units: bytes, numbers: Sequence[int], first_offset: int, /
+        self,
+        buffer: bytearray,
+        run_at: int,
+        total: int,
+        units: bytes,
+        numbers: Sequence[int],
+        first_offset: int,
+        /,
     ) -> int | None:
         """Extract the records from a buffer, like `message_reader._extract_records`. (pulls.c)"""
 

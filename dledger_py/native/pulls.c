@@ -105,17 +105,19 @@ PyObject *extract_records(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Py_buffer buffer;
     Span units;
     PyObject *numbers;
+    Py_ssize_t run_at, total, count;
     unsigned long long first_offset;
-    if (!PyArg_ParseTuple(arguments, "w*y#OK", &buffer, &units.at, &units.size, &numbers,
-                          &first_offset))
+    if (!PyArg_ParseTuple(arguments, "w*nny#OK", &buffer, &run_at, &total, &units.at, &units.size,
+                          &numbers, &first_offset))
         return NULL;
     Wanted *all;
-    Py_ssize_t count, total = 0;
     Outcome outcome = read_units(units, numbers, &all, &count);
+    if (outcome == DONE && (total < 0 || total > run_at || run_at > buffer.len))
+        outcome = DECLINED;
     if (outcome == DONE) /* Check first, so that a declined buffer is unchanged. */
-        outcome = check_run((Span){buffer.buf, buffer.len}, all, count);
+        outcome = check_run((Span){(char *)buffer.buf + run_at, buffer.len - run_at}, all, count);
     for (Py_ssize_t i = 0; outcome == DONE && i < count; total += all[i++].size) {
-        char *from = (char *)buffer.buf + (all[i].position - all[0].position);
+        char *from = (char *)buffer.buf + run_at + (all[i].position - all[0].position);
         char *to = (char *)buffer.buf + total;
         if (to != from)
             memmove(to, from, all[i].size);

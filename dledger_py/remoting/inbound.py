@@ -241,7 +241,7 @@ class InboundConnection:
 
     # --- methods for handlers
 
-    def respond(self, request_size: int, head: bytes, body: bytes) -> None:
+    def respond(self, request_size: int, head: bytes, body: bytes | memoryview) -> None:
         """Queue a response, and mark its request as complete."""
         if self.closed:
             return
@@ -450,7 +450,7 @@ class InboundConnection:
             or self.out_bytes >= self._server.quota_for(self).out_bytes
         )
 
-    def _put(self, head: bytes, body: bytes) -> None:
+    def _put(self, head: bytes, body: bytes | memoryview) -> None:
         self.out.append(head)
         self.out_bytes += len(head)
         if body:

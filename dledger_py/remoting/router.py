@@ -82,7 +82,7 @@ class Response(Generic[ReplyT]):
     """
 
     header: ReplyT = None  # type: ignore[assignment]  # no header is the usual case
-    body: bytes = b""
+    body: bytes | memoryview = b""
     code: int = ResponseCode.SUCCESS
     remark: str | None = None
     rendered: bytes = b""
@@ -140,7 +140,7 @@ class Connection(Protocol):
 class ResponseWriter(Connection, Protocol):
     """A connection to which responses can be written."""
 
-    def respond(self, request_size: int, head: bytes, body: bytes) -> None:
+    def respond(self, request_size: int, head: bytes, body: bytes | memoryview) -> None:
         """Queue a response (empty for a one-way request), and mark the request as complete."""
 
     def respond_all(self, requests: int, request_bytes: int, responses: bytes) -> None:

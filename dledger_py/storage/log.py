@@ -37,7 +37,7 @@ from dledger_py.storage.formats import (
     peek_entry_header,
     walk,
 )
-from dledger_py.storage.segment import Segments
+from dledger_py.storage.segment import Range, Segments
 from dledger_py.storage.sparse_index import INDEX_INTERVAL_BYTES, SparseIndex
 from dledger_py.storage.summaries import summarise, write_summary
 
@@ -503,36 +503,45 @@ class Log:
         **Raises** LookupError if the range is trimmed or not yet written, and Corrupt if a segment
         file is truncated.
         """
-        with self._lock:
-            start, limit = self._start, self._readable_limit()
-        if position < start.position or length < 0 or position + length > limit:
-            raise self._out_of_range(position, length, limit)
-        buffer = bytearray(length)
-        try:
-            read_count = self._segments.read_into(memoryview(buffer), position, nowait=nowait)
-            if read_count < length:
-                raise self._corrupt(
-                    position + read_count, "unexpected end of file: the segment is truncated"
-                )
-        except FileNotFoundError:
-            if position >= self._start.position:
-                raise
-            raise self._out_of_range(position, length, limit) from None
-        return buffer
+        return self._read_ranges([(position, length)], nowait)
 
-    def read_verified(self, position: int, length: int, *, nowait: bool = False) -> bytearray:
-        """Like `read_bytes`, but the entries have been verified at least once since startup.
+    def read_verified(self, ranges: Sequence[Range], *, nowait: bool = False) -> bytearray:
+        """Read ranges into one buffer like `read_bytes`, from entries verified since startup.
 
         **Raises** Corrupt if they, or other entries nearby, are damaged.
         """
-        buffer = self.read_bytes(position, length, nowait=nowait)
-        if position < self._unverified_end:
+        buffer = self._read_ranges(ranges, nowait)
+        for position, length in ranges:
+            if position >= self._unverified_end:
+                continue
             last = min(position + length, self._unverified_end) - 1
             for span in range(position // VERIFIED_SPAN_BYTES, last // VERIFIED_SPAN_BYTES + 1):
                 if span not in self._verified_spans:
                     if nowait:
                         raise BlockingIOError(errno.EAGAIN, "the entries must be verified first")
                     self._verify_span(span)
+        return buffer
+
+    def _read_ranges(self, ranges: Sequence[Range], nowait: bool) -> bytearray:
+        with self._lock:
+            first, limit = self._start.position, self._readable_limit()
+        size = 0
+        for position, length in ranges:
+            if not first <= position <= position + length <= limit:
+                raise self._out_of_range(position, length, limit)
+            size += length
+        try:
+            return self._read_files(ranges, size, nowait=nowait)
+        except FileNotFoundError:
+            if min(ranges)[0] >= self._start.position:
+                raise
+            raise self._out_of_range(*min(ranges), limit) from None
+
+    def _read_files(self, ranges: Sequence[Range], size: int, *, nowait: bool = False) -> bytearray:
+        buffer = bytearray(size)
+        missing = self._segments.read_into(memoryview(buffer), ranges, nowait=nowait)
+        if missing is not None:
+            raise self._corrupt(missing, "unexpected end of file: the segment is truncated")
         return buffer
 
     def _verify_span(self, span: int) -> None:
@@ -615,14 +624,8 @@ class Log:
 
     def _walk(self, index: int, start: int, size: int, limit: int) -> tuple[bytearray, Walk]:
         """Read and verify entries from `start`, stopping before the first incomplete one."""
-        data = bytearray(size)
-        buffer = memoryview(data)
-        read_count = self._segments.read_into(buffer, start)
-        if read_count < size:
-            raise self._corrupt(
-                start + read_count, "unexpected end of file: the segment is truncated"
-            )
-        walk_result = _walk_from(buffer, index, start)
+        data = self._read_files([(start, size)], size)
+        walk_result = _walk_from(memoryview(data), index, start)
         if walk_result.bad is not None and (
             not walk_result.bad.needed_bytes or size == limit - start
         ):

@@ -14,6 +14,7 @@ import os
 import threading
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
+from collections.abc import Sequence
 
 from attrs import define, field
 
@@ -24,6 +25,11 @@ from dledger_py.storage.formats import HEADER_BLOCK_BYTES, End, segment_name
 # the newest 4 GiB. Consumers that read older data share the same cache, and reopening a file costs
 # a few microseconds.
 READ_FILES_MAX = 64
+
+_NO_END = 1 << 63  # The active segment extends beyond every position.
+
+Range = tuple[int, int]
+"""A part of the log: (position, length)."""
 
 
 @define(eq=False)
@@ -107,33 +113,41 @@ class Segments:
 
     # -- reading (any thread)
 
-    def read_into(self, buffer: memoryview, position: int, *, nowait: bool = False) -> int:
-        """Fill the buffer from log position `position`, and return the number of bytes read.
+    def read_into(
+        self, buffer: memoryview, ranges: Sequence[Range], *, nowait: bool = False
+    ) -> int | None:
+        """Fill the buffer with these ranges of the log, one after another.
 
-        A read may span segments. It is short only if a file is truncated.
+        A range may span segments. If a file is truncated, return the first missing position.
 
         **Raises** BlockingIOError if `nowait` is set and the data is not cached, and
         FileNotFoundError if a segment was just removed.
         """
-        filled_bytes = 0
-        while filled_bytes < len(buffer):
-            at = position + filled_bytes
-            start, stop = self._span(at)
-            count = len(buffer) - filled_bytes
-            if stop is not None:
-                count = min(count, stop - at)
-            open_file = self._acquire(start)
-            try:
-                part = buffer[filled_bytes : filled_bytes + count]
-                read_count = open_file.file.pread_into(
-                    part, HEADER_BLOCK_BYTES + at - start, nowait=nowait
-                )
-            finally:
+        open_file, start, stop, filled_bytes = None, 0, 0, 0
+        try:
+            for position, length in ranges:
+                while length:
+                    if open_file is None or not start <= position < stop:
+                        if open_file is not None:
+                            self._release(open_file)
+                            open_file = None
+                        start, stop = self._span(position)
+                        open_file = self._acquire(start)
+                    count = length if position + length <= stop else stop - position
+                    read_count = open_file.file.pread_into(
+                        buffer[filled_bytes : filled_bytes + count],
+                        HEADER_BLOCK_BYTES + position - start,
+                        nowait=nowait,
+                    )
+                    if read_count < count:
+                        return position + read_count
+                    filled_bytes += count
+                    position += count
+                    length -= count
+        finally:
+            if open_file is not None:
                 self._release(open_file)
-            filled_bytes += read_count
-            if read_count < count:
-                break
-        return filled_bytes
+        return None
 
     def locate(self, position: int) -> tuple[str, int]:
         """Return the file and offset of a log position, for error messages."""
@@ -152,13 +166,13 @@ class Segments:
                 self._evict(open_file)
             self._open_files.clear()
 
-    def _span(self, position: int) -> tuple[int, int | None]:
+    def _span(self, position: int) -> tuple[int, int]:
         """Return the start positions of the segment that contains `position` and the next one."""
         with self._lock:
             at = bisect_right(self._starts, position)
             if not at:
                 raise self._missing_segment_error(position)
-            return self._starts[at - 1], self._starts[at] if at < len(self._starts) else None
+            return self._starts[at - 1], self._starts[at] if at < len(self._starts) else _NO_END
 
     def _acquire(self, start: int) -> _OpenFile:
         with self._lock:

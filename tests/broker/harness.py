@@ -253,8 +253,8 @@ class FakeLedger:
             raise LookupError(position)
         return self.data[position : position + length]
 
-    def read_verified(self, position: int, length: int, *, nowait: bool = False):
-        return self.read_bytes(position, length, nowait=nowait)
+    def read_verified(self, ranges, *, nowait: bool = False):
+        return bytearray().join(self.read_bytes(*part, nowait=nowait) for part in ranges)
 
 
 class Clock(RealHost):

@@ -115,9 +115,9 @@ def test_c_and_python_agree_on_read_plans(both, seed) -> None:
 
 
 def test_c_and_python_agree_on_pulled_records(both, seed) -> None:
-    def extract(log: bytes, units: bytes, numbers: range) -> bytearray:
-        buffer = bytearray(log)
-        return buffer[: _extract_records(buffer, units, numbers, 2**33)]
+    def extract(log: bytes, units: bytes, numbers: range, run_at: int) -> bytearray:
+        buffer = bytearray(b"packed" + bytes(run_at - 6) + log)
+        return buffer[: _extract_records(buffer, run_at, 6, units, numbers, 2**33)]
 
     random = Random(seed)
     for _ in range(ROUNDS):
@@ -131,6 +131,7 @@ def test_c_and_python_agree_on_pulled_records(both, seed) -> None:
                 extract,
                 *variant,
                 every_other,
+                random.choice([6, 7, 500]),
                 raising=(Reopen, struct.error, OverflowError, IndexError),
             )
 

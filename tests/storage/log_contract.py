@@ -240,6 +240,10 @@ def _check_reads(files: FileSystem, directory: str) -> None:
     everything = log.read_bytes(0, log.end_position)
     assert b"".join(bytes(e.raw) for e in log.read(1, 10**8)) == everything
     assert everything[5:9] == log.read_bytes(5, 4, nowait=False)
+    ranges = [(5, 4), (11, 0), (20, len(everything) - 40), (len(everything) - 3, 3), (1, 2)]
+    assert b"".join(everything[at : at + size] for at, size in ranges) == log.read_verified(ranges)
+    with pytest.raises(LookupError):
+        log.read_verified([(5, 4), (len(everything), 1)])
     with suppress(BlockingIOError):
         assert everything[5:9] == log.read_bytes(5, 4, nowait=True)
     for first in (0, log.last_index + 1):

@@ -66,10 +66,10 @@ def test_read_during_a_truncation_is_retried_and_not_mistaken_for_corruption() -
     log = model.opened.log
     whole = log._segments.read_into
 
-    def overtaken(buffer: memoryview, position: int, *, nowait: bool = False) -> int:
+    def overtaken(buffer: memoryview, ranges, *, nowait: bool = False):
         log._segments.read_into = whole
         model.truncate(2, 2, 90)
-        return whole(buffer, position, nowait=nowait)
+        return whole(buffer, ranges, nowait=nowait)
 
     log._segments = _Shadow(log._segments, overtaken)
     assert [(1, 1), (2, 2)] == [(e.index, e.term) for e in log.read(1, 10**6)]

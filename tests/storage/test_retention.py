@@ -136,11 +136,9 @@ def test_reading_trimmed_entries_reports_where_the_log_starts(
     log = model.opened.log
     whole = Segments.read_into
 
-    def overtaken(
-        segments: Segments, buffer: memoryview, position: int, *, nowait: bool = False
-    ) -> int:
+    def overtaken(segments: Segments, buffer: memoryview, ranges, *, nowait: bool = False):
         model.drop(3)
-        return whole(segments, buffer, position, nowait=nowait)
+        return whole(segments, buffer, ranges, nowait=nowait)
 
     monkeypatch.setattr(Segments, "read_into", overtaken)
     if how == "scrub":

@@ -22,11 +22,11 @@ def test_a_segment_with_a_summary_is_verified_by_its_first_read(tmp_path, instan
     opened = recover(RealFiles(), str(tmp_path), ME, SEGMENT_BYTES)
     try:
         with pytest.raises(BlockingIOError):
-            opened.log.read_verified(100, 1, nowait=True)
+            opened.log.read_verified([(100, 1)], nowait=True)
         if damaged:
             with pytest.raises(Corrupt):
-                opened.log.read_verified(100, 1)
+                opened.log.read_verified([(opened.log.end_position - 1, 1), (100, 1)])
         else:
-            assert b"\0" == opened.log.read_verified(100, 1)
+            assert b"\0" == opened.log.read_verified([(100, 1)])
     finally:
         opened.close()

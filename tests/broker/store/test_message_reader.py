@@ -58,6 +58,7 @@ class FakeLog:
 
     stored: bytearray = field(factory=bytearray)
     reads: list[tuple[int, int]] = field(factory=list)
+    buffer_sizes: list[int] = field(factory=list)
     cached: bool = True
 
     def append(self, data: bytes) -> int:
@@ -72,6 +73,11 @@ class FakeLog:
             raise LookupError(f"{length} bytes at {position}")
         self.reads.append((position, length))
         return self.stored[position : position + length]
+
+    def read_ranges(self, ranges, *, nowait: bool = False) -> bytearray:
+        buffer = bytearray().join(self.read_bytes(*part, nowait=nowait) for part in ranges)
+        self.buffer_sizes.append(len(buffer))
+        return buffer
 
 
 def stored(log: FakeLog, *records: bytes, gap: int = 0) -> bytes:
@@ -122,7 +128,22 @@ def test_distant_records_are_read_separately(gap: int, reads: int) -> None:
     fetched = MessageReader(log).read(Units.in_log(units, 0), [0, 1])
 
     assert [b"a", b"b"] == [r.body for r in decode_records(fetched.body)]
-    assert reads == len(log.reads)
+    assert (reads, 1) == (len(log.reads), len(log.buffer_sizes))
+
+
+@pytest.mark.parametrize("damaged", range(4))
+def test_a_corrupt_record_is_found_in_any_range_of_a_read(damaged: int) -> None:
+    log = FakeLog()
+    pairs = [(record(b"body 0"), record(b"body 1")), (record(b"body 2"), record(b"body 3"))]
+    units = stored(log, *pairs[0], gap=9)
+    log.append(bytes(GAP_BYTES_MAX))
+    units = Units.in_log(units + stored(log, *pairs[1], gap=9), 0)
+    found = decode_records(MessageReader(log).read(units, range(4)).body)
+    assert [(n, b"body %d" % n) for n in range(4)] == [(r.queue_offset, r.body) for r in found]
+    log.stored[log.stored.index(b"body %d" % damaged)] ^= 1
+
+    with pytest.raises(Reopen, match=f"position {found[damaged].physical_offset}$"):
+        MessageReader(log).read(units, range(4))
 
 
 def test_the_size_of_each_read_is_bounded() -> None:
@@ -134,7 +155,7 @@ def test_the_size_of_each_read_is_bounded() -> None:
     )
 
     assert 100 == fetched.messages == len(decode_records(fetched.body))
-    assert max(length for _, length in log.reads) <= READ_BYTES_MAX
+    assert max(log.buffer_sizes) <= READ_BYTES_MAX
 
 
 def test_only_selected_units_are_returned() -> None:
