@@ -86,11 +86,12 @@ INLINE_BACKLOG_BYTES_MAX = 32 << 20
 A larger backlog means that the disk cannot keep up, and the kernel may soon block the writer.
 """
 
-SYNC_THRESHOLD_BYTES = 4 << 20
+SYNC_THRESHOLD_BYTES = 1 << 20
 """With `flush = "async"`, the amount of unsynced data that triggers a background sync.
 
-When a segment becomes full, all writes must wait for it to be synced. Background syncs keep the
-amount of unsynced data small, so the wait takes only milliseconds.
+When a segment becomes full, all writes must wait for it to be synced. That wait determines the
+p99.9 latency of sends, and background syncs shorten it by keeping the amount of unsynced data
+small.
 """
 
 SYNC_INTERVAL_SHARE = 0.5

@@ -272,6 +272,13 @@ def test_large_writes_go_to_the_thread(harness) -> None:
     assert not harness.submit(INLINE_BYTES_MAX + 1)
 
 
+def test_a_full_segment_has_little_left_to_sync(harness) -> None:
+    while harness.submit(90_000):
+        harness.work_off()
+        assert harness.log.end_position - harness.log.durable_position < 1 << 20
+    assert SEGMENT_BYTES < harness.log.end_position
+
+
 def test_the_loop_writes_while_the_thread_syncs(monkeypatch) -> None:
     monkeypatch.setattr(log_writer, "SYNC_THRESHOLD_BYTES", 300_000)
     harness = WriterHarness(sync=False)
