@@ -2,7 +2,7 @@
 
 Sends do not wait for the index. The task reads the log in a worker thread, one range at a time, and
 each range takes less than a millisecond. The task pauses between ranges to limit its load. It runs
-for a quarter of the time when the broker is idle, and for much less while it stores or delivers
+for 15% of the time when the broker is idle, and for much less while it stores or delivers
 messages. The index may therefore fall far behind on a busy broker. Searches compensate by scanning
 the log from `next_index` onward (see `key_search`).
 
@@ -40,7 +40,7 @@ ROUND_INTERVAL_S: Final = 0.05
 IDLE_INTERVAL_S: Final = 0.25
 """The interval between checks while there is nothing to index."""
 
-IDLE_TIME_SHARE: Final = 0.25
+IDLE_TIME_SHARE: Final = 0.15
 LIGHT_LOAD_TIME_SHARE: Final = 0.05
 BUSY_TIME_SHARE: Final = 0.01
 BACKLOG_TIME_SHARE: Final = 0.04

@@ -22,6 +22,7 @@ from zlib import crc32
 
 from attrs import frozen
 
+from dledger_py import native
 from dledger_py.broker.state.codec import messages_in
 from dledger_py.broker.store.stored_records import SearchedEntry
 from dledger_py.storage.formats import KIND_COMMAND, entry_crc
@@ -105,6 +106,15 @@ def read_range(log: LogEntries, first_index: int, through_index: int) -> KeyRang
 
 def hashes_in(raw: bytes) -> bytes:
     """Return the hashes of all byte sequences in `raw` that could be keys."""
+    hashes = array("I", set(map(crc32, _find_keys(raw))))
+    if sys.byteorder == "little":
+        hashes.byteswap()
+    return hashes.tobytes()
+
+
+def _find_keys(raw: bytes) -> list[bytes]:
+    if native.compiled:
+        return native.compiled.find_keys(raw)
     # Two passes of `split` take a third of the time needed to decode each record. A regular
     # expression that matches both names is slower than the two passes together.
     words = [
@@ -112,10 +122,7 @@ def hashes_in(raw: bytes) -> bytes:
     ]
     for piece in raw.split(_KEYS)[1:]:
         words += piece.partition(b"\x02")[0].partition(b"\0")[0].split(b" ")
-    hashes = array("I", set(map(crc32, words)))
-    if sys.byteorder == "little":
-        hashes.byteswap()
-    return hashes.tobytes()
+    return words
 
 
 def candidate_ranges(

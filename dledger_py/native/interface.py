@@ -183,6 +183,9 @@ class HotPath(Protocol):
     ) -> int | None:
         """Extract the records from a buffer, like `message_reader._extract_records`. (pulls.c)"""
 
+    def find_keys(self, raw: bytes, /) -> list[bytes]:
+        """Find the possible keys, like `key_ranges._find_keys`, in any order. (properties.c)"""
+
     def count_leading(
         self,
         buffer: bytearray,

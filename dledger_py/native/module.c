@@ -13,6 +13,7 @@ static PyMethodDef functions[] = {
     {"copy_due_records", copy_due_records, METH_VARARGS, NULL},
     {"append_units", append_units, METH_VARARGS, NULL},
     {"plan_reads", plan_reads, METH_VARARGS, NULL},
+    {"find_keys", find_keys, METH_VARARGS, NULL},
     {"count_leading", count_leading, METH_VARARGS, NULL},
     {"extract_records", extract_records, METH_VARARGS, NULL},
     {"copy_records", copy_records, METH_VARARGS, NULL},

@@ -218,4 +218,4 @@ Function read_sends, render_answers, encode_batch, encode_put_messages, apply_pu
     encode_received_message, split_call_frames, decode_headers, read_grpc_send, encode_integers,
     decode_raft_message, walk_entries, add_identities, survey_apache_records, copy_apache_records,
     copy_records, index_records, sort_numbers, count_leading, split_peer_frames, encode_entries,
-    describe_entries, forward_sends, relay_responses;
+    describe_entries, forward_sends, relay_responses, find_keys;

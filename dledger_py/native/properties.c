@@ -56,3 +56,41 @@ bool find_tags_code(Span properties, int *code) {
     *code = (int32_t)hash;
     return true;
 }
+
+static bool name_ends_at(Span raw, const char *at, Span name) {
+    return at + 1 - raw.at >= name.size && memcmp(at + 1 - name.size, name.at, name.size) == 0;
+}
+
+/* Append the words of the value at `at`. It ends at byte 0 or 2, or where the name is repeated. */
+static bool append_words(PyObject *words, Span raw, const char *at, Span name, char separator) {
+    const char *word = at, *end = raw.at + raw.size;
+    for (; at < end && *at && *at != '\2'; at++) {
+        if (*at == '\1' && name_ends_at(raw, at, name)) {
+            at -= name.size - 1;
+            break;
+        }
+        if (*at == separator) {
+            if (!append_new(words, PyBytes_FromStringAndSize(word, at - word)))
+                return false;
+            word = at + 1;
+        }
+    }
+    return append_new(words, PyBytes_FromStringAndSize(word, at - word));
+}
+
+PyObject *find_keys(PyObject *Py_UNUSED(module), PyObject *arguments) {
+    const Span keys = LITERAL("KEYS\1"), unique_key = LITERAL("UNIQ_KEY\1");
+    Span raw;
+    if (!PyArg_ParseTuple(arguments, "y#", &raw.at, &raw.size))
+        return NULL;
+    PyObject *words = PyList_New(0);
+    bool appended = words != NULL;
+    const char *end = raw.at + raw.size;
+    for (const char *at = raw.at; appended && (at = memchr(at, '\1', end - at)); at++) {
+        if (name_ends_at(raw, at, keys))
+            appended = append_words(words, raw, at + 1, keys, ' ');
+        else if (name_ends_at(raw, at, unique_key))
+            appended = append_words(words, raw, at + 1, unique_key, '\0');
+    }
+    return result_of(appended ? DONE : FAILED, words);
+}

@@ -9,6 +9,7 @@ from dledger_py.broker.formats import UNIT
 from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
+from dledger_py.broker.store.key_ranges import _find_keys
 from dledger_py.broker.store.message_reader import _count_leading, _extract_records, _plan_reads
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import (
@@ -172,3 +173,13 @@ def test_c_and_python_agree_on_records_copied_for_the_archive(both, seed) -> Non
             both.agree(copy, *variant, raising=(Reopen, struct.error, OverflowError, IndexError))
 
     assert ROUNDS < both.taken["copy_records"] < 3 * ROUNDS
+
+
+def test_c_and_python_agree_on_the_keys_in_a_range(both, seed) -> None:
+    random = Random(seed)
+    pieces = [b"KEYS\1", b"UNIQ_KEY\1", b"KEY", b"S", b"UNIQ_", b"\0", b"\1", b"\2", b" ", b"order"]
+    for _ in range(10 * ROUNDS):
+        raw = b"".join(random.choices(pieces, k=random.randrange(12)))
+        both.agree(lambda raw: sorted(_find_keys(raw)), raw)
+
+    assert 10 * ROUNDS == both.taken["find_keys"]

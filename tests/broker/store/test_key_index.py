@@ -174,7 +174,7 @@ def test_indexing_takes_a_small_share_of_a_busy_brokers_time() -> None:
     rates = (0, 100_000, 700_000)
     shares = [indexing_time_share(bytes_per_s=r, behind_bytes=n) for r in rates for n in (0, far)]
 
-    assert [0.25, 0.25, 0.05, 0.05, 0.01, 0.04] == shares
+    assert [0.15, 0.15, 0.05, 0.05, 0.01, 0.04] == shares
 
 
 async def test_deliveries_count_as_load(tmp_path, monkeypatch, autojump_clock) -> None:
