@@ -72,10 +72,9 @@ STEP_DOWN_TIMEOUT_S = 2.0
 
 POSTPONED_ENTRIES_MAX = 8
 POSTPONED_TICKS_MAX = 3
-POSTPONED_BYTES_MAX = 128 << 10
-"""While no request waits for a follower's state, the follower applies its entries in groups, which
-halves their cost. A group ends after this many entries or ticks, or once this many bytes are on
-disk. Applying them earlier would delay the writer thread, which needs the GIL.
+POSTPONED_APPEND_BYTES_MAX = 16 << 10
+"""While a follower receives small appends and nobody waits for its state, it applies the entries in
+groups, which halves their cost. A group ends after this many entries or ticks.
 """
 
 _TICK = raft.Tick()
@@ -352,7 +351,7 @@ class Driver:
                         self._first_append = (message.term, message.commit)
                     self.postpones_applying = (
                         sender == self.view.leader
-                        and len(body) > 0
+                        and 0 < len(body) <= POSTPONED_APPEND_BYTES_MAX
                         and message.commit - self._applier.target < POSTPONED_ENTRIES_MAX
                         and not self._is_state_awaited()
                     )
@@ -447,8 +446,6 @@ class Driver:
         self.post(raft.ClockStalled())
 
     def persisted(self, write: int) -> None:
-        if self._log.end_position - self._applier.applied_position > POSTPONED_BYTES_MAX:
-            self.postpones_applying = False
         self.post(raft.Persisted(write=write))
 
     def apply_postponed(self) -> None:

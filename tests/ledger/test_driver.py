@@ -5,11 +5,7 @@ from __future__ import annotations
 import trio
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger.driver import (
-    POSTPONED_BYTES_MAX,
-    POSTPONED_ENTRIES_MAX,
-    POSTPONED_TICKS_MAX,
-)
+from dledger_py.ledger.driver import POSTPONED_ENTRIES_MAX, POSTPONED_TICKS_MAX
 from dledger_py.ledger.peer_frames import encode_head
 from dledger_py.ledger.peer_link import PARTS_LIMIT
 from dledger_py.raft.types import AppendEntries, Entry
@@ -26,12 +22,11 @@ class Leader:
         self.batches = []
         self.round = 0
 
-    def log(self, count, *, term, padding=0):
+    def log(self, count, *, term):
         for _ in range(count):
             end = self.batches[-1].end if self.batches else EMPTY
             index = end.index + 1
-            payload = b"%d of %d" % (index, term) + b" " * padding
-            entry = Entry(index=index, term=term, kind=1, payload=payload)
+            entry = Entry(index=index, term=term, kind=1, payload=b"%d of %d" % (index, term))
             self.entries.append(entry)
             self.batches.append(batch.encode(end, [entry]))
 
@@ -146,25 +141,6 @@ async def test_follower_applies_in_groups_unless_its_state_is_awaited(open_group
         assert 13 == await applied_after(15, 15, commit=14)
         follower.ledger.apply_postponed()
         assert 14 == len(follower.machine.commands)
-
-
-async def test_follower_applies_large_entries_once_the_next_append_is_on_disk(
-    open_group, monkeypatch
-):
-    async with open_group(3) as group:
-        follower, leader = group.make("n0"), Leader()
-        follower.ledger.apply_in_groups(unless=lambda: False)
-        await group.nursery.start(follower.run)
-        driver = follower.ledger.parts.driver
-        monkeypatch.setattr(driver._ticker, "_tick", lambda: None)
-        leader.log(2, term=1, padding=POSTPONED_BYTES_MAX)
-        driver.receive("n1", [leader.append(1, 1, term=1)])
-        await wait_until(lambda: not follower.ledger.parts.writer.statistics().waiting)
-
-        driver.receive("n1", [leader.append(2, 2, term=1, commit=1)])
-
-        assert [] == follower.machine.commands
-        await wait_until(lambda: len(follower.machine.commands) == 1)
 
 
 async def test_late_append_from_a_deposed_leader_does_not_stop_the_leader_from_applying(open_group):
