@@ -52,7 +52,7 @@ static Outcome check_send(Run *run, const SendHeader *header, Span body) {
     if (!header->opaque_text.at || !header->topic.size || has_forwarding_fields(header))
         return DECLINED;
     bool has_users = run->verifier.publisher_secret != Py_None;
-    Span user = has_users && header->fields[ACCESS_KEY].at ? header->fields[ACCESS_KEY] : LITERAL("");
+    Span key = header->fields[ACCESS_KEY], user = has_users && key.at ? key : LITERAL("");
     if (!run->topic.at) {
         run->topic = header->topic;
         run->user = user;
@@ -154,9 +154,10 @@ static bool find_id(Span json, const Span parts[3], Span *text, long long *id) {
 }
 
 static bool end_responses(PyObject *runs, Responses *r) {
-    bool is_added = !r->count || append_new(runs, Py_BuildValue("LLnny#", r->first_id, r->highest_id,
-                                                                r->count, r->request_bytes, r->start,
-                                                                (Py_ssize_t)(r->end - r->start)));
+    Py_ssize_t size = r->end - r->start;
+    bool is_added =
+        !r->count || append_new(runs, Py_BuildValue("LLnny#", r->first_id, r->highest_id, r->count,
+                                                    r->request_bytes, r->start, size));
     *r = (Responses){.start = r->start, .end = r->start};
     return is_added;
 }
@@ -208,8 +209,9 @@ PyObject *relay_responses(PyObject *Py_UNUSED(module), PyObject *arguments) {
             others_end = put_span(others_end, frame);
         rest = (Span){rest.at + frame.size, rest.size - frame.size};
     }
+    Py_ssize_t others_size = put_span(others_end, rest) - buffer;
     if (outcome != FAILED && end_responses(runs, &responses))
-        result = Py_BuildValue("Oy#", runs, buffer, (Py_ssize_t)(put_span(others_end, rest) - buffer));
+        result = Py_BuildValue("Oy#", runs, buffer, others_size);
     Py_XDECREF(runs);
     PyMem_Free(buffer);
     return result;

@@ -115,7 +115,8 @@ bool is_utf8(Span text);
 
 /* send_header.c */
 enum { PREFIX_BYTES = 8, LETTERS = 'z' - 'a' + 1 };
-enum { ACCESS_KEY = LETTERS, SIGNATURE, FORWARDED_BY, CLIENT_ADDRESS, MEMBER_SIGNATURE, FIELD_COUNT };
+enum { ACCESS_KEY = LETTERS, SIGNATURE };
+enum { FORWARDED_BY = SIGNATURE + 1, CLIENT_ADDRESS, MEMBER_SIGNATURE, FIELD_COUNT };
 
 /* The header fields, starting with those that code 310 names with a single letter. Values are still
  * JSON-escaped, and `at` is NULL for a missing field. */

@@ -156,7 +156,8 @@ static bool take_fields(Span *rest, SendHeader *header) {
         return false;
     do {
         Span name;
-        Span *field = take_string(rest, &name) ? find_field(name, header->code, header->fields) : NULL;
+        Span *field =
+            take_string(rest, &name) ? find_field(name, header->code, header->fields) : NULL;
         if (!field || !take(rest, ':') || !take_string(rest, field))
             return false;
     } while (take(rest, ','));
