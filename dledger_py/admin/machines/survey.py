@@ -1,6 +1,7 @@
 """Reads the layout of a cluster from its members and from the processes that wait beside them."""
 
 from collections.abc import Iterable, Sequence
+from math import inf
 from typing import Final
 
 import anyio
@@ -25,10 +26,12 @@ async def survey(admin: Admin, cluster: str | None, more: Sequence[MemberState] 
     **Raises** UnknownName if *cluster* is None and there are several clusters.
     """
     cluster = cluster or await admin.only_cluster()
-    deadline = anyio.current_time() + ELECTION_WAIT_S
+    deadline = inf
     while True:
         members = [_checked(member) for member in await admin.cluster_list(cluster=cluster)]
         leaders = {name: leader_among(group) for name, group in by_group(members).items()}
+        # The wait starts after the first pass, which takes long if a member does not respond.
+        deadline = min(deadline, anyio.current_time() + ELECTION_WAIT_S)
         if all(leaders.values()) or anyio.current_time() >= deadline:
             break
         await anyio.sleep(RETRY_DELAY_S)
