@@ -339,7 +339,7 @@ async def test_a_disk_read_error_stops_the_process(tmp_path, monkeypatch) -> Non
         member = await group.wait_leader()
         async with dial(member) as client:
             await send(client, "orders")
-            monkeypatch.setattr(type(member.broker.context.ledger.log), "read_bytes", _broken)
+            monkeypatch.setattr(type(member.broker.context.ledger.log), "read_verified", _broken)
             with pytest.raises((ConnectionLost, ResponseError)):
                 await pull(client, "orders")
         await member.ended.wait()
@@ -349,7 +349,7 @@ async def test_a_disk_read_error_stops_the_process(tmp_path, monkeypatch) -> Non
 
 
 async def test_a_cold_read_that_finds_corruption_stops_the_process(tmp_path, monkeypatch) -> None:
-    def cold_and_broken(_log, _position, _length, *, nowait=False) -> None:
+    def cold_and_broken(_log, _ranges, *, nowait=False) -> None:
         raise BlockingIOError if nowait else OSError(errno.EIO, os.strerror(errno.EIO))
 
     async with brokers(tmp_path, 1) as group:
@@ -358,7 +358,7 @@ async def test_a_cold_read_that_finds_corruption_stops_the_process(tmp_path, mon
         async with dial(member) as client:
             await send(client, "orders")
             monkeypatch.setattr(
-                type(member.broker.context.ledger.log), "read_bytes", cold_and_broken
+                type(member.broker.context.ledger.log), "read_verified", cold_and_broken
             )
             with pytest.raises(ConnectionLost):
                 await pull(client, "orders")

@@ -10,6 +10,7 @@ import pytest
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.store.chunk_runs import run_of
+from dledger_py.broker.store.key_ranges import _find_keys
 from dledger_py.broker.store.message_reader import _count_leading
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import RECORD_OVERHEAD
@@ -27,6 +28,7 @@ def check(data: bytes) -> None:
     with pytest.MonkeyPatch.context() as monkeypatch:
         both = ExtensionComparer(monkeypatch)
         both.index_records(data)
+        both.agree(lambda raw: sorted(_find_keys(raw)), data)
         both.agree(_sorted, array("Q", data[: len(data) // 8 * 8]))
         if len(data) >= RECORD_OVERHEAD:
             window = Window(POSITION, bytearray(data))

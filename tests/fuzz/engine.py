@@ -15,6 +15,7 @@ TARGETS = (
     "remoting",
     "proxy_header",
     "sends",
+    "forwards",
     "peers",
     "conversions",
     "sql",

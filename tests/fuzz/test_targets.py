@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from dledger_py.native.interface import HotPath
-from tests.fuzz import apache_log, archiving, conversions, peers, sends
+from tests.fuzz import apache_log, archiving, conversions, forwards, peers, sends
 from tests.fuzz.engine import TARGETS
 from tests.native.conftest import ExtensionComparer
 from tests.native.mutations import mutated
@@ -37,7 +37,7 @@ def test_the_seeds_reach_the_compiled_code(monkeypatch) -> None:
         both.taken = taken
         return both
 
-    for target in (sends, peers, conversions, apache_log, archiving):
+    for target in (sends, forwards, peers, conversions, apache_log, archiving):
         monkeypatch.setattr(target, "ExtensionComparer", counting)
         for seed in target.seeds():
             target.check(seed)
