@@ -19,7 +19,7 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, Protocol, TypeVar, TypeVarTuple, Unpack
+from typing import Any, Final, Generic, Protocol, TypeVar, TypeVarTuple, Unpack
 
 import trio
 
@@ -36,6 +36,12 @@ Work = Generator[float | None, T | None, None]
 The generator yields how long to wait for the next item, or None to wait indefinitely. The worker
 then sends it the item, or None if the wait timed out.
 """
+
+
+THREAD_CALLER: Final[trio.lowlevel.RunVar[Callable[[Callable[[], object]], None]]] = (
+    trio.lowlevel.RunVar("thread caller")
+)
+"""A cheaper equivalent of Trio's `run_sync_soon`, which `reactor.install` provides."""
 
 
 class Worker(Protocol[T]):
@@ -230,7 +236,7 @@ class RealWorker(Generic[T]):
     def __init__(self, name: str) -> None:
         self._name = name
         self._queue: SimpleQueue[T] = SimpleQueue()
-        self._token: trio.lowlevel.TrioToken | None = None
+        self._call_in_loop: Callable[[Callable[[], object]], None]
         # This lock is unlocked only while the event loop is waiting in `put_and_wait`. If the
         # worker thread acquires the lock before the wait times out, the thread passes its callback
         # directly to the event loop.
@@ -253,18 +259,17 @@ class RealWorker(Generic[T]):
         call()
 
     def start(self, work: Work[T]) -> None:
-        self._token = trio.lowlevel.current_trio_token()
+        self._call_in_loop = THREAD_CALLER.get(trio.lowlevel.current_trio_token().run_sync_soon)
         threading.Thread(target=self._run, args=(work,), name=self._name, daemon=True).start()
 
     def take_nowait(self) -> T | None:
         return None if self._queue.empty() else self._queue.get_nowait()
 
     def call_soon(self, fn: Callable[[Unpack[Ts]], object], *args: *Ts) -> None:
-        assert self._token is not None
         if self._handoff_lock.acquire(blocking=False):
             self._handoff_calls.put(partial(fn, *args))
         else:
-            self._token.run_sync_soon(fn, *args)
+            self._call_in_loop(partial(fn, *args))
 
     def _run(self, work: Work[T]) -> None:
         with suppress(StopIteration):

@@ -17,7 +17,10 @@ internals.
 
 from __future__ import annotations
 
+import socket
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -27,7 +30,7 @@ from typing import Any, Final
 
 import trio
 
-from dledger_py.runtime.host import Host, Socket
+from dledger_py.runtime.host import THREAD_CALLER, Host, Socket
 from dledger_py.runtime.pollers import READABLE, Poller
 
 EVENTS_MAX: Final = 256  # The number of events that one system call may return.
@@ -136,7 +139,38 @@ def install() -> bool:
     except AttributeError:
         return False
     _REACTOR.set(reactor)
+    thread_calls = _ThreadCalls()
+    trio.lowlevel.spawn_system_task(thread_calls.serve, reactor)
+    THREAD_CALLER.set(thread_calls.add)
     return True
+
+
+class _ThreadCalls:
+    """Makes the calls that worker threads request, in order, without waking a task."""
+
+    def __init__(self) -> None:
+        self._calls: deque[Callable[[], object]] = deque()
+        self._receiver, self._sender = socket.socketpair()
+        self._sender.setblocking(False)
+
+    def add(self, call: Callable[[], object]) -> None:
+        """Request a call from any thread. **Raises** RunFinishedError after the run has ended."""
+        self._calls.append(call)
+        try:
+            with suppress(BlockingIOError):  # The event loop has yet to read many wake-ups.
+                self._sender.send(b"\0")
+        except OSError:
+            raise trio.RunFinishedError from None
+
+    async def serve(self, reactor: _Reactor) -> None:
+        with self._receiver, self._sender:
+            await reactor.watch(self._receiver.fileno(), self._make_calls)
+
+    def _make_calls(self) -> bool:
+        self._receiver.recv(EVENTS_MAX)
+        for _ in range(len(self._calls)):
+            self._calls.popleft()()
+        return True
 
 
 class _Callback:

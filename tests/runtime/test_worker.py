@@ -2,12 +2,48 @@
 
 import threading
 
+import pytest
 import trio
 
+from dledger_py.runtime import reactor
 from dledger_py.runtime.host import RealWorker
 
 
-async def test_each_callback_runs_once_on_the_event_loop_whether_on_time_or_late() -> None:
+@pytest.mark.parametrize("has_reactor", [False, True])
+def test_each_callback_runs_once_on_the_event_loop_whether_on_time_or_late(has_reactor) -> None:
+    trio.run(check_callbacks, has_reactor)
+
+
+@pytest.mark.parametrize("has_reactor", [False, True])
+def test_callbacks_keep_their_order_and_fail_after_the_run(has_reactor) -> None:
+    worker, calls = RealWorker("test"), []
+
+    def work():
+        yield None
+        for number in range(2000):  # The wake-ups overflow a socket's buffer.
+            worker.call_soon(calls.append, number)
+
+    async def main() -> None:
+        assert not has_reactor or reactor.install()
+        done = trio.Event()
+        worker.start(work())
+        worker.put("start")
+        for thread in threading.enumerate():
+            if thread.name == "test":
+                thread.join(60)
+        worker.call_soon(done.set)
+        with trio.fail_after(60):
+            await done.wait()
+
+    trio.run(main)
+
+    assert list(range(2000)) == calls
+    with pytest.raises(trio.RunFinishedError):
+        worker.call_soon(print)
+
+
+async def check_callbacks(has_reactor: bool) -> None:
+    assert not has_reactor or reactor.install()
     worker, disk = RealWorker("test"), threading.Event()
     report, reports = trio.open_memory_channel(10)
 
