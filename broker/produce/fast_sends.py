@@ -42,6 +42,7 @@ from dledger_py.broker.produce.message_types import (
 from dledger_py.broker.produce.put_batch import FastSend, PutBatch
 from dledger_py.broker.produce.routing import ROUTING_PROPERTIES
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
+from dledger_py.broker.proposing.pacing import LARGE_ROUND_BYTES
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import names
@@ -72,6 +73,8 @@ A batch with such a message is left to `SendHandler`.
 _TYPE_BITS: Final = {NORMAL: 1, FIFO: 2}
 """The types that a message without special properties can have. `native/sends.c` has the same bits.
 """
+
+_PART_BYTES: Final = LARGE_ROUND_BYTES * 5 // 4  # A request is usually larger than its record.
 
 _EMPTY_CACHE_FILTER: Final = (bytearray(1), 0)
 _TOPICS_MAX: Final = 10_000  # The topic cache is cleared when it reaches this size.
@@ -182,7 +185,11 @@ class FastSends:
         )
 
     def try_handle_bulk(
-        self, connection: ResponseWriter, received: memoryview, requests_max: int
+        self,
+        connection: ResponseWriter,
+        received: memoryview,
+        requests_max: int,
+        is_part: bool = False,
     ) -> tuple[int, int]:
         """Handle as many of the received sends as possible. See `router.BulkHandler`."""
         compiled, born_host, batch = native.compiled, connection.packed_remote, self._batch
@@ -194,6 +201,8 @@ class FastSends:
             )
         if not compiled or len(born_host) != 8 or self._disk.low_on_space:
             return 0, 0
+        if len(received) > _PART_BYTES and not is_part:
+            return self._handle_in_parts(connection, received, requests_max)
         if (
             self._settings.config is not self._config
             or self.broker.state.archive.is_over_limit  # `_add_topic` must check every topic.
@@ -220,6 +229,21 @@ class FastSends:
         if self._quotas.rejected:
             self._quotas.respond_to_rejected(connection)
         return requests, bytes_read
+
+    def _handle_in_parts(
+        self, connection: ResponseWriter, received: memoryview, requests_max: int
+    ) -> tuple[int, int]:
+        """Handle a large read, and let the first parts start their rounds without the rest."""
+        requests = used_bytes = 0
+        while rest := received[used_bytes:]:
+            part = rest[: max(_PART_BYTES, 4 + int.from_bytes(rest[:4]))]  # At least one frame.
+            count, size = self.try_handle_bulk(connection, part, requests_max - requests, True)
+            if not count:
+                break
+            requests, used_bytes = requests + count, used_bytes + size
+            if self._batch.record_bytes >= LARGE_ROUND_BYTES:
+                self.broker.proposer.propose_batches()
+        return requests, used_bytes
 
     def _is_repeatable(self, frame: Frame) -> bool:
         request = self.broker.routes.by_code[frame.code].decode(frame.fields)

@@ -4,12 +4,14 @@ A *round* is one append to the followers and one sync on every member. Its fixed
 that of a hundred messages, so a busy leader must make its rounds large. A lone request must not
 wait, however. The pacer therefore estimates how many requests the clients keep in flight, from the
 size of the last round and the number of requests that arrived during it. The next round starts when
-either of the following is true:
+any of the following is true:
 
 - No round is in flight, and most of the expected requests have arrived. Under a light load, no
   further requests are expected, so a request that finds the leader idle does not wait.
 - The batched requests have waited long enough, and fewer than `ROUNDS_IN_FLIGHT_MAX` rounds are in
   flight. Rounds therefore overlap if the network or the disk is slow.
+- The batched messages are large enough to pay for a round of their own, and only one round is in
+  flight. The members then prepare one half of the load while their disks sync the other half.
 
 See also: `docs/decisions/replication-rounds.md` has the measurements.
 """
@@ -24,6 +26,9 @@ ROUNDS_IN_FLIGHT_MAX: Final = 4
 """One round for each stage (the leader's write, the followers' writes, and the acknowledgement),
 plus one spare.
 """
+
+LARGE_ROUND_BYTES: Final = 128 * 1024
+"""Messages of this size wait for no others. Overlapping smaller rounds reduces the throughput."""
 
 WAIT_ROUNDS: Final = 2
 """How long requests may wait for others, as a multiple of the last round's duration."""
@@ -70,6 +75,10 @@ class Pacer:
         if not self.due_ns:
             self.due_ns = now_ns + self._wait_ns if in_flight else self._target_until_ns
         return now_ns >= self.due_ns and in_flight < ROUNDS_IN_FLIGHT_MAX
+
+    def is_large_round_due(self, waiting_bytes: int) -> bool:
+        """Check whether a round should start because of the size of its messages."""
+        return waiting_bytes >= LARGE_ROUND_BYTES and self._rounds_in_flight < 2
 
     def is_busy(self) -> bool:
         """Check whether a round is in flight, or more requests are expected for the next one."""

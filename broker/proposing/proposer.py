@@ -77,6 +77,12 @@ class Batch(Protocol):
         """Pass the batch's entries to `Proposer.submit`. A full batch may call this itself."""
 
 
+class MessageBatch(Batch, Protocol):
+    """The batch of messages from producers."""
+
+    record_bytes: int
+
+
 def _ignore(_outcome: object) -> None:
     pass
 
@@ -88,10 +94,8 @@ class Proposer:
     _ledger: Ledger
     _registrar: Registrar
     pacer: Pacer
-    messages: Batch = field(init=False)
-    """The batch of messages from producers. This field is set after construction, because the batch
-    depends on the proposer.
-    """
+    messages: MessageBatch = field(init=False)
+    """This field is set after construction, because the batch depends on the proposer."""
     verdicts: Batch = field(init=False)
     """The batch of transaction verdicts, which is set in the same way."""
     when_reported: Callable[[Callable[[], None]], None] = field(default=call, init=False)
@@ -111,7 +115,7 @@ class Proposer:
         pacer, waiting = self.pacer, self._waiting()
         if not waiting:
             pacer.due_ns = 0
-        elif pacer.is_due(waiting):
+        elif pacer.is_due(waiting) or pacer.is_large_round_due(self.messages.record_bytes):
             self._start_round(waiting)
         elif pacer.due_ns != self._alarm_due_ns:
             self._alarm_due_ns = pacer.due_ns

@@ -6,7 +6,9 @@ from random import Random
 
 import pytest
 
+from dledger_py.broker.produce import fast_sends
 from dledger_py.broker.state.effects import IndexMessages
+from dledger_py.broker.state.put_messages import HEAD
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.store.consume_queues import ConsumeQueue
@@ -100,7 +102,10 @@ def test_one_entry_can_combine_several_connections_topics_and_queues(pair) -> No
 
 
 @pytest.mark.parametrize("count, body_bytes", [(600, 1), (80, 10_000)])
-def test_c_and_python_end_a_full_entry_at_the_same_message(pair, count, body_bytes) -> None:
+def test_c_and_python_end_a_full_entry_at_the_same_message(
+    pair, monkeypatch, count, body_bytes
+) -> None:
+    monkeypatch.setattr(fast_sends, "_PART_BYTES", 1 << 30)  # No round starts early.
     assert count - 1 == pair.receive(b"".join(send(n, bytes(body_bytes)) for n in range(count)))
 
 
@@ -212,3 +217,13 @@ def test_sends_do_not_leak_objects(pair) -> None:
     before = blocks_after(5)
 
     assert blocks_after(1000) - before < 500
+
+
+def test_a_large_read_starts_rounds_before_its_rest_is_parsed(pair) -> None:
+    harness, sizes = pair.brokers[1], [40_000] * 7 + [300_000, 10]
+    data = b"".join(send(number, bytes(size)) for number, size in enumerate(sizes))
+    handle, received = harness.routes.bulk.try_handle_bulk, memoryview(data + send(99)[:-1])
+
+    assert (len(sizes), len(data)) == pair.both.run(True, handle, harness.client, received, 99)
+    assert [4, 4] == [HEAD.unpack_from(payload)[-1] for payload, _done in harness.ledger.proposed]
+    assert 1 == harness.context.put_batch.waiting

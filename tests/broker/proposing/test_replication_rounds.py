@@ -6,6 +6,7 @@ import trio.testing
 
 from dledger_py.broker.proposing.pacing import (
     EXPECTED_MIN,
+    LARGE_ROUND_BYTES,
     ROUNDS_IN_FLIGHT_MAX,
     WAIT_MAX_NS,
     WAIT_ROUNDS,
@@ -63,6 +64,17 @@ async def test_requests_never_wait_at_an_idle_leader_under_a_light_load(harness)
         harness.arrive(sends)
         assert 1 == len(harness.ledger.proposed)
         harness.complete()
+
+
+async def test_large_messages_overlap_with_one_round_but_not_with_two(harness) -> None:
+    def rounds_after(body_bytes: int) -> int:
+        harness.put(SEND, bytes(body_bytes))
+        harness.context.end_iteration()
+        return len(harness.ledger.proposed)
+
+    half = LARGE_ROUND_BYTES // 2
+
+    assert [1, 1, 2, 2, 2] == [rounds_after(half) for _ in range(5)]
 
 
 async def test_requests_that_arrive_during_a_round_share_the_next_one(harness) -> None:
