@@ -149,6 +149,15 @@ def test_small_groups_neither_grow_the_file_nor_sync_its_header() -> None:
     assert not model.files.survives(DIRECTORY, header)
 
 
+def test_a_synced_group_also_makes_an_earlier_unsynced_group_durable() -> None:
+    model = busy_model()
+
+    model.append(1, 100, sync=False)
+    model.append(1, 100)
+
+    assert all(model.files.survives(DIRECTORY, entry.payload) for entry in model.states[-1])
+
+
 def test_large_and_unsynced_groups_add_no_reserve() -> None:
     model = new_model()
     model.open()
