@@ -44,7 +44,7 @@ from dledger_py import native
 from dledger_py.access.forwarding import FORWARDED_BY, forwarded_fields
 from dledger_py.actors import Inbox, SharedNursery
 from dledger_py.broker.dialer import Dialer
-from dledger_py.broker.errors import NoLeader, OutcomeUnknown, TooBusy
+from dledger_py.broker.errors import IllegalMessage, NoLeader, OutcomeUnknown, TooBusy
 from dledger_py.broker.leadership.forwarding_order import ConnectionOrder, ForwardedWrite
 from dledger_py.broker.leadership.links import RUN_BYTES_MAX, RUN_SENDS_MAX, Link, SendRun
 from dledger_py.broker.leadership.uncertain_writer import UncertainWriter
@@ -65,7 +65,7 @@ from dledger_py.remoting.router import (
 from dledger_py.remoting.stale_input import StaleRequest
 from dledger_py.remoting.wire import progress
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, PERMANENT_FIELD, ResponseCode
-from dledger_py.remoting.wire.frame import Frame, encode_frame, render_fields
+from dledger_py.remoting.wire.frame import FRAME_SIZE_MAX, Frame, encode_frame, render_fields
 from dledger_py.runtime.freezes import FreezeWatch
 
 PENDING_MAX: Final = 10_000  # Requests that are forwarded or waiting.
@@ -414,14 +414,18 @@ class Forwarder:
         return None if not link or link.connection.closed or link.connection.is_congested else link
 
     def _try_send(self, write: ForwardedWrite) -> bool:
-        """Send a write whose turn it is, unless it has to wait for the link to the leader."""
+        """Send or refuse a write whose turn it is, unless it has to wait for the link."""
         if (link := self._link_with_room()) is None:
             return False
+        opaque = link.connection.next_opaque()
+        data = encode_frame(self._forwarded_frame(write.context, opaque))
+        if len(data) > FRAME_SIZE_MAX:  # The leader would close the link, which all clients share.
+            reason = f"the request is too large ({len(data)} bytes, maximum {FRAME_SIZE_MAX})"
+            self._give_up(write, refusal(IllegalMessage(reason)))
+            return True
         write.order.mark_sent(write)
         number = self._count_sent(link, write.owner, 1, write.context.frame.size)
         remaining_s = write.received_at + RESPONSE_TIMEOUT_S - trio.current_time()
-        opaque = link.connection.next_opaque()
-        data = encode_frame(self._forwarded_frame(write.context, opaque))
         attempt = _Attempt(self, link, write, number)
         return link.connection.try_start(opaque, data, max(remaining_s, DEPOSED_GRACE_S), attempt)
 

@@ -22,7 +22,13 @@ from dledger_py.cluster.ports import PortReservations
 from dledger_py.ledger.machine import RoleView
 from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.router import RequestContext
-from dledger_py.remoting.wire.frame import Frame, Framer, encode_request, encode_response
+from dledger_py.remoting.wire.frame import (
+    FRAME_SIZE_MAX,
+    Frame,
+    Framer,
+    encode_request,
+    encode_response,
+)
 from dledger_py.runtime.freezes import FreezeWatch
 from tests.broker.harness import Connection
 from tests.client.fake_servers import FakeServer, running
@@ -150,6 +156,20 @@ async def test_the_leaders_response_is_returned_unchanged() -> None:
     assert {"queueOffset": "7"} == answer.fields
     assert (b"message", "1", 0) == (request.body, request.fields["producerGroup"], request.flag)
     assert ("n0", "10.0.0.9:54321") == (request.fields[FORWARDED_BY], request.fields[BORN_HOST])
+
+
+async def test_a_request_that_would_outgrow_a_frame_does_not_break_the_link() -> None:
+    async with server() as leader:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            member.relay()
+            member.relay(bytes(FRAME_SIZE_MAX - len(member.encode(b"")) - 1))
+            member.relay()
+            await member.wait_idle()
+
+    answers = sorted(member.client.answers, key=lambda answer: answer.opaque)
+    assert [0, 13, 0] == [answer.code for answer in answers]
+    assert "too large" in answers[1].remark
 
 
 @pytest.mark.parametrize("code", [1, 2, 13, 16, 17, 29])
