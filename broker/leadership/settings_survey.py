@@ -34,12 +34,6 @@ from dledger_py.remoting.wire.codes import ResponseCode
 log = structlog.get_logger()
 
 INTERVAL_S: Final = 5.0  # Half the interval between retention checks.
-SETTLED_INTERVAL_S: Final = 60.0
-"""The interval once every member has responded at feature level 8.
-
-A member's files then change only when it restarts, and its new connection starts a round.
-"""
-
 RETRY_INTERVAL_S: Final = 0.1  # Members start one by one, so the first rounds may miss some.
 RETRIES_MAX: Final = 20
 TIMEOUT_S: Final = 2.0
@@ -85,24 +79,17 @@ class SettingsSurvey(SupervisedTask):
                 settings.refresh()
                 await self._wakeup.wait()
                 continue
-            has_log = broker.state.feature_level.has(SETTINGS)
-            have_all_responded = await self._query_members()
-            is_recorded = await self._record()
+            await self._query_members()
+            await self._record()
             is_complete = settings.agreement().members.keys() >= {*broker.ledger.members.names}
             retries = 0 if is_complete else retries + 1
             settings.is_survey_late = retries > RETRIES_MAX
-            if has_log and have_all_responded and is_recorded:
-                interval_s = SETTLED_INTERVAL_S
-            else:
-                interval_s = RETRY_INTERVAL_S if 0 < retries <= RETRIES_MAX else INTERVAL_S
-            with trio.move_on_after(interval_s):
+            with trio.move_on_after(RETRY_INTERVAL_S if 0 < retries <= RETRIES_MAX else INTERVAL_S):
                 await self._wakeup.wait()
 
-    async def _query_members(self) -> bool:
-        """Return whether all other members have responded."""
+    async def _query_members(self) -> None:
         broker = self.broker
-        responses: dict[str, MemberFiles] = {}
-        capacities = {}
+        responses, capacities = dict(broker.settings.surveyed), {}
 
         async def query(node: str, address: str) -> None:
             host, port = split_address(address, owner=node)
@@ -122,22 +109,19 @@ class SettingsSurvey(SupervisedTask):
                     if address := broker.client_address_of(node):
                         nursery.start_soon(query, node, address)
         names = broker.ledger.members.names
-        known = {**broker.settings.surveyed, **responses}
-        broker.settings.surveyed = {node: known[node] for node in names if node in known}
+        broker.settings.surveyed = {node: responses[node] for node in names if node in responses}
         broker.disk.other_capacities = capacities
         broker.settings.refresh()
-        return responses.keys() >= set(broker.other_members())
 
-    async def _record(self) -> bool:
-        """Return whether the log has everything that this member knows."""
+    async def _record(self) -> None:
         broker, agreement = self.broker, self.broker.settings.agreement()
         if not (broker.leadership.leads and broker.state.feature_level.has(SETTINGS)):
-            return False
+            return
         names = broker.ledger.members.names
         members = {node: files for node, files in agreement.members.items() if node in names}
         carried_over = agreement.to_carry_over()
         if members == broker.state.settings.members and not carried_over:
-            return True
+            return
         command = RecordMemberFiles(
             stamped_ms=broker.now_ms(),
             members=tuple(sorted(members.values())),
@@ -147,8 +131,6 @@ class SettingsSurvey(SupervisedTask):
             await broker.proposer.commit(command)
         except LedgerError as error:
             log.debug("settings.not_recorded", reason=str(error))  # The next round tries again.
-            return False
-        return True
 
 
 async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, int | None]:

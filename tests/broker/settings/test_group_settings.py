@@ -3,10 +3,8 @@
 import json
 from contextlib import asynccontextmanager
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-import trio
 from attrs import evolve
 
 from dledger_py.admin.records import MemberState
@@ -315,26 +313,6 @@ async def test_below_the_level_a_leader_waits_for_a_member_that_it_has_not_heard
 
         assert 0 == await deleted_by(leader)
         assert Severity.DEGRADED is await wait_finding(leader, "until n2 has reported")
-
-
-async def test_settled_members_are_surveyed_again_only_after_a_restart(tmp_path, monkeypatch):
-    intervals_s = []
-
-    def move_on_after(seconds: float) -> trio.CancelScope:
-        intervals_s.append(seconds)
-        return trio.move_on_after(seconds)
-
-    survey_trio = SimpleNamespace(**vars(trio) | {"move_on_after": move_on_after})
-    monkeypatch.setattr(settings_survey, "trio", survey_trio)
-    async with small_log(tmp_path) as group:
-        await start(group)
-        leader = await lead(group, "n0")
-        await wait_until(lambda: intervals_s[-1] == settings_survey.SETTLED_INTERVAL_S)
-        await group.stop("n2")
-        await group.start("n2", retention_bytes=HIGH)
-
-        await wait_until(lambda: leader.broker.context.config.retention_bytes == HIGH)
-        assert 0 == await deleted_by(leader)
 
 
 async def test_a_new_group_does_not_wait_for_a_member_whose_files_never_applied(
