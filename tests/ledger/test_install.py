@@ -218,7 +218,7 @@ async def test_corrupt_log_is_not_replaced_by_a_copy_that_may_miss_its_entries(
         name = await left_behind(group, disks, before=60, after=0)
         path = max(disks.segments(group.folder, name))
         content = disks(name).content(path)
-        disks(name).put(path, content + bytes(5000))  # Append arbitrary bytes to the file.
+        disks(name).put(path, content + b"x" * 5000)  # These could be entries.
         disks.flip(group.folder, name, 300)
         with capture_logs() as logs:
             member = group.make(name)
