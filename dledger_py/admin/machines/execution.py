@@ -199,7 +199,10 @@ class Execution:
             await self.admin.ask(group.leader.address, request)
         except (Unreachable, Indefinite, Refused, ResponseError) as error:
             if isinstance(error, ResponseError) and not _is_leader_change(error):
-                raise PlanStopped(f"{group.name}: {error.remark or error}") from error
+                # An earlier attempt may have taken effect after it timed out.
+                current = await self._settled_group(group.name)
+                if current.configuration_index == group.configuration_index:
+                    raise PlanStopped(f"{group.name}: {error.remark or error}") from error
             await self._wait(group.name, str(error))
             return False
         return True

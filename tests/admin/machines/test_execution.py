@@ -1,13 +1,16 @@
 """Tests how a plan is performed, against scripted members."""
 
+from contextlib import nullcontext
+
 import pytest
 import trio
 from attrs import define, field
 
 from dledger_py.admin.machines import execution
 from dledger_py.admin.machines.execution import Execution, PlanStopped
-from dledger_py.admin.machines.steps import Discard, Plan
+from dledger_py.admin.machines.steps import Discard, Drop, Plan
 from dledger_py.admin.records import BrokerState
+from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.operations import DiscardMember
 from dledger_py.runtime.progress import SILENT
 from tests.admin.machines.model import Model
@@ -63,3 +66,18 @@ async def test_a_move_stops_if_the_new_member_loses_its_disk(autojump_clock):
 
     with pytest.raises(PlanStopped, match="n3 has lost its copy of g00"):
         await ScriptedAdmin(model).run(plan, [])
+
+
+@pytest.mark.parametrize("has_changed", [False, True])
+async def test_a_refusal_is_final_unless_the_membership_has_changed(autojump_clock, has_changed):
+    model, drop = Model.of(1, 4), Drop("g00", "n2")
+
+    class LateAdmin(ScriptedAdmin):
+        async def ask(self, address, request):
+            if has_changed:  # An earlier request takes effect only now.
+                model.apply(drop)
+                model.reports["n0"] = {"raftConfigurationIndex": "99", "raftCommittedIndex": "99"}
+            raise ResponseError(1, "n2 is not a member")
+
+    with nullcontext() if has_changed else pytest.raises(PlanStopped, match="is not a member"):
+        await LateAdmin(model).run(Plan(steps=(drop,)), [])
