@@ -6,7 +6,8 @@ file system, which is shut down without writing anything more (see `nemesis.disk
 With `flush = "sync"`, the workloads of all features run, and nothing acknowledged may be lost. With
 `flush = "async"`, only the plain load runs, because the other checkers allow no loss. A failure of
 all members may then lose the writes of its last half second. With both policies, every member must
-start again, and all must have the same messages at the end.
+start again, and all must have the same messages at the end. With `flush = "sync"`, some failures
+must also strike a log that is overwriting its reserve (see `dledger_py.storage.appender`).
 """
 
 from collections.abc import Mapping, Sequence
@@ -30,6 +31,7 @@ from chaos.server_logs import unexpected_errors
 from chaos.verdict import Verdict, check_history
 from dledger_py.cluster.layout import node_names
 from dledger_py.cluster.local import LocalCluster
+from dledger_py.storage.formats import SEGMENT_SUFFIX, TRAILER_MAGIC
 
 Flush = Literal["sync", "async"]
 
@@ -116,6 +118,8 @@ async def _run(directory: Path, plan: Plan, flush: Flush, say: Say) -> Verdict:
     history = recorder.history()
     semantics.write_history(directory, history)
     if flush == "sync":
+        say(f"{nemesis.trailers} logs ended with a trailer after a failure")
+        findings += [] if nemesis.trailers else ["untested: no log was overwriting its reserve"]
         return semantics.check(history, findings=findings)
     return check_with_losses(history, nemesis.windows, findings)
 
@@ -126,6 +130,7 @@ class _Nemesis:
     load: Load
     disks: Mapping[str, LoopDisk]
     windows: list[Window] = field(factory=list)
+    trailers: int = 0
 
     async def run(self, plan: Plan) -> None:
         random, pause_s = Random(), FIRST_FAILURE_S
@@ -149,6 +154,7 @@ class _Nemesis:
         for node in victims:
             await cluster.kill(node)
             await trio.to_thread.run_sync(self.disks[node].remount)
+            self.trailers += _ends_with_trailer(cluster.directory / node)
         if len(victims) < len(self.disks):
             await load.wait_for_sends()
         elif cluster.flush == "async":
@@ -167,6 +173,11 @@ class _Nemesis:
         recorder.acknowledged -= {
             event.value for event in recorder.history().of(Acknowledged) if event.at_ns in window
         }
+
+
+def _ends_with_trailer(directory: Path) -> bool:
+    path = max(directory.glob(f"*{SEGMENT_SUFFIX}"))
+    return path.read_bytes().rstrip(b"\0").endswith(TRAILER_MAGIC)
 
 
 def check_with_losses(
