@@ -48,6 +48,7 @@ IN_EVERY_ROUND: Final = (
     "archive note",
     "saved time",
     "initial members",
+    "founding mark",
     "saved settings",
     "flush state",
     "lock",

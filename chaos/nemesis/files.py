@@ -30,6 +30,7 @@ _PATTERNS: Final = {
     "archive note": r"archive/(missing|writers|bucket\.json)",
     "saved time": r"clock\.json",
     "initial members": r"founders\.json",
+    "founding mark": r".*\.founded",
     "saved settings": r"settings\.json",
     "flush state": r"flush-state",
     "lock": r"LOCK",
