@@ -221,9 +221,8 @@ class BrokerContext:
     def _make_batches(self) -> None:
         """Create the proposer, and the batches of frequent commands that share its rounds."""
         state, now_ms, monotonic_ms = self.state, self.now_ms, self.monotonic_ms
-        self.proposer = proposer = Proposer(
-            self.ledger, self.registrar, Pacer(self.environment.host.monotonic_ns)
-        )
+        pacer = Pacer(self.environment.host.monotonic_ns, self.config.flush == "sync")
+        self.proposer = proposer = Proposer(self.ledger, self.registrar, pacer)
         self.put_batch = PutBatch(proposer, now_ms, self.deduplication_cache, self.put_durations)
         proposer.messages = self.put_batch
         self.pop_batch = PopBatch(proposer, now_ms)

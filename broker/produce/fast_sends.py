@@ -201,14 +201,15 @@ class FastSends:
             )
         if not compiled or len(born_host) != 8 or self._disk.low_on_space:
             return 0, 0
-        if len(received) > _PART_BYTES and not is_part:
+        if len(received) > _PART_BYTES and not is_part and broker.proposer.pacer.waits_for_disks:
             return self._handle_in_parts(connection, received, requests_max)
+        state = broker.state
         if (
             self._settings.config is not self._config
-            or self.broker.state.archive.is_over_limit  # `_add_topic` must check every topic.
-            or self.broker.state.closure.is_closed is not self._is_closed
-            or self.broker.state.closure.stage != self._stage
-            or self.broker.state.resizes.paused is not self._paused
+            or state.archive.is_over_limit  # `_add_topic` must check every topic.
+            or state.closure.is_closed is not self._is_closed
+            or state.closure.stage != self._stage
+            or state.resizes.paused is not self._paused
             or self._topic_configs.by_name is not self._rules.configs  # A snapshot replaces it.
         ):
             self._reload_settings()
@@ -223,7 +224,7 @@ class FastSends:
             batch.native_view(),
             cache_filter,
             publisher_secret,
-            bool(broker.state.user_quotas.by_user or broker.quotas.sends.held),
+            bool(state.user_quotas.by_user or broker.quotas.sends.held),
         )
         batch.record_bytes += record_bytes
         if self._quotas.rejected:

@@ -55,6 +55,8 @@ class Pacer:
     """Tracks the rounds in flight and the recent load."""
 
     _monotonic_ns: Callable[[], int]
+    waits_for_disks: bool
+    """Whether a round includes a sync. Otherwise, overlapping large rounds only costs CPU time."""
     due_ns: int = field(default=0, init=False)
     """The time until which the batched requests may wait, or 0 if no request is waiting."""
     has_ordered_acks: bool = field(default=False, init=False)
@@ -78,7 +80,8 @@ class Pacer:
 
     def is_large_round_due(self, waiting_bytes: int) -> bool:
         """Check whether a round should start because of the size of its messages."""
-        return waiting_bytes >= LARGE_ROUND_BYTES and self._rounds_in_flight < 2
+        is_large = waiting_bytes >= LARGE_ROUND_BYTES
+        return is_large and self.waits_for_disks and self._rounds_in_flight < 2
 
     def is_busy(self) -> bool:
         """Check whether a round is in flight, or more requests are expected for the next one."""

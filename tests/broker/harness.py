@@ -377,6 +377,7 @@ class BrokerHarness:
     mixed: bool = False
     access: AccessSettings = field(factory=AccessSettings)
     deduplication_messages: int = 0
+    flush_policy: str = "sync"
     now_ms: int = 1_700_000_000_000
     ticks_ms: int = 0
     machine: ReplicatedState = field(factory=ReplicatedState)
@@ -447,6 +448,7 @@ class BrokerHarness:
             deduplication_messages=self.deduplication_messages,
             deduplication_not_in=("repeats",),
             disk_floor_bytes=100,
+            flush=self.flush_policy,
             access=self.access,
         )
 

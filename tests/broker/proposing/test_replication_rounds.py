@@ -66,7 +66,10 @@ async def test_requests_never_wait_at_an_idle_leader_under_a_light_load(harness)
         harness.complete()
 
 
-async def test_large_messages_overlap_with_one_round_but_not_with_two(harness) -> None:
+@pytest.mark.parametrize("flush, rounds", [("sync", [1, 1, 2, 2, 2]), ("async", [1] * 5)])
+async def test_large_messages_overlap_with_one_synced_round(tmp_path, flush, rounds) -> None:
+    harness = RoundsHarness(tmp_path, flush_policy=flush)
+
     def rounds_after(body_bytes: int) -> int:
         harness.put(SEND, bytes(body_bytes))
         harness.context.end_iteration()
@@ -74,7 +77,7 @@ async def test_large_messages_overlap_with_one_round_but_not_with_two(harness) -
 
     half = LARGE_ROUND_BYTES // 2
 
-    assert [1, 1, 2, 2, 2] == [rounds_after(half) for _ in range(5)]
+    assert rounds == [rounds_after(half) for _ in range(5)]
 
 
 async def test_requests_that_arrive_during_a_round_share_the_next_one(harness) -> None:
