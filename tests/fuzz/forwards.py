@@ -10,7 +10,7 @@ from dledger_py.broker.leadership.links import _SUCCESS_TEMPLATE
 from tests.fuzz.sends import exactly_allocated
 from tests.native.broker_pairs import batch, framed, items, send, signed
 from tests.native.conftest import ExtensionComparer
-from tests.native.test_forwards import copy, is_copied_like_python, response
+from tests.native.forwarding import copy, is_copied_like_python, response
 
 GUIDED_BY = ("dledger_py.native",)
 WORDS = [b"__forwardedBy", b"__bornHost", b'"opaque":', b"-2147483648", rb"\u0001", rb"\""]

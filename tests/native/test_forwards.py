@@ -12,26 +12,29 @@ from dledger_py.access.forwarding import (
     BORN_HOST,
     FORWARDED_BY,
     MEMBER_SIGNATURE,
-    forwarded_fields,
     proxied_fields,
 )
 from dledger_py.broker.leadership.links import _SUCCESS_TEMPLATE, FIRST_ID
 from dledger_py.client.credentials import Credentials
 from dledger_py.remoting.commands import access
 from dledger_py.remoting.wire.frame import (
-    Frame,
     FrameError,
     Framer,
-    encode_frame,
     encode_request,
-    encode_response,
 )
 from tests.broker.produce.example_sends import V2, common_send
 from tests.native.broker_pairs import ALICE, BOB, GuardedPair, Pair, framed, send, signed
+from tests.native.forwarding import (
+    CLIENT,
+    copy,
+    forwarded,
+    is_copied_like_python,
+    keys_of,
+    response,
+)
 from tests.native.mutations import mutated, seeds
 from tests.remoting.captures import FOLDER, read
 
-CLIENT = "192.0.2.7:4444"
 OTHER_KEYS = ClusterKeys((b"k" * 32,))
 
 
@@ -41,47 +44,6 @@ def pair(tmp_path, both) -> GuardedPair:
     pair.add(ALICE, "Topic:orders")
     pair.add(BOB, "Topic:*")
     return pair
-
-
-def keys_of(pair: GuardedPair) -> ClusterKeys:
-    return pair.brokers[1].context.guard.keys
-
-
-def forwarded(data: bytes, keys: ClusterKeys | None, client: str = CLIENT, **changed: str) -> bytes:
-    (frame,) = Framer().feed(data)
-    fields = forwarded_fields(frame.fields, member="n1", client=client, keys=keys)
-    return encode_frame(replace(frame, fields=fields | changed))
-
-
-def copy(both, data: bytes, pair: GuardedPair | None = None, requests_max: int = 100):
-    """Call `forward_sends` as the follower n1, with the access control of `pair` if it is given."""
-    follower = pair and pair.brokers[1]
-    return both.forward_sends(
-        memoryview(data),
-        follower and follower.client,
-        requests_max,
-        FIRST_ID,
-        "n1",
-        CLIENT,
-        follower and follower.context.guard.publisher_secret,
-        keys_of(pair).forwarding_secrets if pair else (),
-    )
-
-
-def is_copied_like_python(both, data: bytes, pair: GuardedPair | None) -> bool:
-    """Check the copy of one frame, and return False if the C code has declined it."""
-    if (copied := copy(both, data, pair)) is None:
-        return False
-    (request,), (result,) = Framer().feed(data), Framer().feed(copied[3][0])
-    if pair:
-        pair.brokers[1].context.guard.admit(pair.brokers[1].client, request)
-    (expected,) = Framer().feed(forwarded(data, pair and keys_of(pair)))
-    assert replace(expected, opaque=FIRST_ID, size=0) == replace(result, size=0)
-    assert {FIRST_ID: (FIRST_ID, request.opaque, data)} == copied[4]
-    user = request.fields["AccessKey"] if pair else ""
-    topic = request.fields["topic" if request.code == 10 else "b"]
-    assert (len(data), user, topic) == copied[:3]
-    return True
 
 
 @pytest.mark.sampled(1)
@@ -178,10 +140,6 @@ def test_the_leader_checks_the_permission_for_the_original_clients_address(pair)
     sends = [forwarded(signed(near), keys, client) for client in ("10.0.0.1:1", "10.0.1.1:1")]
 
     assert 2 == pair.receive(signed(near) + b"".join(sends)) == pair.stored
-
-
-def response(request_id: int, code: int = 0, body: bytes = b"") -> bytes:
-    return encode_response(Frame(opaque=request_id), code, {"queueOffset": "7"}, body)
 
 
 def test_responses_are_relayed_by_run_and_all_other_data_is_kept(both) -> None:
