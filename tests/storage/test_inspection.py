@@ -89,12 +89,18 @@ def test_inspect_agrees_with_startup_on_a_flipped_bit_anywhere(
     persisted: bool, dropped: bool
 ) -> None:
     model = create_model(persisted=persisted, dropped=dropped)
+    log, last = model.opened.log, segments_of(model.files)[-1]
+    entries_end = HEADER_BLOCK_BYTES + log.end_position - log.boundaries[-1].position
     seen = set()
     for path in [*segments_of(model.files), HARD_STATE]:
         for offset in interesting_offsets(path, len(model.files.content(path))):
             files = model.files.copy(offset)
             files.flip_bit(path, offset, offset % 8)
-            seen.add(check_verdict(files, (path, offset)))
+            verdict = check_verdict(files, (path, offset))
+            if path == last and offset >= entries_end:  # This is the trailer or the reserve.
+                assert Severity.TORN == verdict
+            else:
+                seen.add(verdict)
 
     assert {None, Severity.NOTE, Severity.DAMAGE} <= seen
     assert (Severity.TORN in seen) == (not persisted)
