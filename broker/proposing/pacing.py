@@ -10,8 +10,9 @@ any of the following is true:
   further requests are expected, so a request that finds the leader idle does not wait.
 - The batched requests have waited long enough, and fewer than `ROUNDS_IN_FLIGHT_MAX` rounds are in
   flight. Rounds therefore overlap if the network or the disk is slow.
-- The batched messages are large enough to pay for a round of their own, and only one round is in
-  flight. The members then prepare one half of the load while their disks sync the other half.
+- Rounds wait for the disks, the batched messages are large enough to pay for a round of their own,
+  and at most one round is in flight. The members then prepare one half of the load while their
+  disks sync the other half.
 
 See also: `docs/decisions/replication-rounds.md` has the measurements.
 """

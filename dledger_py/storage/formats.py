@@ -6,7 +6,7 @@ Invariants:
 1. *Positions are logical.* A position is a byte offset in the contiguous sequence of entries, and
    is the same on every member. Each segment file has a 4096-byte header block before its entries,
    so ``file offset = position - start_position + HEADER_BLOCK_BYTES``. Data that differs between
-   members (identity and watermarks) is stored only in the header block.
+   members (identity and watermarks) is stored only in the header block and after the last entry.
 2. *Every entry is chained.* An entry records its own index and position and the CRC of the previous
    entry. Bytes that were once valid elsewhere, such as an old suffix or a recycled block, are
    therefore never mistaken for the continuation of this log.
