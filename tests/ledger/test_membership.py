@@ -250,7 +250,7 @@ async def test_member_that_pauses_briefly_is_not_considered_silent(open_group, m
 
         def held_up(core):
             moments.append(recently_active_members(core))
-            return [peer for peer in moments[-1] if peer != running or len(moments) > 2]
+            return [peer for peer in moments[-1] if peer != running or len(moments) > 1]
 
         monkeypatch.setattr("dledger_py.ledger.ledger.recently_active_members", held_up)
         with pytest.raises(ChangeRefused, match=f"{running} is an active follower"):
