@@ -12,7 +12,8 @@ Invariants:
 - *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
   directory may have been wiped. Such a member ignores vote requests and does not stand for
   election. It still accepts entries, so that its id can be recorded quickly. The initial
-  members are recorded together, so that a majority of them can always vote.
+  members are recorded together, so that a majority of them can always vote. A restored or imported
+  group has a configuration from the start, so the same applies there to a member that lacks it.
 - *Every hello contains the latest committed configuration.* A member that has been down may not
   know the current leader's directory id. Without the newer configuration, that member would reject
   the leader and could never receive the entry that contains the id. Trusting the newer
@@ -104,7 +105,8 @@ class Members:
     _moved: bool = field(init=False, default=False)
     """Whether all members have been copied or moved since their addresses were recorded."""
     _admitted: bool = field(init=False, default=False)
-    _peers_have_directory_ids: bool = field(init=False, default=False)
+    _has_missed_founding: bool = field(init=False, default=False)
+    """Whether a hello has shown that the group may be older than this data directory."""
 
     def __attrs_post_init__(self) -> None:
         self._reported_details[self.config.node] = self.own
@@ -164,9 +166,8 @@ class Members:
     @property
     def has_vote(self) -> bool:
         """Whether this member's data directory allows it to vote and to stand for election."""
-        is_founder = self._index > 0 or not self.config.join
-        has_ids = self.completed or self._peers_have_directory_ids
-        return self._admitted or (is_founder and not has_ids)
+        is_founder = (self._index > 0 or not self.config.join) and not self._has_missed_founding
+        return self._admitted or (is_founder and not self.completed)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -491,7 +492,8 @@ class Members:
         if self._supersedes_ids(hello):
             self._newer_directory_ids = _directory_ids(hello)
             self._newer_index = hello.configuration_index
-        self._peers_have_directory_ids |= hello.completed
+        if hello.completed or (hello.configuration_index and self.is_new_group):
+            self._has_missed_founding = True
         if hello.receiver_directory_id == self.own.directory_id:
             self._admitted = True
         if hello.address:

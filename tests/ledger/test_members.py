@@ -80,6 +80,20 @@ def test_member_with_an_empty_directory_learns_that_its_peers_have_a_log():
     assert table.has_vote
 
 
+def test_an_emptied_member_of_a_restored_group_does_not_vote_before_its_id_is_recorded():
+    restored = members()
+    emptied = Members(CONFIG, OWN, DirectoryId(100, False), configuration(), index=0)
+    for table in (restored, emptied):
+        table.record_hello(hello(configuration_index=5))
+    assert (True, False) == (restored.has_vote, emptied.has_vote)
+
+    emptied.use(configuration(), 5)
+    assert not emptied.has_vote
+
+    emptied.use(configuration(n0=100, n1=101), 7)
+    assert emptied.has_vote
+
+
 def test_a_member_that_is_catching_up_accepts_directories_that_were_replaced_before_it_joined():
     newer = encode_configuration(configuration(n0=100, n1=101, n2=102))
     greeting = hello(receiver_directory_id=100, configuration_index=9, configuration=newer)
