@@ -94,6 +94,9 @@ p99.9 latency of sends, and background syncs shorten it by keeping the amount of
 small.
 """
 
+EARLY_SYNC_THRESHOLD_BYTES = 4 << 20
+"""The threshold while the segment has room for twice this much. Frequent syncs lower throughput."""
+
 SYNC_INTERVAL_SHARE = 0.5
 """With `flush = "async"`, the part of the allowed delay after which a sync is due.
 
@@ -295,8 +298,10 @@ class LogWriter:
             self._thread_informed = True
             self._thread.put(_INLINE_STARTED)
         if self._unsynced_bytes >= SYNC_THRESHOLD_BYTES and not self._sync_requested:
-            self._sync_requested = True
-            self._thread.put(_SYNC_DUE)
+            is_early = self._log.room_bytes > 2 * EARLY_SYNC_THRESHOLD_BYTES
+            if not is_early or self._unsynced_bytes >= EARLY_SYNC_THRESHOLD_BYTES:
+                self._sync_requested = True
+                self._thread.put(_SYNC_DUE)
 
     @property
     def ended(self) -> bool:

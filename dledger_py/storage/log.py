@@ -381,6 +381,11 @@ class Log:
         """
         return batch.previous_end.position + batch.starts[-1] < self._appender.full_position
 
+    @property
+    def room_bytes(self) -> int:
+        """The number of bytes that can be written before the active segment is full."""
+        return self._appender.full_position - self._appender.end.position
+
     def _perform(self, truncation: Truncation) -> None:
         self._appender.truncate(truncation.end)
         with self._lock:

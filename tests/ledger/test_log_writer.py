@@ -279,6 +279,18 @@ def test_a_full_segment_has_little_left_to_sync(harness) -> None:
     assert SEGMENT_BYTES < harness.log.end_position
 
 
+def test_syncs_are_rarer_while_the_segment_has_much_room(harness, monkeypatch) -> None:
+    monkeypatch.setattr(log_writer, "SYNC_THRESHOLD_BYTES", 1)
+    monkeypatch.setattr(log_writer, "EARLY_SYNC_THRESHOLD_BYTES", 300_000)
+    unsynced_bytes = []
+    while harness.submit(90_000):
+        harness.work_off()
+        unsynced_bytes.append(harness.log.end_position - harness.log.durable_position)
+
+    assert 200_000 < max(unsynced_bytes) < 400_000
+    assert [0, 0, 0, 0] == unsynced_bytes[-4:]
+
+
 def test_the_loop_writes_while_the_thread_syncs(monkeypatch) -> None:
     monkeypatch.setattr(log_writer, "SYNC_THRESHOLD_BYTES", 300_000)
     harness = WriterHarness(sync=False)
