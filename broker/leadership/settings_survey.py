@@ -34,6 +34,12 @@ from dledger_py.remoting.wire.codes import ResponseCode
 log = structlog.get_logger()
 
 INTERVAL_S: Final = 5.0  # Half the interval between retention checks.
+QUIET_INTERVAL_S: Final = 20.0
+"""The interval while nothing depends on the next round.
+
+It is long enough for a member that has just started to measure its capacity.
+"""
+QUIET_SHARE_MAX: Final = 0.5  # Retention starts to depend on the capacities at a share of 0.7.
 RETRY_INTERVAL_S: Final = 0.1  # Members start one by one, so the first rounds may miss some.
 RETRIES_MAX: Final = 20
 TIMEOUT_S: Final = 2.0
@@ -79,17 +85,26 @@ class SettingsSurvey(SupervisedTask):
                 settings.refresh()
                 await self._wakeup.wait()
                 continue
-            await self._query_members()
-            await self._record()
+            have_all_responded = await self._query_members()
+            is_recorded = await self._record()
             is_complete = settings.agreement().members.keys() >= {*broker.ledger.members.names}
             retries = 0 if is_complete else retries + 1
             settings.is_survey_late = retries > RETRIES_MAX
-            with trio.move_on_after(RETRY_INTERVAL_S if 0 < retries <= RETRIES_MAX else INTERVAL_S):
+            if 0 < retries <= RETRIES_MAX:
+                interval_s = RETRY_INTERVAL_S
+            elif have_all_responded and is_recorded and broker.disk.used_share() < QUIET_SHARE_MAX:
+                # The recorded values change only when a member restarts, which starts a round.
+                interval_s = QUIET_INTERVAL_S
+            else:
+                interval_s = INTERVAL_S
+            with trio.move_on_after(interval_s):
                 await self._wakeup.wait()
 
-    async def _query_members(self) -> None:
+    async def _query_members(self) -> bool:
+        """Query the connected members, and return whether all other members have responded."""
         broker = self.broker
-        responses, capacities = dict(broker.settings.surveyed), {}
+        responses: dict[str, MemberFiles] = {}
+        capacities: dict[str, int] = {}
 
         async def query(node: str, address: str) -> None:
             host, port = split_address(address, owner=node)
@@ -109,19 +124,22 @@ class SettingsSurvey(SupervisedTask):
                     if address := broker.client_address_of(node):
                         nursery.start_soon(query, node, address)
         names = broker.ledger.members.names
-        broker.settings.surveyed = {node: responses[node] for node in names if node in responses}
+        known = {**broker.settings.surveyed, **responses}
+        broker.settings.surveyed = {node: known[node] for node in names if node in known}
         broker.disk.other_capacities = capacities
         broker.settings.refresh()
+        return responses.keys() >= {*names} - {broker.config.node}
 
-    async def _record(self) -> None:
+    async def _record(self) -> bool:
+        """Record any news in the log, and return whether the log is up to date."""
         broker, agreement = self.broker, self.broker.settings.agreement()
         if not (broker.leadership.leads and broker.state.feature_level.has(SETTINGS)):
-            return
+            return False
         names = broker.ledger.members.names
         members = {node: files for node, files in agreement.members.items() if node in names}
         carried_over = agreement.to_carry_over()
         if members == broker.state.settings.members and not carried_over:
-            return
+            return True
         command = RecordMemberFiles(
             stamped_ms=broker.now_ms(),
             members=tuple(sorted(members.values())),
@@ -131,6 +149,8 @@ class SettingsSurvey(SupervisedTask):
             await broker.proposer.commit(command)
         except LedgerError as error:
             log.debug("settings.not_recorded", reason=str(error))  # The next round tries again.
+            return False
+        return True
 
 
 async def _request_files(connection: Connection, node: str) -> tuple[MemberFiles, int | None]:

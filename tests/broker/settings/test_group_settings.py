@@ -36,6 +36,7 @@ LOW, HIGH = 20_000, 1_000_000
 @pytest.fixture(autouse=True)
 def _frequent_surveys(monkeypatch):
     monkeypatch.setattr(settings_survey, "INTERVAL_S", 0.1)
+    monkeypatch.setattr(settings_survey, "QUIET_INTERVAL_S", 1e9)  # No test may depend on it.
     monkeypatch.setattr(settings_survey, "RETRIES_MAX", 2)
 
 
