@@ -9,6 +9,7 @@ See also: docs/decisions/definitions-across-groups.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from math import inf
 from typing import Final
 
 import structlog
@@ -40,7 +41,13 @@ listed the groups before this one registered needs this time to deliver a deleti
 
 RETRY_S: Final = 1.0
 PAUSE_S_MIN: Final = 0.1
-PAUSE_S_MAX: Final = 10.0  # A group that stays alone sends a name server one request this often.
+PAUSE_S_MAX: Final = 10.0
+ALONE_S: Final = 10.0
+"""How often a group that knows no other group queries a name server.
+
+It usually learns of another group sooner, because groups report to each other (see `reporter`).
+"""
+
 BATCH_SIZE: Final = 500  # Applying this many definitions takes a few milliseconds.
 
 
@@ -52,6 +59,8 @@ class Adopter(SupervisedTask):
     waits_for: str = field(default="", init=False)
     """What delays the adoption, or empty if no older group is known."""
     _has_settled: bool = field(default=False, init=False)
+    _alone_until: float = field(default=-inf, init=False)
+    """When a lookup that found no other group must be repeated, in Trio's time."""
 
     def age_ms(self) -> int | None:
         """Return the time since this group was founded, or None if an earlier release did that."""
@@ -70,10 +79,10 @@ class Adopter(SupervisedTask):
     async def work(self) -> None:
         broker, pause_s = self.broker, PAUSE_S_MIN
         while self.is_pending:
-            if broker.leadership.leads and broker.state.feature_level.has(ADOPTION):
-                await self._try_once()
-            else:
+            if not (broker.leadership.leads and broker.state.feature_level.has(ADOPTION)):
                 self.waits_for, self._has_settled = "", False
+            elif broker.state.peers.members() or trio.current_time() + pause_s > self._alone_until:
+                await self._try_once()
             if self.waits_for:
                 await reactor.sleep(SETTLE_S if self._has_settled else RETRY_S)
             else:  # The first pauses are short, so that a new group soon has its users.
@@ -84,7 +93,9 @@ class Adopter(SupervisedTask):
     async def _try_once(self) -> None:
         has_settled, self._has_settled = self._has_settled, False
         try:
-            result = await self._read(await find_sources(self.broker))
+            sources = await find_sources(self.broker)
+            self._alone_until = -inf if sources else trio.current_time() + ALONE_S
+            result = await self._read(sources)
         except FAILURES as error:
             log.debug("definitions.no_name_server", reason=str(error))
             return

@@ -110,7 +110,7 @@ class GrowingCluster:
 @asynccontextmanager
 async def growing_cluster(folder: Path, monkeypatch, mode: str = "enforcing"):
     """Yield a cluster that consists of broker-a."""
-    for pause in ("SETTLE_S", "RETRY_S", "PAUSE_S_MIN", "PAUSE_S_MAX"):
+    for pause in ("SETTLE_S", "RETRY_S", "PAUSE_S_MIN", "PAUSE_S_MAX", "ALONE_S"):
         monkeypatch.setattr(adoption, pause, 0.02)
     ClusterKeys.create(folder / "key")
     access = AccessSettings(mode=mode, key_file=str(folder / "key"))

@@ -105,6 +105,30 @@ async def test_a_name_server_that_lists_nobody_does_not_end_the_adoption(tmp_pat
         assert ["shop"] == users(await cluster.wait_adopted("broker-b"))
 
 
+async def test_a_lone_group_repeats_its_lookup_when_another_group_reports(tmp_path, monkeypatch):
+    found = []
+
+    async def find_sources(broker):
+        others = await sources.find_sources(broker)
+        if broker.config.broker_name == "broker-b":
+            found.append(list(others))
+        return others
+
+    async with growing_cluster(tmp_path, monkeypatch) as cluster:
+        await cluster.admin.create_user("shop", "a secret")
+        await cluster.groups["broker-a"].stop("n0")
+        await cluster.restart_name_server()
+        monkeypatch.setattr(adoption, "ALONE_S", 1e9)
+        monkeypatch.setattr(adoption, "find_sources", find_sources)
+
+        await cluster.add("broker-b")
+        await wait_until(lambda: found)
+        await cluster.start("broker-a")
+
+        assert ["shop"] == users(await cluster.wait_adopted("broker-b"))
+        assert 1 == found.count([])
+
+
 async def test_a_new_group_waits_for_a_peer_that_no_name_server_lists(tmp_path, monkeypatch):
     async with growing_cluster(tmp_path, monkeypatch) as cluster:
         broker = await cluster.leader("broker-a")
