@@ -446,7 +446,9 @@ class Driver:
         self.post(raft.ClockStalled())
 
     def persisted(self, write: int) -> None:
-        self.post(raft.Persisted(write=write))
+        self._events.append((raft.Persisted(write=write), b""))
+        if not self._processing:
+            self._process_events()
 
     def apply_postponed(self) -> None:
         self.postpones_applying = False
@@ -472,14 +474,15 @@ class Driver:
             self._stopped.set()
 
     def _process_events(self) -> None:
-        events, core, ticker = self._events, self._core, self._ticker
+        events = self._events
         if self._failure is not None:
             events.clear()
             return
+        core = self._core
         self._processing = True
         try:
-            if ticker.deferred:
-                events.extendleft([(_TICK, b"")] * ticker.take_deferred())
+            if self._ticker.deferred:
+                events.extendleft([(_TICK, b"")] * self._ticker.take_deferred())
             while True:
                 while events:
                     event, self._body = events.popleft()
@@ -504,8 +507,8 @@ class Driver:
                     self._pending_proposals.end_iteration()
                 if not events:
                     break
-            if ticker.deferred:
-                ticker.wake_unless_idle()
+            if self._ticker.deferred:
+                self._ticker.wake_unless_idle()
         except Exception as error:
             self.fail(error)
         finally:

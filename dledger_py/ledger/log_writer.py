@@ -265,18 +265,21 @@ class LogWriter:
             if write.batch is None or write.hard_state or write.truncation:
                 return None
             batches.append(write.batch)
-        end_position = batches[-1].end.position
-        qualifies = (
-            end_position - batches[0].previous_end.position <= self._fast_bytes_max
-            and self._log.fits(batches[-1])
-            and self._disk_is_fast()
-        )
-        if qualifies and not self._sync:
+        last = batches[-1]
+        end_position = last.end.position
+        if (
+            end_position - batches[0].previous_end.position > self._fast_bytes_max
+            or not self._log.fits(last)
+            or not self._disk_is_fast()
+        ):
+            return None
+        if not self._sync:
             self._unsynced_bytes = end_position - self._log.durable_position
-            qualifies = self._unsynced_bytes <= INLINE_BACKLOG_BYTES_MAX and (
-                not self._inline_paused_until_s or self._is_inline_pause_over()
-            )
-        return batches if qualifies else None
+            if self._unsynced_bytes > INLINE_BACKLOG_BYTES_MAX or (
+                self._inline_paused_until_s and not self._is_inline_pause_over()
+            ):
+                return None
+        return batches
 
     def _is_inline_pause_over(self) -> bool:
         """Check whether inline writes may resume after a stall."""

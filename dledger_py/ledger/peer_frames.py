@@ -192,12 +192,12 @@ def decode_hello(header: bytes, body: bytes) -> Hello:
 
 def encode_head(message: Message, body_length: int = 0) -> bytes:
     """Encode a message's frame without its body. The body of an append is its encoded entries."""
-    if isinstance(message, AppendEntries):
-        term, prev_index, prev_term, entries, commit, round_ = structs.astuple(message)
-        values = [_APPEND_TAG, term, prev_index, prev_term, commit, round_, len(entries)]
-    else:
-        values = [_TAGS[type(message)], *structs.astuple(message)]
-    return encode_array(values, body_length)
+    if not isinstance(message, AppendEntries):
+        return encode_array([_TAGS[type(message)], *structs.astuple(message)], body_length)
+    term, prev_index, prev_term, entries, commit, round_ = structs.astuple(message)
+    return encode_array(
+        [_APPEND_TAG, term, prev_index, prev_term, commit, round_, len(entries)], body_length
+    )
 
 
 def encode_array(values: Sequence[int | str], body_length: int = 0) -> bytes:
