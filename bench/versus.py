@@ -1,9 +1,10 @@
 """Compare the speed of this checkout with that of another.
 
 All clusters run the whole time and receive alternating bursts of about one second, so that other
-work on the machine affects them equally. An idle cluster uses a few per cent of a core. The first
-round is discarded. The ratio is the median ratio between the rates of adjacent bursts. The CPU time
-is per message, for the leader and for the mean of the two followers.
+work on the machine affects them equally. An idle cluster uses a few per cent of a core, which slows
+down the others, so the ratio favours a checkout that is busier when idle. The first round is
+discarded. The ratio is the median ratio between the rates of adjacent bursts. The CPU time is per
+message, for the leader and for the mean of the two followers.
 
 The loads use unbatched sends over one connection unless their titles say otherwise. In the pop
 loads, a new consumer group consumes the same backlog in each burst, and acknowledges each pop with
