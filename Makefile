@@ -217,7 +217,7 @@ chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENA
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
 	$(if $(strip $(CHAOS) $(filter-out file,$(origin SCENARIO))),,$(BIN)/python -m chaos group-outages)
 
-# The options that the benchmarks share. docs/development/benchmarks.md says which benchmark accepts which.
+# The options that the benchmarks share. docs/internals/benchmarks.md says which benchmark accepts which.
 BENCH = $(BIN)/python -m bench
 BENCH_OPTIONS = $(if $(SCALE),--scale $(SCALE)) $(if $(FLUSH),--flush $(FLUSH)) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	$(if $(OUT),--out $(OUT))

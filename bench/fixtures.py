@@ -16,7 +16,7 @@ from typing import Final
 from bench.errors import LoadFailed
 from bench.runner import Benchmark, Run
 
-MANUAL: Final = Path(__file__).parent.parent / "docs/testing.md"
+MANUAL: Final = Path(__file__).parent.parent / "docs/guide/applications/testing.md"
 
 MANY_TESTS: Final = """
 import glob, os, threading, time

@@ -3,7 +3,7 @@
 A benchmark is a module with a `BENCHMARK`. The module's docstring has a summary, followed by the
 method that the report repeats.
 
-See also: docs/development/benchmarks.md.
+See also: docs/internals/benchmarks.md.
 """
 
 import argparse

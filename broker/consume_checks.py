@@ -1,6 +1,6 @@
 """Validates the consumer group, queue and filter (tags or SQL92) of a pull or pop request.
 
-Source: docs/development/protocol/consuming.md; FilterAPI.java, FilterFactory.java.
+Source: docs/internals/protocol/consuming.md; FilterAPI.java, FilterFactory.java.
 """
 
 from functools import lru_cache

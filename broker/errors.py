@@ -2,7 +2,7 @@
 
 Each class has one response code, and its message is sent as the remark of the response. Unless
 stated otherwise, the request changed nothing. The code determines what unmodified clients do next
-(docs/development/protocol/frame.md). Every producer retries after SYSTEM_ERROR (1),
+(docs/internals/protocol/frame.md). Every producer retries after SYSTEM_ERROR (1),
 SERVICE_NOT_AVAILABLE (14), NO_PERMISSION (16) and TOPIC_NOT_EXIST (17). After MESSAGE_ILLEGAL (13)
 and REQUEST_CODE_NOT_SUPPORTED (3), producers report the error to the application immediately.
 """

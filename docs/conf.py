@@ -23,50 +23,32 @@ sys.path.insert(0, str(ROOT))
 from tests.released.surface import MODULES as PUBLIC_MODULES  # noqa: E402
 
 SECTIONS = {
-    "Getting started": [
-        "docs/tutorial",
-        "docs/concepts",
-        "docs/dev",
-        "docs/release-notes",
+    "Getting started": ["docs/guide/tutorial", "docs/guide/concepts"],
+    "Guide: applications": [
+        "docs/guide/applications/worker",
+        "docs/guide/applications/client",
+        "docs/guide/applications/*",
     ],
-    "Migration": ["docs/from-rocketmq", "docs/migration/offline", "docs/migration/live"],
-    "Writing applications": [
-        "docs/worker",
-        "docs/periodic",
-        "docs/client",
-        "docs/grpc",
-        "docs/integrations",
-        "docs/celery",
-        "docs/from-celery",
-        "docs/django",
-        "docs/testing",
-        "docs/embedded",
-    ],
-    "Features": ["docs/features/*"],
-    "Operations": ["docs/operations/install", "docs/operations/*"],
-    "Reference": [
-        "docs/guarantees",
-        "docs/failover",
-        "docs/performance",
-        "docs/request-codes",
-        "docs/api/index",
-    ],
-    "Development": [
+    "Guide: features": ["docs/guide/features/*"],
+    "Guide: operations": ["docs/guide/operations/install", "docs/guide/operations/*"],
+    "Guide: migration": ["docs/guide/migration/*"],
+    "Reference": ["docs/reference/api/index", "docs/reference/*", "docs/release-notes"],
+    "Internals": [
         "CONTRIBUTING",
         "SECURITY",
-        "docs/development/architecture",
-        "docs/development/*",
+        "docs/internals/architecture",
+        "docs/internals/*",
         "tests/interop/README",
         "tests/interop/grpc_clients/README",
         "tests/golden/remoting/README",
         "docs/decisions/README",
     ],
-    "Protocol": ["docs/development/protocol/*"],
+    "Internals: protocol": ["docs/internals/protocol/*"],
 }
 """The sections of the sidebar. The build fails if a page is neither here nor in `SUBPAGES`."""
 
 SUBPAGES = {
-    "docs/api/index": [f"docs/api/{module}" for module in PUBLIC_MODULES],
+    "docs/reference/api/index": [f"docs/reference/api/{module}" for module in PUBLIC_MODULES],
     "docs/decisions/README": ["docs/decisions/*"],
 }
 """The pages that the sidebar shows below another page."""

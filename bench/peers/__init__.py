@@ -2,8 +2,9 @@
 
 Each system consists of three server processes and stores its data in a scratch directory. The C
 load generator (`bench/generator`) speaks each system's native protocol, and drives one system at a
-time. The `java` package runs whole workloads with Apache's Java clients. docs/performance.md
-describes each system's durability guarantee and how the results are computed.
+time. The `java` package runs whole workloads with Apache's Java clients.
+docs/reference/performance.md describes each system's durability guarantee and how the results are
+computed.
 
 `peer` defines the common interface, which is implemented by `ours`, `rocketmq_master`, `rocketmq`,
 `rabbitmq`, `nats` and `kafka`. `workloads` defines the generator's workloads, `rounds` runs them,

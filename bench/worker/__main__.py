@@ -2,7 +2,7 @@
 
 Each worker drains a backlog that was stored beforehand on three servers. Our programs take turns,
 and their figures are the medians of the rounds. Celery and Dramatiq run once for each type of queue
-in RabbitMQ. The section "Workers" in docs/performance.md describes the configuration.
+in RabbitMQ. The section "Workers" in docs/reference/performance.md describes the configuration.
 """
 
 import json

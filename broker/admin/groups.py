@@ -1,6 +1,6 @@
 """Handles requests that create, update, show and delete consumer groups.
 
-Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java.
+Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java.
 """
 
 from typing import Any, Final

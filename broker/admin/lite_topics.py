@@ -5,7 +5,7 @@ Any member can serve these requests from its local state.
 Invariant: Every list in a response is bounded. Only a ranking visits all lite topics, and it yields
 to other requests as it does so.
 
-Source: docs/development/protocol/lite-and-priority.md; LiteManagerProcessor.java.
+Source: docs/internals/protocol/lite-and-priority.md; LiteManagerProcessor.java.
 """
 
 from contextlib import suppress

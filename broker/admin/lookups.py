@@ -2,7 +2,7 @@
 
 Any member can serve these requests from its local state.
 
-Source: docs/development/protocol/consuming.md; QueryMessageProcessor.java.
+Source: docs/internals/protocol/consuming.md; QueryMessageProcessor.java.
 """
 
 from collections.abc import Callable

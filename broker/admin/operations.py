@@ -1,6 +1,6 @@
 """Handles requests for a member's status, its connected clients and its message counts.
 
-See also: docs/development/protocol/admin.md describes the response bodies.
+See also: docs/internals/protocol/admin.md describes the response bodies.
 """
 
 from collections.abc import Iterable

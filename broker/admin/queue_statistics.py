@@ -3,7 +3,7 @@
 Any member can serve these requests from its local state. Every member also knows the connected
 clients, because clients send heartbeats to all members.
 
-Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, ConsumerOffsetManager.java.
+Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java, ConsumerOffsetManager.java.
 """
 
 from collections.abc import Collection, Iterator

@@ -1,6 +1,6 @@
 """Forwards an operator's request to a consumer and returns the consumer's response.
 
-Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java, Broker2Client.java.
+Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java, Broker2Client.java.
 """
 
 from typing import Any, Final

@@ -13,7 +13,7 @@ consumers, as in RocketMQ.
 Only the leader handles these requests, using its own consume queues. It searches a few queues at a
 time, so that a topic with thousands of queues does not delay other requests.
 
-Source: docs/development/protocol/consuming.md and admin.md; AdminBrokerProcessor.java,
+Source: docs/internals/protocol/consuming.md and admin.md; AdminBrokerProcessor.java,
 Broker2Client.java.
 """
 

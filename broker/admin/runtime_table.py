@@ -3,7 +3,7 @@
 Both `getTransferredTps` and `getTransferedTps` are reported, because the 4.x tools look for the
 misspelt key.
 
-Source: docs/development/protocol/admin.md, which lists the keys that each tool reads.
+Source: docs/internals/protocol/admin.md, which lists the keys that each tool reads.
 """
 
 import shutil

@@ -4,7 +4,7 @@ From feature level 8, a change to the broker group's settings is committed to th
 change is saved in each member's file. The member that receives it forwards it to all the others,
 and it succeeds only if every member saved it. Changes are idempotent.
 
-Source: docs/development/protocol/admin.md; AdminBrokerProcessor.java.
+Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
 """Handles requests that create, update, show and delete topics.
 
-Source: docs/development/protocol/topics-and-groups.md and admin.md; AdminBrokerProcessor.java.
+Source: docs/internals/protocol/topics-and-groups.md and admin.md; AdminBrokerProcessor.java.
 """
 
 from collections.abc import Mapping

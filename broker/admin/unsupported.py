@@ -3,7 +3,7 @@
 The response code is the same as for an unknown request code. The remark explains that the request
 is valid but the feature is missing, and suggests an alternative.
 
-See also: `docs/request-codes.md` lists the supported and unsupported codes.
+See also: `docs/reference/requests.md` lists the supported and unsupported codes.
 """
 
 from collections.abc import Mapping

@@ -16,7 +16,7 @@ reconnected also appears on two connections, but it sends no further heartbeats 
 table therefore reports a duplicate id only if both connections have carried a heartbeat since the
 newer connection was opened.
 
-Source: docs/development/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
+Source: docs/internals/protocol/consuming.md; ConsumerManager.java, ProducerManager.java.
 """
 
 from collections import Counter

@@ -10,7 +10,7 @@ its current queues.
 In pull mode the broker computes the same assignment as a consumer would, so a consumer group can
 mix broker-side and client-side assignment.
 
-Source: docs/development/protocol/transactions-delays-pop.md; QueryAssignmentProcessor.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; QueryAssignmentProcessor.java.
 """
 
 from collections.abc import Callable, Sequence

@@ -4,7 +4,7 @@ A lock ensures that only one consumer in a group reads from a queue at a time. L
 of the replicated state, so both acquisitions and releases survive a leader change. A lock is
 granted once it is durable on a quorum.
 
-Source: docs/development/protocol/consuming.md; AdminBrokerProcessor.java,
+Source: docs/internals/protocol/consuming.md; AdminBrokerProcessor.java,
 RebalanceLockManager.java.
 """
 

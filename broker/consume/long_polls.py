@@ -15,7 +15,7 @@ in between. The owners of postponed pulls take turns.
 
 Deadlines use a monotonic clock.
 
-Source: docs/development/protocol/consuming.md.
+Source: docs/internals/protocol/consuming.md.
 """
 
 import heapq

@@ -4,7 +4,7 @@ Only the leader handles offset commits. It also handles queries for a committed 
 for the end of a queue (code 30), because a stale response would rewind the consumer. Any member
 can answer the other queries from its local state.
 
-Source: docs/development/protocol/consuming.md; ConsumerManageProcessor.java.
+Source: docs/internals/protocol/consuming.md; ConsumerManageProcessor.java.
 """
 
 from collections.abc import Callable

@@ -28,7 +28,7 @@ Invariants:
   reads, and records that choice (see `state.positions`).
 - After a loss, the leader moves running consumers back to their group's offset (see `rewinds`).
 
-Source: docs/development/protocol/consuming.md; PullMessageProcessor.java.
+Source: docs/internals/protocol/consuming.md; PullMessageProcessor.java.
 """
 
 from collections.abc import Callable

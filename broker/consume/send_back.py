@@ -9,7 +9,7 @@ The broker responds once the copy is in the log, and only then does the consumer
 past the message. The consumer group therefore receives either the original or the copy, even if the
 leader changes.
 
-Source: docs/development/protocol/consuming.md; AbstractSendMessageProcessor.java
+Source: docs/internals/protocol/consuming.md; AbstractSendMessageProcessor.java
 (consumerSendMsgBack).
 """
 

@@ -5,7 +5,7 @@ RocketMQ, the broker does not check that the message exists. It checks only that
 same delivery time have not been delivered yet. Recalls are enabled here, whereas RocketMQ disables
 them by default.
 
-Source: docs/development/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
 """
 
 from typing import Any

@@ -10,7 +10,7 @@ A message whose delivery time has passed is delivered immediately. Times have mi
 and can be up to a century ahead, whereas RocketMQ has one-second precision and a limit of three
 days.
 
-Source: docs/development/protocol/transactions-delays-pop.md; RocketMQ's `HookUtils.java`.
+Source: docs/internals/protocol/transactions-delays-pop.md; RocketMQ's `HookUtils.java`.
 """
 
 import re

@@ -9,7 +9,7 @@ Invariants: Parts are immutable, so any thread may evaluate them. An expression 
 `DEPTH_MAX` levels deep, so evaluation cannot exhaust the stack. An expression has at most
 `PARTS_MAX` parts. A chain of AND or OR operators counts as one part, regardless of its length.
 
-Source: docs/development/protocol/consuming.md, and RocketMQ's ComparisonExpression, LogicExpression
+Source: docs/internals/protocol/consuming.md, and RocketMQ's ComparisonExpression, LogicExpression
 and UnaryExpression.
 """
 

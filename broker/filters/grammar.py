@@ -9,7 +9,7 @@ receives.
 The parser library is imported lazily, on first use, because the import takes longer than the rest
 of broker startup.
 
-Source: docs/development/protocol/consuming.md and SelectorParser.jj.
+Source: docs/internals/protocol/consuming.md and SelectorParser.jj.
 """
 
 from functools import cache

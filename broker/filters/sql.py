@@ -5,7 +5,7 @@ compile time. Matching never raises. The results for recently used expressions a
 total of `CACHE_CHARACTERS_MAX` characters. Identical expressions therefore share a filter, and an
 invalid expression is not parsed repeatedly. Only one thread may compile, but any thread may match.
 
-Source: docs/development/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.
+Source: docs/internals/protocol/consuming.md, SqlFilter.java and ConsumerFilterManager.java.
 """
 
 from typing import Final

@@ -6,7 +6,7 @@ with a literal, the type of the literal determines how the property is parsed. F
 comparison with `3` parses the property as an Integer, so the property value `3.5` is an error. A
 comparison with `3.0` parses it as a double.
 
-Source: docs/development/protocol/consuming.md, ComparisonExpression.java, and java.lang for the
+Source: docs/internals/protocol/consuming.md, ComparisonExpression.java, and java.lang for the
 syntax of numbers.
 """
 

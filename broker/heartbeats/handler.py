@@ -8,7 +8,7 @@ topics immediately, and records their subscriptions.
 A client with a duplicate id stays in the table, but each of its heartbeats gets an error response.
 Clients log this error and continue.
 
-Source: docs/development/protocol/consuming.md; ClientManageProcessor.java.
+Source: docs/internals/protocol/consuming.md; ClientManageProcessor.java.
 """
 
 from collections.abc import Callable, Collection, Sequence

@@ -8,7 +8,7 @@ consumer would have no way to act on an error. In contrast, an attempt to change
 with an outdated handle fails. The exception is a `RENEWABLE` handle, which stays valid when the
 invisible time changes, even for requests that are already in flight.
 
-Source: docs/development/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
+Source: docs/internals/protocol/transactions-delays-pop.md; AckMessageProcessor.java,
 ChangeInvisibleTimeProcessor.java.
 """
 

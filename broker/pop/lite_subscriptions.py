@@ -2,7 +2,7 @@
 
 See also: `state.commands.lite` contains the rules for quotas and exclusive subscriptions.
 
-Source: docs/development/protocol/lite-and-priority.md; LiteSubscriptionCtlProcessor.java.
+Source: docs/internals/protocol/lite-and-priority.md; LiteSubscriptionCtlProcessor.java.
 """
 
 from typing import Any, Final

@@ -4,7 +4,7 @@ These queries report whether a pop would find messages, which messages it would 
 pops are waiting. Any member can answer them from its local state. No messages are
 claimed, and filters are ignored.
 
-Source: docs/development/protocol/transactions-delays-pop.md; NotificationProcessor.java,
+Source: docs/internals/protocol/transactions-delays-pop.md; NotificationProcessor.java,
 PeekMessageProcessor.java, PollingInfoProcessor.java.
 """
 

@@ -12,7 +12,7 @@ available. The leader suspends a forwarded pop only briefly, and only because of
 
 See also: `operation` contains the steps of a pop, and `acknowledgements` handles acknowledgements.
 
-Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java,
+Source: docs/internals/protocol/transactions-delays-pop.md; PopMessageProcessor.java,
 PopLongPollingService.java.
 """
 

@@ -9,7 +9,7 @@ Invariants:
   clients do not need to know about the retry topic. The message's offset and id still refer to the
   record in the retry topic.
 
-Source: docs/development/protocol/transactions-delays-pop.md; PopMessageProcessor.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; PopMessageProcessor.java.
 """
 
 from collections.abc import Sequence

@@ -6,7 +6,7 @@ second record for consumers. That record has the same properties, plus the numbe
 
 See also: `half_messages` proposes the verdicts, and `check_back` decides when to query producers.
 
-Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageBridge.java,
+Source: docs/internals/protocol/transactions-delays-pop.md; TransactionalMessageBridge.java,
 EndTransactionProcessor.java.
 """
 

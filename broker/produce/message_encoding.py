@@ -3,7 +3,7 @@
 Offsets are left blank, because they are not assigned until the entry is applied. A delayed message
 is addressed to a delay topic, and a half message to the half topic.
 
-Source: docs/development/protocol/messages.md and topics-and-groups.md;
+Source: docs/internals/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
 """
 

@@ -12,7 +12,7 @@ Invariants:
 - The leader has no special role. Any member can push a reply to one of its own clients. If the
   client is unknown, the member forwards the reply to the other members.
 
-Source: docs/development/protocol/transactions-delays-pop.md; ReplyMessageProcessor.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; ReplyMessageProcessor.java.
 """
 
 from typing import Any, Final

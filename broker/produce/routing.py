@@ -1,6 +1,6 @@
 """Handles the properties that select a message's queue: its priority and its lite topic.
 
-Source: docs/development/protocol/lite-and-priority.md; SendMessageProcessor.java.
+Source: docs/internals/protocol/lite-and-priority.md; SendMessageProcessor.java.
 """
 
 from collections.abc import Mapping

@@ -7,7 +7,7 @@ the entry is durable on a quorum and applied, because offsets are not assigned u
 
 See also: `fast_sends` contains the fast path, which handles most sends.
 
-Source: docs/development/protocol/messages.md and topics-and-groups.md;
+Source: docs/internals/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
 """
 

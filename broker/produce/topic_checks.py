@@ -3,7 +3,7 @@
 A missing topic is created from the template that the request names (`TBW102`), if both the settings
 and the template allow it. Otherwise, the send is rejected with `TopicNotFound`.
 
-Source: docs/development/protocol/messages.md and topics-and-groups.md;
+Source: docs/internals/protocol/messages.md and topics-and-groups.md;
 AbstractSendMessageProcessor.java.
 """
 

@@ -8,5 +8,6 @@
 
 The gRPC proxy translates its calls into the same requests, so nothing else checks quotas.
 
-See also: `state.quotas` stores the quotas, and docs/features/quotas.md describes their effect.
+See also: `state.quotas` stores the quotas, and docs/guide/features/quotas.md describes their
+effect.
 """

@@ -21,7 +21,7 @@ The response to either request tells a member if it has missed the promotion of 
 A process that is not a member does not connect. Its log may describe members that have long left,
 so a name server would take it for another group with the same name.
 
-Source: docs/development/protocol/name-servers.md.
+Source: docs/internals/protocol/name-servers.md.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Iterable

@@ -85,7 +85,7 @@ class LedgerSettings:
     lease_reads: bool = setting(
         False,
         doc="let the leader serve reads under a lease, without contacting the other members; "
-        "this relies on clocks and makes elections slower (docs/operations/configuration.md); "
+        "this relies on clocks and makes elections slower (docs/reference/settings.md); "
         "must be the same on all members",
     )
     segment_size_bytes: int = setting(

@@ -7,7 +7,7 @@ the initial members of its group in `founders.json`. If that file is missing, th
 log instead. The log contains a configuration entry if the group was created with several members or
 a member was added later.
 
-See also: docs/operations/members.md describes how to add members.
+See also: docs/guide/operations/members.md describes how to add members.
 """
 
 import json
@@ -56,7 +56,7 @@ def check_initial_members(config: BrokerConfig) -> None:
         f"members lists {', '.join(peers)}, but {node} was created as a single-member group, so "
         f"its log in {directory} differs from the other members' logs. List only {node} in "
         "members here, and add the others with empty data directories "
-        '(docs/operations/members.md, "From one member to three"). If the stored data is not '
+        '(docs/guide/operations/members.md, "From one member to three"). If the stored data is not '
         "needed, you can instead delete the data directories of all members"
     )
 

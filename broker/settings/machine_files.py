@@ -3,7 +3,7 @@
 Invariants: Every machine is listed for every broker group, so moving a member changes no file. All
 machines use the same ports. The machines in `proxy_protocol_from` run the load balancer.
 
-See also: `deploy/` has the result for the settings in docs/operations/install.md.
+See also: `deploy/` has the result for the settings in docs/guide/operations/install.md.
 """
 
 import socket

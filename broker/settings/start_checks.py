@@ -173,7 +173,7 @@ def _report_open_peer_port(config: BrokerConfig) -> None:
                 "access.peer_port_unprotected",
                 listen=f"{port.host}:{port.port}",
                 reason="any process that can reach this port can impersonate a member and read "
-                "the log; set ledger.tls_certificate (docs/operations/tls.md)",
+                "the log; set ledger.tls_certificate (docs/guide/operations/tls.md)",
             )
 
 

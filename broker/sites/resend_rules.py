@@ -4,7 +4,7 @@ Invariants: A reason contains nothing that varies between the messages of a topi
 can count the messages by reason.
 
 See also: `dledger_py.admin.resend_plan` adds the rules that compare messages with each other, and
-docs/operations/site-export.md lists all rules.
+docs/guide/operations/site-export.md lists all rules.
 """
 
 from attrs import frozen

@@ -27,9 +27,10 @@ from dledger_py.storage.chunk_format import ChunkId as ChunkId
 from dledger_py.storage.chunk_format import ChunkSummary
 
 ROWS_MAX: Final = 1_000_000
-"""The limit on rows, counting one per chunk and one per span. docs/operations/sizing.md translates
-it into bytes. The limit affects the results of commands, so raising it requires a new feature
-level.
+"""The limit on rows, counting one per chunk and one per span.
+
+docs/guide/operations/sizing.md translates it into bytes. The limit affects the results of commands,
+so raising it requires a new feature level.
 
 Archiving cannot refuse a topic's messages, so any topic may use the table's reserve. The leader
 instead refuses sends to the topics that exceed their share.

@@ -25,7 +25,7 @@ leader with a slow clock could put a message behind others that are not due unti
 revolution. The order of a topic's timers depends on `lane_of_topic`, which must never change.
 
 **Source**: RocketMQ's `MessageStoreConfig.java` for the delay levels, and
-docs/development/protocol/transactions-delays-pop.md.
+docs/internals/protocol/transactions-delays-pop.md.
 """
 
 from typing import Final, NamedTuple

@@ -25,7 +25,7 @@ Invariants:
 See also: `end_handler` handles the producer's response, which is an ordinary END_TRANSACTION
 request.
 
-Source: docs/development/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; TransactionalMessageServiceImpl.java.
 """
 
 from collections import Counter

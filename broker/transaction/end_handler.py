@@ -4,7 +4,7 @@ The producer's decision (its *verdict*) takes effect once it is in the log. For 
 entry stores the message in its topic. Producers do not wait for the response. If a verdict is lost,
 the broker queries the producer (see `check_back`).
 
-Source: docs/development/protocol/transactions-delays-pop.md; EndTransactionProcessor.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; EndTransactionProcessor.java.
 """
 
 from collections.abc import Callable, Mapping

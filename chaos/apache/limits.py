@@ -2,7 +2,7 @@
 
 A limit is the time that the client itself waits, plus time for the cluster to recover.
 
-See also: docs/failover.md, which cites the source lines.
+See also: docs/reference/failover.md, which cites the source lines.
 """
 
 from collections.abc import Mapping

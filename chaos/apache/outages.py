@@ -4,7 +4,7 @@ Each client has an ordered topic that spans two broker groups, an ordered consum
 that runs throughout. More producers start during each outage, before and after a restart of the
 name server. All producers of a client use the same message groups.
 
-See also: docs/development/chaos.md
+See also: docs/internals/chaos.md
 """
 
 from collections.abc import AsyncIterator, Callable, Sequence

@@ -1,7 +1,7 @@
 """Checks that each acknowledged message is handled by each consumer group that is subscribed.
 
-This is the promise "No silent skips" in docs/guarantees.md, for every kind of message and consumer.
-A group need not handle a message only if one of the following applies:
+This is the promise "No silent skips" in docs/reference/guarantees.md, for every kind of message and
+consumer. A group need not handle a message only if one of the following applies:
 
 - It was sent before the group was known to be subscribed.
 - An operator has since deleted the topic or the group, or has reset the group's offsets.

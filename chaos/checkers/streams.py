@@ -1,6 +1,6 @@
 """Records and checks the output of a producer and a consumer that use an Apache client.
 
-See also: docs/failover.md, which defines the measurements.
+See also: docs/reference/failover.md, which defines the measurements.
 """
 
 from bisect import bisect_right

@@ -1,6 +1,6 @@
 """Grows a cluster from three machines to five, and shrinks it to three other ones.
 
-See also: docs/development/chaos.md
+See also: docs/internals/chaos.md
 """
 
 import signal

@@ -31,7 +31,7 @@ FOLDERS: Final = {
 
 def write_configuration(node: str, etc: Path) -> None:
     """Write the configuration files for `node` to `etc`, which stands in for /etc."""
-    guide = (ROOT / "docs/operations/install.md").read_text()
+    guide = (ROOT / "docs/guide/operations/install.md").read_text()
     broker, namesrv, *_ = re.findall(r"^```toml\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     (etc / "dledger").mkdir(parents=True)
     (etc / "dledger/broker.toml").write_text(broker)

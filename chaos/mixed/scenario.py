@@ -2,7 +2,7 @@
 
 The cluster starts on an earlier release and is upgraded during the faults.
 
-See also: docs/development/chaos.md
+See also: docs/internals/chaos.md
 """
 
 import logging

@@ -7,7 +7,10 @@ from attrs import frozen
 
 from chaos.machines.guide import ROOT
 
-PAGES: Final = (ROOT / "docs/operations/standby.md", ROOT / "docs/operations/standby-setup.md")
+PAGES: Final = (
+    ROOT / "docs/guide/operations/standby.md",
+    ROOT / "docs/guide/operations/standby-setup.md",
+)
 DRILL: Final = "A drill"
 DISASTER: Final = "A disaster"
 WAY_BACK: Final = "The way back"

@@ -1,6 +1,6 @@
 """Follows the runbook through a drill and through disasters, under every kind of message.
 
-See also: docs/development/chaos.md
+See also: docs/internals/chaos.md
 """
 
 import logging

@@ -1,4 +1,4 @@
-# One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
+# One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
 # `make manifest` generates this file from deploy/helm/dledger (digest 456b51d032fa).
 apiVersion: v1
 kind: Namespace

@@ -1,4 +1,4 @@
-# `dledger machine files` generated this file (see docs/operations/monitoring.md).
+# `dledger machine files` generated this file (see docs/guide/operations/monitoring.md).
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

@@ -7,5 +7,5 @@
 - `client_ids` tracks which users have announced a producer's client id.
 - `cluster_keys` manages the secret that the servers share.
 
-See also: docs/operations/access-control.md.
+See also: docs/guide/operations/access-control.md.
 """

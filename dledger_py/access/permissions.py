@@ -1,6 +1,6 @@
 """The permissions that each request requires. To regenerate the manual page, run:
 
-    python -m dledger_py.access.permissions > docs/operations/permissions.md
+    python -m dledger_py.access.permissions > docs/reference/permissions.md
 
 Invariants: every `RequestCode` has a rule, and any other code requires Update on the cluster. A
 rule reads the same field, or decodes the same body, as the handler does. The handlers of the

@@ -63,5 +63,5 @@ class AccessSettings:
                 "access.not_enforced",
                 listen=f"{host}:{port}",
                 reason="every client that reaches this port may read, write and delete everything;"
-                " see docs/operations/access-control.md",
+                " see docs/guide/operations/access-control.md",
             )

@@ -1,6 +1,6 @@
 """The administration API: `from dledger_py.admin import Admin`.
 
-See also: docs/development/admin-commands.md, which explains how to add an admin command.
+See also: docs/internals/admin-commands.md, which explains how to add an admin command.
 """
 
 from dledger_py.admin.access import PolicyEntry, User

@@ -3,7 +3,8 @@
 Each function needs feature level 8. With *dry_run*, it checks the request and its permissions,
 returns the same description, and changes nothing.
 
-See also: `dead_letters` resends dead letters, and docs/operations/jobs.md describes the actions.
+See also: `dead_letters` resends dead letters, and docs/guide/operations/jobs.md describes the
+actions.
 """
 
 from collections.abc import Iterable, Mapping

@@ -2,7 +2,7 @@
 
 The lists contain the messages that `dledger_py.admin.message_states.counts` counts in these states.
 Like every call that spans broker groups, they raise `GroupsMissing` if one is unavailable, unless
-they are called in a `partial_results` block. See docs/operations/jobs.md.
+they are called in a `partial_results` block. See docs/guide/operations/jobs.md.
 """
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode

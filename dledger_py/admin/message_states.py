@@ -1,6 +1,6 @@
 """Counts a consumer group's messages in each state, and finds out where one message is.
 
-The brokers decide the states (see docs/operations/message-states.md). A message can be stored
+The brokers decide the states (see docs/guide/operations/message-states.md). A message can be stored
 several times: while it is delayed, and as a retry or dead letter of each consumer group. `locate`
 finds these records by their common unique id, and reports the one that matters to each group.
 """

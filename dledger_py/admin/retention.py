@@ -2,7 +2,7 @@
 
 A rule is a `RetentionRule`, or a text such as `"7d, 20GiB"` or `"until consumed, 30d"`.
 
-See also: docs/features/retention.md explains the rules.
+See also: docs/guide/features/retention.md explains the rules.
 """
 
 from collections import Counter

@@ -1,7 +1,7 @@
 """Options and helpers shared by the `dledger admin` commands.
 
 The commands have the same names and options as those of mqadmin. To add a command, follow the steps
-in docs/development/admin-commands.md.
+in docs/internals/admin-commands.md.
 
 The functions in this module import Trio and `Admin` when they run, so that `--help` stays fast.
 """

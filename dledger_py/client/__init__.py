@@ -1,8 +1,8 @@
 """The async client. Start with `from dledger_py.client import connect`.
 
 The client runs on Trio and asyncio. It depends on anyio, attrs and msgspec, and loads no server
-code. Programs without an event loop use `dledger_py.client.sync`. See docs/client.md for the guide
-and the guarantees.
+code. Programs without an event loop use `dledger_py.client.sync`. See
+docs/guide/applications/client.md for the guide and the guarantees.
 """
 
 from importlib import import_module

@@ -4,8 +4,8 @@
         receipt = await mq.send("Orders", b"...", tag="paid", keys=["o-1"], group="o-1")
 
 The client keeps one connection per server, and can be shared by all tasks in a program. Its
-background tasks run only for the duration of the `async with` block. See docs/client.md for the
-guarantees.
+background tasks run only for the duration of the `async with` block. See
+docs/guide/applications/client.md for the guarantees.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -361,5 +361,5 @@ def subscription_refused(expression: str, error: ResponseError) -> ConsumerFaile
     return ConsumerFailed(
         f"the broker rejected the filter {expression!r} with code "
         f"{format_response(error.code, error.remark)}",
-        hint="see docs/features/filters.md for the filter syntax",
+        hint="see docs/guide/features/filters.md for the filter syntax",
     )

@@ -50,7 +50,7 @@ async def connect(
 
     Use it as `async with connect("127.0.0.1:9876") as mq`. The client is closed when the block
     exits. If credentials or TLS settings are omitted, they are read from environment variables, as
-    described in docs/client.md.
+    described in docs/guide/applications/client.md.
 
     - *name_servers*: the name server addresses, as `"host:port;host:port"` or as a list. To
       follow the environment, pass `name_servers_from_environment()`.

@@ -21,7 +21,7 @@ Invariants:
   the pop with the same attempt id.
 * In *keyed* mode, the same applies to each message group or lite topic instead of each queue.
 
-See docs/features/pop.md for the broker's guarantees.
+See docs/guide/features/pop.md for the broker's guarantees.
 """
 
 import logging

@@ -45,7 +45,7 @@ def _validate_expression(_sql: "Sql", _attribute: object, expression: str) -> No
 class Sql:
     """A filter that selects messages with an SQL92 `expression` over their properties.
 
-    For example: `Sql("amount > 5")`. See docs/features/filters.md for the syntax.
+    For example: `Sql("amount > 5")`. See docs/guide/features/filters.md for the syntax.
 
     **Raises** ValueError if the expression is empty or not a string.
     """

@@ -15,7 +15,7 @@ Invariants:
 * If the block fails or is cancelled, the transaction is rolled back, even if the enclosing scope is
   cancelled too.
 
-See docs/features/transactions.md for the broker's guarantees.
+See docs/guide/features/transactions.md for the broker's guarantees.
 """
 
 import logging

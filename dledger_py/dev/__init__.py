@@ -1,4 +1,7 @@
-"""`dledger dev`: an embedded cluster with metrics and a console in one process (docs/dev.md)."""
+"""`dledger dev`: an embedded cluster with metrics and a console in one process.
+
+See also: docs/guide/applications/dev.md.
+"""
 
 import gc
 import sys

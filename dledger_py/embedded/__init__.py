@@ -1,4 +1,7 @@
-"""Runs a name server, a broker group and the gRPC proxy in this process. See docs/embedded.md."""
+"""Runs a name server, a broker group and the gRPC proxy in this process.
+
+See also: docs/guide/applications/embedded.md.
+"""
 
 from dledger_py.embedded.cluster import Cluster, open_cluster
 from dledger_py.embedded.errors import ClusterError

@@ -1,4 +1,4 @@
-"""Formats the rule tables as Markdown for docs/development/consensus.md.
+"""Formats the rule tables as Markdown for docs/internals/consensus.md.
 
 Run `python -m dledger_py.raft.documentation` to print them.
 """

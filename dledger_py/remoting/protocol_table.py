@@ -1,6 +1,6 @@
 """Generates the protocol reference from the request classes.
 
-    python -m dledger_py.remoting.protocol_table > docs/development/protocol/requests.md
+    python -m dledger_py.remoting.protocol_table > docs/internals/protocol/requests.md
 
 A test fails if the page is out of date. `!` marks a required field. All values are sent as strings,
 regardless of their type.

@@ -6,8 +6,8 @@ Invariants:
 - The reader consumes nothing beyond the header, so the rest of the stream is read as on any other
   connection.
 
-See also: `wire.proxy_header` defines the format, and docs/operations/access-control.md describes
-the setting.
+See also: `wire.proxy_header` defines the format, and docs/guide/operations/access-control.md
+describes the setting.
 """
 
 import socket

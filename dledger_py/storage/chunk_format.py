@@ -15,7 +15,7 @@ Invariants:
 3. *Messages are numbered* from 0 in the order of their records. The columns use this order.
 4. Within a queue, offsets and log positions ascend. Offsets may have gaps.
 
-CRCs are CRC-32C, and integers are big-endian. docs/development/formats.md shows the layouts.
+CRCs are CRC-32C, and integers are big-endian. docs/internals/formats.md shows the layouts.
 
 See also: `chunks` reads chunks, and `object_store` keeps them in a bucket.
 """

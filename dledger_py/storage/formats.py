@@ -17,7 +17,7 @@ Invariants:
    raises ``Corrupt``, because removing the record would destroy data that a newer version wrote.
 
 CRCs are CRC-32C (Castagnoli), which the `crc32c` package computes in hardware. All integers are
-big-endian and unsigned. docs/development/formats.md shows the same layouts as tables.
+big-endian and unsigned. docs/internals/formats.md shows the same layouts as tables.
 
 See also: `appender` defines the order of writes, and `recovery` decides how unreadable bytes are
 handled.

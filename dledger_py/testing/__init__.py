@@ -1,4 +1,6 @@
-"""Fixtures for pytest that run a real broker in the test process. See docs/testing.md.
+"""Fixtures for pytest that run a real broker in the test process.
+
+The guide is docs/guide/applications/testing.md.
 
 pytest imports this package on every run, so the fixture types are loaded only on first use.
 """

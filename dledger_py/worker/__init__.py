@@ -6,7 +6,7 @@
     async def bill(order: Order) -> None: ...
 
 Run it with `dledger worker shop:app`, or inside your own program with `Worker.running`. See
-docs/worker.md for the guide.
+docs/guide/applications/worker.md for the guide.
 """
 
 from dledger_py.worker.app import Worker

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Start `dledger dev`, and then run `mvn test` in this directory. See docs/dev.md. -->
+<!-- Start `dledger dev`, and then run `mvn test` in this directory. See docs/guide/applications/dev.md. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>example</groupId>

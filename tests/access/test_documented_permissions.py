@@ -39,7 +39,7 @@ READ_TOPIC = commands(
 )
 
 TASKS = {
-    "docs/operations/access-control.md": {
+    "docs/guide/operations/access-control.md": {
         "Sending,": tasks.send,
         "Consuming": tasks.consume,
         "Querying": tasks.query_offsets,
@@ -58,7 +58,7 @@ TASKS = {
         ),
         "Managing": tasks.manage_users,
     },
-    "docs/client.md": {
+    "docs/guide/applications/client.md": {
         "Sending": tasks.send,
         "Consuming": tasks.consume,
         "`pull`": tasks.pull,
@@ -67,7 +67,7 @@ TASKS = {
         "`reset_offset`": tasks.reset_offset,
         "`trace=True`": tasks.trace,
     },
-    "docs/operations/console.md": {
+    "docs/guide/operations/console.md": {
         "Viewing the overview": pages("/", "/consensus", "/topics"),
         "Listing consumer": pages("/groups", shows="Consumer groups"),
         "Listing and": pages("/group/jobs?group={g}&state=dead", shows="hello"),
@@ -215,9 +215,9 @@ def test_every_task_is_in_its_table():
 @pytest.mark.parametrize(
     ("page", "start", "task"),
     [
-        ("docs/worker.md", "a worker needs", tasks.work),
-        ("docs/operations/command-line.md", "`consume` needs", READ_TOPIC),
-        ("docs/operations/command-line.md", "`health` command needs", commands("health")),
+        ("docs/guide/applications/worker.md", "a worker needs", tasks.work),
+        ("docs/reference/command-line.md", "`consume` needs", READ_TOPIC),
+        ("docs/reference/command-line.md", "`health` command needs", commands("health")),
     ],
 )
 async def test_the_permissions_in_a_sentence_are_sufficient(admin, page, start, task):
@@ -231,7 +231,9 @@ async def test_the_permissions_in_a_sentence_are_sufficient(admin, page, start, 
 async def test_the_commands_on_the_teams_page_set_up_a_team(admin):
     other = await new_scene(admin)
     scene = await new_scene(admin, names=("shop", "shop-orders", "shop-billing"))
-    *setup, (delegation,) = map(str.splitlines, read("docs/operations/teams.md").blocks("console"))
+    *setup, (delegation,) = map(
+        str.splitlines, read("docs/guide/operations/teams.md").blocks("console")
+    )
 
     async def run(line):
         words = [*shlex.split(line)[2:], "-n", scene.address]

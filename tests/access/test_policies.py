@@ -65,7 +65,7 @@ def test_error_identifies_the_invalid_policy_rule(complaint, lines):
 
 
 def test_every_request_code_has_a_rule_in_the_manual():
-    page = Path(__file__).parents[2] / "docs/operations/permissions.md"
+    page = Path(__file__).parents[2] / "docs/reference/permissions.md"
 
     assert set(RequestCode) == set(RULES)
     assert permissions_page() == page.read_text()

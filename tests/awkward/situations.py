@@ -1,6 +1,6 @@
 """The legal situations in which `pytest --awkward` puts every cluster that a test opens.
 
-See also: docs/development/testing.md, under "The awkward cluster".
+See also: docs/internals/testing.md, under "The awkward cluster".
 """
 
 from collections.abc import Iterator

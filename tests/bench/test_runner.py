@@ -114,7 +114,7 @@ def test_a_missed_goal_is_shown_and_fails_the_run(is_met, status, verdict, capsy
 
 
 def test_every_benchmark_parses_its_defaults_and_is_in_the_manual():
-    manual = (ROOT / "docs/development/benchmarks.md").read_text()
+    manual = (ROOT / "docs/internals/benchmarks.md").read_text()
 
     for name in NAMES:
         assert name == find(name).name

@@ -11,7 +11,7 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.remoting.wire.frame import Framer, encode_request
 from tests.broker.harness import BrokerHarness, Connection
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "request-codes.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/reference/requests.md"
 
 ROCKETMQ_CODES = {
     *(10, 11, 12, 14, 15, 17, 18, 21, 25, 26, 28, 29, 30, 31, 32, 33, 34, 35, 36, 37, 38, 41, 42),

@@ -87,7 +87,7 @@ def test_the_tables_name_existing_commands_and_all_that_delete():
 
 
 def test_the_documented_commands_set_up_shell_completion():
-    page = read("docs/operations/command-line.md").text
+    page = read("docs/reference/command-line.md").text
     bash = re.search(r'`(eval "[^`]*bash_source[^`]*)`', page)[1]
     request = "COMP_WORDS=(dledger admin topicL); COMP_CWORD=2; _dledger_completion dledger"
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
@@ -107,7 +107,7 @@ def test_the_documented_commands_set_up_shell_completion():
 def test_the_documented_variables_print_the_scripts_for_other_shells(
     dledger, monkeypatch, shell, line
 ):
-    page = read("docs/operations/command-line.md").text
+    page = read("docs/reference/command-line.md").text
     monkeypatch.setenv(*re.search(rf"(\w+)=({shell}_source) dledger", page).groups())
 
     assert line in dledger().out

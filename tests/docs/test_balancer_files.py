@@ -17,7 +17,7 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
-INSTALL = read("docs/operations/install.md")
+INSTALL = read("docs/guide/operations/install.md")
 HAPROXY = (ROOT / "deploy/haproxy/haproxy.cfg").read_text()
 KEEPALIVED = (ROOT / "deploy/keepalived/keepalived.conf").read_text()
 SCRIPT = runpy.run_path(str(ROOT / "deploy/keepalived/reset-connections.py"))

@@ -9,7 +9,7 @@ import pytest
 from dledger_py import client
 from tests.docs.pages import read
 
-NAMED = " ".join(read("docs/client.md").inline_code)
+NAMED = " ".join(read("docs/guide/applications/client.md").inline_code)
 
 
 def not_named(names: Iterable[str]) -> list[str]:

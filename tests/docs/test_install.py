@@ -10,9 +10,9 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
-INSTALL = read("docs/operations/install.md")
+INSTALL = read("docs/guide/operations/install.md")
 BROKER, NAME_SERVER, STANDBY = INSTALL.blocks("toml")
-JOINING, ALONE = read("docs/operations/members.md").blocks("toml")
+JOINING, ALONE = read("docs/guide/operations/members.md").blocks("toml")
 
 
 def settings_of(cls, text: str, folder: Path):

@@ -36,7 +36,7 @@ def settings_of(cls: type[attrs.AttrsInstance], prefix: str = "") -> Iterator[st
 
 @pytest.mark.parametrize("config", [BrokerConfig, NamesrvConfig, ProxyConfig])
 def test_the_configuration_page_lists_every_setting(config: type[attrs.AttrsInstance]) -> None:
-    page = read("docs/operations/configuration.md")
+    page = read("docs/reference/settings.md")
     named = set(page.inline_code)
     named |= {f"ledger.{name}" for name in named}  # These have a separate table.
 
@@ -44,7 +44,7 @@ def test_the_configuration_page_lists_every_setting(config: type[attrs.AttrsInst
 
 
 def test_the_configuration_page_lists_only_existing_settings() -> None:
-    text = read("docs/operations/configuration.md").text
+    text = read("docs/reference/settings.md").text
     settings = {*settings_of(BrokerConfig), *settings_of(NamesrvConfig), *settings_of(ProxyConfig)}
     named = [
         name

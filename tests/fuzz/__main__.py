@@ -7,7 +7,7 @@ Each target is a module in this directory that defines:
 - `WORDS`, the dictionary for libFuzzer;
 - `GUIDED_BY`, the modules whose coverage guides the search.
 
-See also: docs/development/fuzzing.md.
+See also: docs/internals/fuzzing.md.
 """
 
 import argparse

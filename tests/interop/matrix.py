@@ -1,4 +1,4 @@
-"""The features that are tested with each client, for `run.py --list` and docs/from-rocketmq.md.
+"""The features that are tested with each client, for `run.py --list` and the manual.
 
 A feature is *proven* by the scenario or check with the given name. Unless stated otherwise, each
 runs once undisturbed and once with the leader killed midway.

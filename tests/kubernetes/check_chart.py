@@ -42,7 +42,9 @@ def test_the_chart_passes_the_linter():
     subprocess.run(["helm", "lint", "--strict", CHART], check=True)
 
 
-@pytest.mark.parametrize("example", list(read("docs/operations/kubernetes.md").blocks("yaml")))
+@pytest.mark.parametrize(
+    "example", list(read("docs/guide/operations/kubernetes.md").blocks("yaml"))
+)
 def test_the_values_in_the_manual_are_accepted(example):
     assert render({}, "manual") != render(yaml.safe_load(example), "manual")
 

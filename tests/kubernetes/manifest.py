@@ -19,7 +19,7 @@ MANIFEST = ROOT / "deploy/kubernetes/dledger.yaml"
 PREVIOUS_MANIFEST = Path(__file__).with_name("manifest-0.3.yaml")
 
 HEADER = """\
-# One group of three brokers, and two name servers: see docs/operations/kubernetes.md.
+# One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
 # `make manifest` generates this file from deploy/helm/dledger (digest {digest}).
 apiVersion: v1
 kind: Namespace

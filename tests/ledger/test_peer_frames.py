@@ -235,7 +235,7 @@ def test_tls_handshake_is_distinguished_from_an_oversized_frame():
 
 
 def test_manual_lists_every_peer_message_and_its_numbers():
-    page = (Path(__file__).parents[2] / "docs/development/formats.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/formats.md").read_text()
     section = page.split("## Between members: Raft")[1].split("\n## ")[0]
     rows = re.findall(r"^\| (\d+) \| `(\w+)` \| ([\w ,]+) \|", section, re.MULTILINE)
     in_manual = {name: (int(tag), numbers.split(", ")) for tag, name, numbers in rows}

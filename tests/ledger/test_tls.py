@@ -436,7 +436,7 @@ async def test_certificate_expiry_is_logged_even_without_new_connections(certifi
 
 @pytest.mark.e2e
 def test_commands_in_the_manual_create_certificates_that_members_accept(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/operations/tls.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guide/operations/tls.md").read_text()
     _, commands = re.findall(r"```sh\n(openssl .*?)```", page, re.DOTALL)
     subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
     for node in ("n0", "n1", "n2"):

@@ -19,7 +19,7 @@ def names_in(*patterns: str) -> set[str]:
 
 
 def test_the_manual_lists_every_metric_and_no_other() -> None:
-    assert names_in(*CODE) == names_in("docs/operations/metrics.md") - {"rocketmq_broker_tps"}
+    assert names_in(*CODE) == names_in("docs/reference/metrics.md") - {"rocketmq_broker_tps"}
 
 
 def test_rules_and_dashboard_use_metrics_that_exist() -> None:

@@ -1,4 +1,4 @@
-"""The rule tables are complete, and docs/development/consensus.md matches them."""
+"""The rule tables are complete, and docs/internals/consensus.md matches them."""
 
 from pathlib import Path
 
@@ -19,7 +19,7 @@ def test_stale_term_is_handled_for_every_message_type() -> None:
 
 
 def test_table_in_the_manual_is_up_to_date() -> None:
-    page = (Path(__file__).parents[2] / "docs/development/consensus.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/internals/consensus.md").read_text()
     shown = page.split("<!-- rules -->\n")[1]
 
     assert rule_table() == shown

@@ -35,7 +35,7 @@ def obstacles_to(version):
 
 
 def test_every_version_that_is_not_a_development_version_is_frozen() -> None:
-    assert [] == obstacles_to(__version__), "see docs/development/releasing.md"
+    assert [] == obstacles_to(__version__), "see docs/internals/releasing.md"
 
 
 def test_a_release_without_its_files_is_detected() -> None:

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from dledger_py.remoting.protocol_table import protocol_page
 
-PAGE = Path(__file__).parents[2] / "docs/development/protocol/requests.md"
+PAGE = Path(__file__).parents[2] / "docs/internals/protocol/requests.md"
 
 
 def test_protocol_page_is_up_to_date() -> None:

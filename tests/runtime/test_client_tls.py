@@ -84,7 +84,7 @@ def test_warning_names_the_ca_if_it_expires_before_the_certificate(tmp_path):
 
 @pytest.mark.e2e
 def test_commands_in_the_manual_create_certificates_that_servers_accept(tmp_path):
-    page = (Path(__file__).parents[2] / "docs/operations/tls.md").read_text()
+    page = (Path(__file__).parents[2] / "docs/guide/operations/tls.md").read_text()
     commands, _ = re.findall(r"```sh\n(openssl .*?)```", page, re.DOTALL)
     subprocess.run(["bash", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
     names = {"certificate": "10.0.0.1.pem", "key": "10.0.0.1.key", "ca": "cluster-ca.pem"}

@@ -1,4 +1,4 @@
-"""Tests that the tests, scripts and planted bugs in docs/development/known-mistakes.md exist."""
+"""Tests that the tests, scripts and planted bugs in docs/internals/known-mistakes.md exist."""
 
 import ast
 import re
@@ -9,7 +9,7 @@ from chaos.sim.mutants import MUTANTS
 
 ROOT = Path(__file__).parents[2]
 ROW = re.compile(r"^\| (\d+) \| (.+) \| (.+) \|$", re.MULTILINE)
-PAGE = (ROOT / "docs/development/known-mistakes.md").read_text()
+PAGE = (ROOT / "docs/internals/known-mistakes.md").read_text()
 
 
 @cache

@@ -1,7 +1,7 @@
 """Runs a cluster that enforces access control, with the teams `a` and `b`.
 
-The teams are set up as docs/operations/teams.md describes. Team A may also manage its topics and
-consumer groups, and team B may not.
+The teams are set up as docs/guide/operations/teams.md describes. Team A may also manage its topics
+and consumer groups, and team B may not.
 """
 
 import shlex
@@ -107,7 +107,7 @@ async def open_cluster(folder):
 
 async def _set_up_teams(cluster):
     admin = cluster.admin
-    lines = "".join(read("docs/operations/teams.md").blocks("console")).splitlines()
+    lines = "".join(read("docs/guide/operations/teams.md").blocks("console")).splitlines()
     ordinary, managing = (line for line in lines if line.startswith("$ dledger access allow shop"))
     for team, line in (("a", managing), ("b", ordinary)):
         *resources, _option, actions = shlex.split(line.replace("shop", team))[5:]

@@ -1,4 +1,4 @@
-"""Tests the loop in docs/features/pop.md with a slow handler, on a real broker in virtual time."""
+"""Tests the loop in docs/guide/features/pop.md with a slow handler, in virtual time."""
 
 import pytest
 

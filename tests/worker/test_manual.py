@@ -1,4 +1,4 @@
-"""Runs the order worker and its tests exactly as docs/worker.md shows them."""
+"""Runs the order worker and its tests exactly as docs/guide/applications/worker.md shows them."""
 
 import inspect
 import re
@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.pages import read
 
-SHOP, TESTS, *_ = read("docs/worker.md").blocks("python")
+SHOP, TESTS, *_ = read("docs/guide/applications/worker.md").blocks("python")
 
 
 @pytest.mark.parametrize("name", re.findall(r"def (test_\w+)", TESTS))
@@ -25,5 +25,5 @@ def test_the_example_in_the_manual_passes(name, request, monkeypatch):
 @pytest.mark.slow
 def test_the_periodic_jobs_in_the_manual_run(rocketmq, rocketmq_worker):
     names = {}
-    exec("\n".join(read("docs/periodic.md").blocks("python")), names)
+    exec("\n".join(read("docs/guide/applications/periodic.md").blocks("python")), names)
     names["test_prices_are_refreshed_six_times_an_hour"](rocketmq, rocketmq_worker)

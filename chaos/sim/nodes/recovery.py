@@ -1,4 +1,4 @@
-"""Restores and rescues the broker group as docs/operations/backup.md describes, under load.
+"""Restores and rescues the broker group as docs/guide/operations/backup.md describes, under load.
 
 The clients keep running. `checks` finds out which writes were lost once the new group applies its
 first entries.

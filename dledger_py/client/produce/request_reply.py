@@ -13,7 +13,7 @@ Invariants:
 * A reply first goes to the broker group that delivered the request. If the sender is not registered
   there, the replier tries the other broker groups.
 
-Source: request codes 324 and 326; docs/client.md.
+Source: request codes 324 and 326; docs/guide/applications/client.md.
 """
 
 import uuid

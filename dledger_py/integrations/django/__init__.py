@@ -4,7 +4,7 @@
         order = Order.objects.create(cents=1999)
         send_on_commit("Orders", json={"id": order.id})
 
-See docs/django.md for the guide.
+See docs/guide/applications/django.md for the guide.
 """
 
 from dledger_py.integrations.django.periodic_tasks import schedule_task

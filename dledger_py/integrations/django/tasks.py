@@ -6,7 +6,7 @@ Invariants:
 * A message only names a task. The name is looked up in the modules that are already imported, so
   a message can neither import a module nor call anything other than a `Task`.
 
-See also: docs/django.md, and `task_handlers` for the worker's side.
+See also: docs/guide/applications/django.md, and `task_handlers` for the worker's side.
 """
 
 import inspect

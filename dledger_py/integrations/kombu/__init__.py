@@ -5,7 +5,7 @@ loads the entry points of the group `kombu.serializers` while Celery is being im
 module is registered there. Every Kombu program in the environment therefore imports this module,
 which must not import the transport or the client.
 
-See also: docs/celery.md.
+See also: docs/guide/applications/celery.md.
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
 """The Kombu transport, which connects to a cluster and waits for the messages of its channels.
 
-See also: `channel` for routing, and docs/celery.md.
+See also: `channel` for routing, and docs/guide/applications/celery.md.
 """
 
 import os

@@ -4,5 +4,5 @@ Either group may be Apache RocketMQ or dledger-py. No state is kept outside the 
 settings of each topic in the two groups show how far the migration has progressed.
 
 See also: `steps` has the operator's steps, `status` decides whether the source can be stopped, and
-docs/migration/live.md is the guide.
+docs/guide/migration/live.md is the guide.
 """

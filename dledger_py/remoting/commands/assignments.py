@@ -3,7 +3,7 @@
 If the broker rejects an assignment query, the consumer keeps its current queues. Operators choose,
 for each consumer group and topic, whether messages are pulled or popped.
 
-Source: docs/development/protocol/transactions-delays-pop.md; QueryAssignmentProcessor.java.
+Source: docs/internals/protocol/transactions-delays-pop.md; QueryAssignmentProcessor.java.
 """
 
 from collections.abc import Mapping

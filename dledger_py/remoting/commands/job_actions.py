@@ -1,6 +1,6 @@
 """The requests that run, cancel, purge and discard jobs. They are extensions to RocketMQ.
 
-See also: docs/operations/jobs.md.
+See also: docs/guide/operations/jobs.md.
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
 """The requests that list a consumer group's jobs. They are extensions to RocketMQ.
 
-See also: docs/operations/jobs.md.
+See also: docs/guide/operations/jobs.md.
 """
 
 from typing import Final

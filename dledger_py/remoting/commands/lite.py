@@ -5,7 +5,7 @@ individually, and a pop returns messages from any of the client's lite topics. T
 message, the client sends `AckMessage` with `lite_topic`, queue 0, and the message's offset in its
 lite topic.
 
-Source: docs/development/protocol/lite-and-priority.md; PopLiteMessageProcessor.java,
+Source: docs/internals/protocol/lite-and-priority.md; PopLiteMessageProcessor.java,
 LiteSubscriptionCtlProcessor.java.
 """
 

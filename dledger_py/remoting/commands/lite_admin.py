@@ -1,6 +1,6 @@
 """Administrative requests about lite topics, and their response bodies.
 
-Source: docs/development/protocol/lite-and-priority.md; LiteManagerProcessor.java.
+Source: docs/internals/protocol/lite-and-priority.md; LiteManagerProcessor.java.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,6 @@
 """The requests that list unreadable chunks and give them up (extensions).
 
-See docs/operations/archive.md.
+See docs/reference/archive.md.
 """
 
 from typing import Final

@@ -1,6 +1,6 @@
 """The requests for the states of a consumer group's messages. They are extensions to RocketMQ.
 
-See also: docs/operations/message-states.md defines the states.
+See also: docs/guide/operations/message-states.md defines the states.
 """
 
 from collections.abc import Iterable

@@ -7,7 +7,7 @@ pop. Clients store the handle in the `POP_CK` property and treat it as opaque, w
 if the handle marks the message as a retry, requests for that message must specify the consumer
 group's retry topic.
 
-Source: docs/development/protocol/transactions-delays-pop.md; ExtraInfoUtil.java,
+Source: docs/internals/protocol/transactions-delays-pop.md; ExtraInfoUtil.java,
 MQClientAPIImpl.java (processPopResponse).
 """
 

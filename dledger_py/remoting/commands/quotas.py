@@ -1,6 +1,6 @@
 """The requests that set and list quotas, and the response to a throttled request.
 
-These are extensions to RocketMQ. See docs/features/quotas.md.
+These are extensions to RocketMQ. See docs/guide/features/quotas.md.
 """
 
 from typing import Final

@@ -3,5 +3,5 @@
 Invariant: this package imports and calls nothing that Windows or macOS lacks. In particular, it
 starts processes without `fork`.
 
-See also: docs/operations/workers.md.
+See also: docs/guide/operations/workers.md.
 """

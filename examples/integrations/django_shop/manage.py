@@ -1,5 +1,8 @@
 #!/usr/bin/env python
-"""A Django project that sends messages and handles them. docs/django.md explains how to run it."""
+"""A Django project that sends messages and handles them.
+
+docs/guide/applications/django.md explains how to run it.
+"""
 
 import os
 

@@ -17,7 +17,7 @@ from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.topics import TopicConfig
 
-PAGE = (Path(__file__).parents[3] / "docs/development/formats-broker.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/internals/formats-broker.md").read_text()
 
 
 def table(*columns: str) -> list[tuple[str, ...]]:

@@ -76,7 +76,7 @@ def test_an_invalid_expression_fails_with_the_brokers_reason(code: int) -> None:
                 ) as raised:
                     await anext(messages)
 
-        assert "docs/features/filters.md" in raised.value.hint
+        assert "docs/guide/features/filters.md" in raised.value.hint
         assert not cluster.broker.requests_of(PULL)
 
     refused("trio")

@@ -1,4 +1,4 @@
-"""`make test-django`: runs the example project as docs/django.md describes it."""
+"""`make test-django`: runs the example as docs/guide/applications/django.md describes it."""
 
 import os
 import re
@@ -128,7 +128,9 @@ def test_a_misspelt_settings_module_is_explained(example):
 
 def test_the_manual_quotes_the_example_accurately():
     quotes = [
-        code for code in read("docs/django.md").blocks("python") if re.match(r"# \S+\.py", code)
+        code
+        for code in read("docs/guide/applications/django.md").blocks("python")
+        if re.match(r"# \S+\.py", code)
     ]
     assert quotes
     for quote in quotes:
@@ -137,7 +139,11 @@ def test_the_manual_quotes_the_example_accurately():
 
 
 def test_the_manual_s_test_passes(example):
-    (recipe,) = (code for code in read("docs/django.md").blocks("python") if "def test_" in code)
+    (recipe,) = (
+        code
+        for code in read("docs/guide/applications/django.md").blocks("python")
+        if "def test_" in code
+    )
     example.append("test_recipe.py", recipe)
     example.append("conftest.py", "import django; django.setup()")
     command = [sys.executable, "-m", "pytest", "test_recipe.py"]

@@ -1,4 +1,4 @@
-"""Follows docs/migration/live.md under load from Apache's Java client, there and back again."""
+"""Follows docs/guide/migration/live.md under load from Apache's Java client, there and back."""
 
 import json
 import subprocess

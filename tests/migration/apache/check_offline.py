@@ -1,4 +1,4 @@
-"""Imports the stores of Apache's real brokers, as docs/migration/offline.md describes.
+"""Imports the stores of Apache's real brokers, as docs/guide/migration/offline.md describes.
 
 If `APACHE_STORES` names a directory that was filled by `stores.py`, its stores are used instead of
 new ones.

@@ -1,4 +1,4 @@
-"""Follows docs/migration/offline.md, by running its commands with its configuration file."""
+"""Follows docs/guide/migration/offline.md, by running its commands with its configuration file."""
 
 import os
 import re
@@ -19,7 +19,7 @@ from tests.migration.apache.servers import HOST
 from tests.migration.apache.stores import BROKER_NAME
 from toolchain.children import open_children
 
-GUIDE = Path(__file__).parents[3] / "docs/migration/offline.md"
+GUIDE = Path(__file__).parents[3] / "docs/guide/migration/offline.md"
 MEMBERS = ("n0", "n1", "n2")
 DLEDGER = (sys.executable, "-m", "dledger_py.cli")
 

@@ -45,7 +45,7 @@
 
 {{/* Renders a format for printf, whose arguments are a group's name and its old and new size. */}}
 {{- define "dledger.membersChanged" -}}
-groups: %s has %d members, but the values specify %d. Membership is stored in the group's log. To change it, follow "Change the members of a group" in docs/operations/kubernetes.md.
+groups: %s has %d members, but the values specify %d. Membership is stored in the group's log. To change it, follow "Change the members of a group" in docs/guide/operations/kubernetes.md.
 {{- end }}
 
 {{- define "dledger.validateSite" -}}
