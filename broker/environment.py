@@ -4,11 +4,11 @@ from collections.abc import Mapping
 
 from attrs import field, frozen
 
+from dledger_py.archive.object_store import ObjectStore
 from dledger_py.client.environment import DEFAULT_ENVIRONMENT, ClientEnvironment
 from dledger_py.remoting.memory_budget import MemoryBudget
 from dledger_py.runtime.host import Host, RealHost, Socket
 from dledger_py.storage import FileSystem, RealFiles
-from dledger_py.storage.object_store import ObjectStore
 
 
 @frozen(kw_only=True)

@@ -12,10 +12,10 @@ from urllib.request import Request, urlopen
 import trio
 from attrs import define, field
 
+from dledger_py.archive.object_store import ObjectStore
+from dledger_py.archive.s3_store import open_bucket
+from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.cluster.ports import PortReservations
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.object_store import ObjectStore
-from dledger_py.storage.s3_store import open_bucket
 from toolchain.children import Children, open_children, wait_until
 
 HOST = "127.0.0.1"

@@ -26,6 +26,17 @@ from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 import trio
 
+from dledger_py.archive.chunk_format import (
+    BuiltChunk,
+    CorruptChunk,
+    chunk_name,
+    index_name,
+    parse_name,
+)
+from dledger_py.archive.chunks import ChunkReader
+from dledger_py.archive.folder import ArchiveFolder
+from dledger_py.archive.object_store import ObjectNotFound, ObjectStore, ObjectStoreError
+from dledger_py.archive.s3_store import open_bucket
 from dledger_py.broker.archive.bucket import Bucket, object_name
 from dledger_py.broker.archive.claims import Claims
 from dledger_py.broker.archive.copying import distribute
@@ -38,17 +49,6 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.effects import ChunksChanged
 from dledger_py.broker.store.cold_reads import THREADS, ColdReads
-from dledger_py.storage.archive_folder import ArchiveFolder
-from dledger_py.storage.chunk_format import (
-    BuiltChunk,
-    CorruptChunk,
-    chunk_name,
-    index_name,
-    parse_name,
-)
-from dledger_py.storage.chunks import ChunkReader
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStore, ObjectStoreError
-from dledger_py.storage.s3_store import open_bucket
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext

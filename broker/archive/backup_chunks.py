@@ -2,7 +2,7 @@
 
 All functions block. They **raise** `ObjectStoreError` if a request to the bucket fails.
 
-See also: `storage.backup` copies the files, and `claims` explains how long objects are kept.
+See also: `backup.backup` copies the files, and `claims` explains how long objects are kept.
 """
 
 import sys
@@ -10,6 +10,12 @@ from collections.abc import Sequence
 
 from attrs import frozen
 
+from dledger_py.archive.chunk_format import TRAILER_BYTES
+from dledger_py.archive.folder import MISSING_NAME
+from dledger_py.archive.object_store import ObjectNotFound, ObjectStore, read_parts
+from dledger_py.backup.archive_backup import archive_files
+from dledger_py.backup.inspection import dump
+from dledger_py.backup.manifest import BadBackup, Manifest
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.claim_format import Claim, claim_name, encode_claim
 from dledger_py.broker.archive.claims import read_claims
@@ -20,15 +26,9 @@ from dledger_py.broker.state.snapshot import restore_snapshot
 from dledger_py.ledger.machine import Committed
 from dledger_py.raft.types import Kind
 from dledger_py.runtime.progress import ProgressReporter
-from dledger_py.storage.archive_backup import archive_files
-from dledger_py.storage.archive_folder import MISSING_NAME
-from dledger_py.storage.chunk_format import TRAILER_BYTES
 from dledger_py.storage.files import FileSystem
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES
-from dledger_py.storage.inspection import dump
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
-from dledger_py.storage.manifest import BadBackup, Manifest
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStore, read_parts
 from dledger_py.storage.snapshots import open_snapshots
 
 

@@ -15,8 +15,8 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.storage.chunk_format import BLOCK_BYTES
-from dledger_py.storage.chunks import ObjectSource
+from dledger_py.archive.chunk_format import BLOCK_BYTES
+from dledger_py.archive.chunks import ObjectSource
 
 INITIAL_CREDIT: Final = 2 * 1024 * 1024 // BLOCK_BYTES
 CREDIT_PER_DOWNLOAD: Final = 1 / 32

@@ -13,16 +13,16 @@ from typing import Final, TypeVar
 
 from attrs import define, field
 
-from dledger_py.broker.archive.health import ArchiveHealth
-from dledger_py.broker.state.archive import ChunkId
-from dledger_py.runtime.host import Host
-from dledger_py.storage.chunk_format import chunk_name, parse_name
-from dledger_py.storage.object_store import (
+from dledger_py.archive.chunk_format import chunk_name, parse_name
+from dledger_py.archive.object_store import (
     ObjectNotFound,
     ObjectStore,
     ObjectStoreError,
     StoredObject,
 )
+from dledger_py.broker.archive.health import ArchiveHealth
+from dledger_py.broker.state.archive import ChunkId
+from dledger_py.runtime.host import Host
 
 T = TypeVar("T")
 

@@ -28,13 +28,13 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
+from dledger_py.archive.chunk_format import ChunkId, chunk_name, parse_name
+from dledger_py.archive.folder import Piece
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.fetch_frames import Unavailable, decode_fetch_response
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.peer_frames import PeerFrameError, are_integers, decode_array, encode_array
-from dledger_py.storage.archive_folder import Piece
-from dledger_py.storage.chunk_format import ChunkId, chunk_name, parse_name
 
 ARCHIVE_CHANNEL: Final = "archive"
 

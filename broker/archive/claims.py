@@ -26,6 +26,8 @@ import structlog
 import trio
 from attrs import define, evolve, field, frozen
 
+from dledger_py.archive.bucket_note import BucketNote, read_note, write_note
+from dledger_py.archive.object_store import ObjectStore, read_parts
 from dledger_py.broker.archive.bucket import object_name, parse_object_name, writer_of
 from dledger_py.broker.archive.claim_format import (
     Claim,
@@ -40,9 +42,7 @@ from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import CLAIMS
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.machine import RoleView
-from dledger_py.storage.bucket_note import BucketNote, read_note, write_note
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
-from dledger_py.storage.object_store import ObjectStore, read_parts
 from dledger_py.terms import epoch_of
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ from typing import Final
 
 from attrs import define, field
 
+from dledger_py.archive.chunk_format import Run
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state.archive import Archive, Chunk, ChunkId, PlacedSpan
 from dledger_py.remoting.wire import properties
 from dledger_py.remoting.wire.message import properties_of
-from dledger_py.storage.chunk_format import Run
 
 KEYS_MAX: Final = 250_000
 """The number of keys at which a compaction stops reading new messages. They take about 30 MB."""

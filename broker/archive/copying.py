@@ -13,6 +13,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET, INDEX_SUFFIX, parse_name
+from dledger_py.archive.folder import ArchiveFolder, Piece
 from dledger_py.broker.archive.channel import (
     NAMES_MAX,
     RESPONSE_TIMEOUT_S,
@@ -24,8 +26,6 @@ from dledger_py.broker.archive.channel import (
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.members import Members
-from dledger_py.storage.archive_folder import ArchiveFolder, Piece
-from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET, INDEX_SUFFIX, parse_name
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext

@@ -11,6 +11,9 @@ from typing import Final
 import trio
 from attrs import frozen
 
+from dledger_py.archive.chunk_format import ChunkBuilder
+from dledger_py.archive.chunks import SCAN_BYTES, BytesSource, FileSource, Source
+from dledger_py.archive.object_store import ObjectNotFound, ObjectStoreError
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.channel import open_peer
 from dledger_py.broker.archive.open_chunks import file_name
@@ -21,9 +24,6 @@ from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.remoting.commands.lost_chunks import LostMessages
 from dledger_py.remoting.router import Refused
-from dledger_py.storage.chunk_format import ChunkBuilder
-from dledger_py.storage.chunks import SCAN_BYTES, BytesSource, FileSource, Source
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStoreError
 
 BUCKET: Final = "the bucket"
 

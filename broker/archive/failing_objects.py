@@ -10,12 +10,12 @@ from typing import Final
 
 from attrs import frozen
 
+from dledger_py.archive.chunk_format import CorruptChunk
+from dledger_py.archive.chunks import Extent, Source
+from dledger_py.archive.object_store import ObjectNotFound, ObjectStoreError
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.runtime.host import Host
-from dledger_py.storage.chunk_format import CorruptChunk
-from dledger_py.storage.chunks import Extent, Source
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStoreError
 
 HANG_S: Final = 1.0
 """An object is hanging if a read takes this long to fail. Only `repair` then waits for it."""

@@ -20,14 +20,14 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.archive.chunk_format import parse_name
+from dledger_py.archive.object_store import has_size
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import ChunkId
 from dledger_py.broker.state.commands.archive import AbandonChunks
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.storage.chunk_format import parse_name
-from dledger_py.storage.object_store import has_size
 
 log = structlog.get_logger()
 

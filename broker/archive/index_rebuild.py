@@ -9,6 +9,8 @@ See also: `salvage` uses the index.
 import struct
 from contextlib import suppress
 
+from dledger_py.archive.chunk_format import HEADER, ChunkBuilder
+from dledger_py.archive.chunks import BytesSource, Source
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import Chunk
@@ -16,8 +18,6 @@ from dledger_py.broker.state.timer_wheel import queue_for_level, queue_for_time
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import MalformedRecord, Record, decode_record, tags_code
-from dledger_py.storage.chunk_format import HEADER, ChunkBuilder
-from dledger_py.storage.chunks import BytesSource, Source
 
 
 def rebuild_index(chunk: Chunk, copy: Source) -> Source | None:

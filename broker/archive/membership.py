@@ -13,10 +13,10 @@ import structlog
 import trio
 from attrs import define, field
 
+from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.archive.channel import open_peer
 from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.storage.chunk_format import chunk_name
 
 log = structlog.get_logger()
 

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 from attrs import evolve
 
+from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.broker.state import archive as archive_table
 from dledger_py.broker.state.archive import Archive, Chunk, ChunkId, Span
-from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 
 CHUNKS_MIN: Final = 8  # Merging fewer chunks would save too little for the cost of rewriting them.
 CHUNKS_MAX: Final = 64  # This bounds the number of requests to the bucket for one merge.

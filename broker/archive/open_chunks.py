@@ -8,12 +8,12 @@ from contextlib import ExitStack, contextmanager
 
 from attrs import define, field
 
+from dledger_py.archive.chunk_format import CorruptChunk, chunk_name, index_name
+from dledger_py.archive.chunks import ChunkCache, ChunkIndex, ChunkReader, FileSource
+from dledger_py.archive.folder import ArchiveFolder
 from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.store.descriptors import OPEN_CHUNKS_MAX
-from dledger_py.storage.archive_folder import ArchiveFolder
-from dledger_py.storage.chunk_format import CorruptChunk, chunk_name, index_name
-from dledger_py.storage.chunks import ChunkCache, ChunkIndex, ChunkReader, FileSource
 from dledger_py.storage.files import File
 
 

@@ -8,6 +8,8 @@ from typing import Final
 import trio
 from attrs import define
 
+from dledger_py.archive.chunk_format import parse_name
+from dledger_py.archive.folder import Piece
 from dledger_py.broker.archive.channel import (
     NAMES_MAX,
     RESPONSE_BYTES,
@@ -24,8 +26,6 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.peer_frames import Hello, PeerFrameError
-from dledger_py.storage.archive_folder import Piece
-from dledger_py.storage.chunk_format import parse_name
 
 IDLE_TIMEOUT_S: Final = 60.0
 """How long a connection may wait for the other member, which pauses only to write to its disk."""

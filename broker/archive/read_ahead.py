@@ -22,13 +22,13 @@ from typing import Final, NamedTuple
 import trio
 from attrs import define, field, frozen
 
+from dledger_py.archive.chunk_format import BLOCK_BYTES
+from dledger_py.archive.chunks import Extent, ObjectSource
+from dledger_py.archive.object_store import ObjectStore, ObjectStoreError
 from dledger_py.broker.archive.block_cache import BlockCache, Blocks
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.runtime.host import Host
-from dledger_py.storage.chunk_format import BLOCK_BYTES
-from dledger_py.storage.chunks import Extent, ObjectSource
-from dledger_py.storage.object_store import ObjectStore, ObjectStoreError
 
 WINDOW_BLOCKS: Final = 1024 * 1024 // BLOCK_BYTES
 """The size of a background request. A request takes tens of milliseconds whatever its size."""

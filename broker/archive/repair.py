@@ -18,6 +18,10 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.archive.chunk_format import CorruptChunk
+from dledger_py.archive.chunks import ChunkReader, ObjectSource
+from dledger_py.archive.folder import MISSING_NAME, Piece
+from dledger_py.archive.object_store import ObjectNotFound, ObjectStoreError
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.channel import NAMES_MAX
 from dledger_py.broker.archive.copying import RESERVE_DIVISOR, copy_available, sources, write_pieces
@@ -25,10 +29,6 @@ from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.storage.archive_folder import MISSING_NAME, Piece
-from dledger_py.storage.chunk_format import CorruptChunk
-from dledger_py.storage.chunks import ChunkReader, ObjectSource
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStoreError
 
 log = structlog.get_logger()
 

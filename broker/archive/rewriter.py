@@ -16,6 +16,8 @@ import structlog
 import trio
 from attrs import define, field
 
+from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET, ChunkBuilder, Run
+from dledger_py.archive.chunks import SCAN_BYTES, SCAN_MESSAGES
 from dledger_py.broker.archive.compaction import NewestOffsets, Progress, new_spans
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.merging import Policy, choose_merge, choose_policy, next_group
@@ -26,8 +28,6 @@ from dledger_py.broker.state.archive import Chunk, ChunkId, PlacedSpan, Span
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.ledger.errors import LedgerError
-from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET, ChunkBuilder, Run
-from dledger_py.storage.chunks import SCAN_BYTES, SCAN_MESSAGES
 
 log = structlog.get_logger()
 

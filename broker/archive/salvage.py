@@ -13,12 +13,12 @@ from typing import Final, NamedTuple, TypeVar
 
 from attrs import Factory, define, field
 
+from dledger_py.archive.chunk_format import BLOCK_BYTES, ChunkBuilder, CorruptChunk
+from dledger_py.archive.chunks import ChunkIndex, ChunkReader, Source
 from dledger_py.broker.archive.index_rebuild import rebuild_index
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.archive import Chunk, Span
 from dledger_py.broker.store.chunk_runs import run_of
-from dledger_py.storage.chunk_format import BLOCK_BYTES, ChunkBuilder, CorruptChunk
-from dledger_py.storage.chunks import ChunkIndex, ChunkReader, Source
 
 T = TypeVar("T")
 

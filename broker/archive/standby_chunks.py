@@ -19,6 +19,7 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.archive.channel import open_peer
 from dledger_py.broker.archive.copying import check_terms, copy_available, sources
 from dledger_py.broker.context import BrokerContext
@@ -30,7 +31,6 @@ from dledger_py.broker.state.commands.trims import TrimMessages
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
 from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.raft.types import Entry
-from dledger_py.storage.chunk_format import chunk_name
 from dledger_py.storage.formats import KIND_COMMAND
 
 log = structlog.get_logger()

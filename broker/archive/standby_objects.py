@@ -16,10 +16,10 @@ import trio
 from attrs import define, field
 
 from dledger_py.actors import SupervisedTask
+from dledger_py.archive.object_store import ObjectStore, ObjectStoreError
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Chunk, ChunkId
-from dledger_py.storage.object_store import ObjectStore, ObjectStoreError
 
 LIST_INTERVAL_S: Final = 60.0
 """The interval at which all objects are checked again."""

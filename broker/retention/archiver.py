@@ -28,6 +28,7 @@ from typing import Final, NamedTuple
 import structlog
 from attrs import define, evolve, field, frozen
 
+from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
@@ -45,7 +46,6 @@ from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.replies import Declined
 from dledger_py.monitoring.samples import Pacer
 from dledger_py.remoting.commands.offset_ranges import joined
-from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.storage.formats import EMPTY, End
 
 log = structlog.get_logger()

@@ -19,6 +19,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py import native
+from dledger_py.archive.chunk_format import CHUNK_BYTES_MAX, ChunkBuilder, decode_numbers
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
@@ -27,7 +28,6 @@ from dledger_py.broker.state.needs import Range
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.broker.store.message_reader import MessageReader
 from dledger_py.broker.store.units import Units
-from dledger_py.storage.chunk_format import CHUNK_BYTES_MAX, ChunkBuilder, decode_numbers
 
 SLICE_BYTES: Final = 256 * 1024
 """The size of the records that are copied without yielding. That takes about 0.5 ms."""

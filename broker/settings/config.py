@@ -14,6 +14,7 @@ from typing import Final
 from attrs import Factory, evolve, frozen
 
 from dledger_py.access.settings import AccessSettings
+from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.broker.settings import delay_levels
 from dledger_py.broker.settings.group_count import derive_groups
 from dledger_py.broker.settings.membership import (
@@ -42,7 +43,6 @@ from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, GROUP_STEP
 from dledger_py.runtime.logs import check_level
 from dledger_py.runtime.settings import derived, setting
 from dledger_py.runtime.tls import TlsFiles
-from dledger_py.storage.archive_settings import ArchiveSettings
 
 TAIL_BYTES = 2 << 20
 """The size of the in-memory cache of recently synced entries.

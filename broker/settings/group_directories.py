@@ -8,13 +8,13 @@ import os
 from pathlib import Path
 from typing import Final
 
+from dledger_py.backup.inspection import NoLog, dump
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_identity import WrongSettings
 from dledger_py.runtime.group_layout import GROUP_COUNT_MAX, numbered_groups
 from dledger_py.runtime.system import IS_LINUX
 from dledger_py.storage import Corrupt, DirectoryInUse, RealFiles
 from dledger_py.storage.files import replace_file
-from dledger_py.storage.inspection import NoLog, dump
 from dledger_py.storage.start_configuration import configuration_index
 
 MARK_NAME: Final = "supervised"

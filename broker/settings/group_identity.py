@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from dledger_py.actors import FailStop
+from dledger_py.backup.inspection import NoLog, dump
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.raft.membership import decode
 from dledger_py.raft.types import Kind
@@ -22,7 +23,6 @@ from dledger_py.runtime.settings import EXIT_SETTINGS
 from dledger_py.storage import Corrupt, DirectoryInUse, RealFiles
 from dledger_py.storage.files import replace_file
 from dledger_py.storage.hard_state import read_hard_state
-from dledger_py.storage.inspection import NoLog, dump
 from dledger_py.storage.start_configuration import configuration_index, read_start_configuration
 
 FILE_NAME: Final = "founders.json"

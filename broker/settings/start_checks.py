@@ -17,6 +17,7 @@ import structlog
 import trio
 
 from dledger_py.actors import FailStop
+from dledger_py.archive.s3_store import open_bucket
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.group_identity import WrongSettings, check_initial_members
 from dledger_py.broker.settings.membership import normalise_host
@@ -35,7 +36,6 @@ from dledger_py.runtime.port_checks import (
 )
 from dledger_py.storage import DirectoryInUse, RealFiles
 from dledger_py.storage.recovery import LOCK_NAME
-from dledger_py.storage.s3_store import open_bucket
 
 log = structlog.get_logger()
 

@@ -9,7 +9,7 @@ chunk whose id is at most `Archive.highest_id` and that is not in the table will
 queue's expired offset never decreases, and a chunk is removed when all its messages have expired.
 The table is bounded.
 
-See also: `commands.archive` changes this table, and `storage.chunk_format` defines the chunks.
+See also: `commands.archive` changes this table, and `archive.chunk_format` defines the chunks.
 """
 
 from bisect import bisect_left, bisect_right, insort
@@ -19,12 +19,12 @@ from typing import Final, NamedTuple
 
 from attrs import define, field, frozen
 
+from dledger_py.archive.chunk_format import ChunkId as ChunkId
+from dledger_py.archive.chunk_format import ChunkSummary
 from dledger_py.broker.state.cbor import Primitives, converter
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.limits import has_room
-from dledger_py.storage.chunk_format import ChunkId as ChunkId
-from dledger_py.storage.chunk_format import ChunkSummary
 
 ROWS_MAX: Final = 1_000_000
 """The limit on rows, counting one per chunk and one per span.

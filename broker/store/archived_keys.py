@@ -17,6 +17,7 @@ from zlib import crc32
 import trio
 from attrs import define, field
 
+from dledger_py.archive.chunks import ChunkIndex
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, SearchAborted
 from dledger_py.broker.formats import UNIT_LOCATION
@@ -26,7 +27,6 @@ from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.stored_records import KeyQuery
 from dledger_py.remoting.commands.queries import ANY_TOPIC
 from dledger_py.remoting.wire.message import decode_record
-from dledger_py.storage.chunks import ChunkIndex
 
 CHUNKS_PER_STEP: Final = 16
 """How many indexes a worker thread searches per call. A call takes about 5 ms."""

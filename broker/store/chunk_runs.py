@@ -4,7 +4,7 @@ Invariants: A message has a hash for its unique key, and for each word of its `K
 `RESEND_KEYS` properties. Hashes can collide, so a search must also check the record. They are
 stored in chunks, so the hash function never changes.
 
-See also: `dledger_py.storage.chunk_format` builds chunks from runs.
+See also: `dledger_py.archive.chunk_format` builds chunks from runs.
 """
 
 from array import array
@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from zlib import crc32
 
 from dledger_py import native
+from dledger_py.archive.chunk_format import Run, key_entry
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.remoting.wire import properties
 from dledger_py.remoting.wire.message import properties_of, store_timestamp_ms
-from dledger_py.storage.chunk_format import Run, key_entry
 
 
 def run_of(queue_id: int, first_offset: int, units: bytes, records: bytes) -> Run:

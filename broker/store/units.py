@@ -15,12 +15,12 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec import Struct
 
+from dledger_py.archive.chunk_format import decode_numbers
+from dledger_py.archive.chunks import ChunkReader
 from dledger_py.broker.errors import MessagesTrimmed
 from dledger_py.broker.formats import UNIT, UNIT_LOCATION
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.store.cold_reads import BucketReadNeeded, ColdReads
-from dledger_py.storage.chunk_format import decode_numbers
-from dledger_py.storage.chunks import ChunkReader
 
 GAP_BYTES_MAX: Final = 32 * 1024
 """Reading and discarding a gap of this size is cheaper than another system call."""

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Final
 import structlog
 
 from dledger_py.actors import FailStop
+from dledger_py.archive.file_writer import TEMPORARY_SUFFIX
+from dledger_py.archive.folder import ARCHIVE_NAME
 from dledger_py.broker.clock import saved_time
 from dledger_py.broker.settings import live
 from dledger_py.broker.store import queue_files
@@ -24,9 +26,7 @@ from dledger_py.broker.waiting import removal_record
 from dledger_py.broker.waiting.founding import create_mark, has_mark, record_founding
 from dledger_py.ledger import losses
 from dledger_py.storage import DirectoryInUse, FileSystem
-from dledger_py.storage.archive_folder import ARCHIVE_NAME
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
-from dledger_py.storage.file_writer import TEMPORARY_SUFFIX
 from dledger_py.storage.formats import segment_start
 from dledger_py.storage.hard_state import HARD_STATE_NAME
 from dledger_py.storage.log_replacement import INCOMING_NAME, INSTALL_NAME, SNAPSHOTS_NAME

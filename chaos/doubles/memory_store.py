@@ -12,7 +12,7 @@ from typing import Literal
 
 from attrs import define, field
 
-from dledger_py.storage.object_store import (
+from dledger_py.archive.object_store import (
     ObjectExists,
     ObjectNotFound,
     ObjectStoreDenied,

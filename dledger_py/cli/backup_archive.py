@@ -11,6 +11,15 @@ from typing import Any
 
 from attrs import define, evolve, field
 
+from dledger_py.archive.bucket_note import read_note
+from dledger_py.archive.chunk_format import chunk_name
+from dledger_py.archive.folder import ArchiveFolder
+from dledger_py.archive.object_store import ObjectStore, ObjectStoreError
+from dledger_py.archive.s3_store import open_bucket
+from dledger_py.archive.settings import ArchiveSettings
+from dledger_py.backup.archive_backup import archive_files
+from dledger_py.backup.backup import check_backup, read_manifest
+from dledger_py.backup.manifest import BadBackup
 from dledger_py.broker.archive import backup_chunks
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.state.archive import Chunk
@@ -19,16 +28,7 @@ from dledger_py.cli.broker_settings import load_broker_config
 from dledger_py.cli.exits import USAGE, fail
 from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.storage import Corrupt, Identity, RealFiles
-from dledger_py.storage.archive_backup import archive_files
-from dledger_py.storage.archive_folder import ArchiveFolder
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.backup import check_backup, read_manifest
-from dledger_py.storage.bucket_note import read_note
-from dledger_py.storage.chunk_format import chunk_name
 from dledger_py.storage.directory_id import read_directory_id
-from dledger_py.storage.manifest import BadBackup
-from dledger_py.storage.object_store import ObjectStore, ObjectStoreError
-from dledger_py.storage.s3_store import open_bucket
 
 
 @define(kw_only=True)

@@ -2,7 +2,7 @@
 
 These commands copy a member's log, and create a new broker group from the copy.
 
-See also: `dledger_py.storage.backup` and `dledger_py.ledger.group_recovery` implement these
+See also: `dledger_py.backup.backup` and `dledger_py.ledger.group_recovery` implement these
 operations.
 """
 
@@ -26,12 +26,12 @@ from dledger_py.cli.progress import progress_reporter
 from dledger_py.values.sizes import format_size
 
 if TYPE_CHECKING:
+    from dledger_py.backup.backup import BackupResult
+    from dledger_py.backup.manifest import BackupFile, Manifest
     from dledger_py.cli.backup_archive import BackupArchive
     from dledger_py.ledger.group_recovery import LogExtent
     from dledger_py.ledger.log_source import LogSource
     from dledger_py.storage import Identity
-    from dledger_py.storage.backup import BackupResult
-    from dledger_py.storage.manifest import BackupFile, Manifest
 
 COMMIT_WAIT_TIMEOUT_S = 5.0
 """How long a backup waits for a running member to record that its entries are committed.
@@ -135,11 +135,11 @@ def take_backup(
     as_json: bool,
 ) -> TakenBackup:
     """Back up one member. **Raises** the same errors as `back_up` and `check_archive`."""
+    from dledger_py.backup.backup import back_up
     from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.group_recovery import members_of
     from dledger_py.ledger.log_source import backup_source, source_note
     from dledger_py.storage import RealFiles
-    from dledger_py.storage.backup import back_up
 
     directory, to = _without_trailing_slash(directory), _without_trailing_slash(to)
     with progress_reporter(as_json=as_json) as progress:
@@ -175,10 +175,10 @@ def mention_other_groups(directory: str) -> None:
 
 def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> dict[str, Any]:
     """Verify a backup, and print the result unless `as_json`. Return the JSON document."""
+    from dledger_py.backup.backup import check_backup
     from dledger_py.cli.backup_archive import check_archive
     from dledger_py.ledger.log_source import backup_source
     from dledger_py.storage import RealFiles
-    from dledger_py.storage.backup import check_backup
 
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
         path = _without_trailing_slash(directory)
@@ -294,11 +294,11 @@ class Restore:
         as_json: bool,
     ) -> Self:
         """Check the restore without changing anything."""
+        from dledger_py.backup.backup import read_manifest
+        from dledger_py.backup.restore import check_unused
         from dledger_py.cli.backup_archive import check_archive
         from dledger_py.ledger.log_source import backup_source
         from dledger_py.storage import RealFiles
-        from dledger_py.storage.backup import read_manifest
-        from dledger_py.storage.restore import check_unused
 
         source = _without_trailing_slash(source)
         with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
@@ -494,12 +494,12 @@ def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
 @contextmanager
 def _reported_errors(directory: str) -> Iterator[None]:
     """Convert errors into a message on standard error and an exit code."""
+    from dledger_py.archive.object_store import ObjectStoreError
+    from dledger_py.backup.backup import BackupError, NotEmpty
+    from dledger_py.backup.inspection import NoLog
+    from dledger_py.backup.manifest import BadBackup
     from dledger_py.ledger.group_recovery import InvalidMembers
     from dledger_py.storage import Corrupt, DirectoryInUse
-    from dledger_py.storage.backup import BackupError, NotEmpty
-    from dledger_py.storage.inspection import NoLog
-    from dledger_py.storage.manifest import BadBackup
-    from dledger_py.storage.object_store import ObjectStoreError
 
     try:
         yield

@@ -1,6 +1,6 @@
 """The read-only `dledger log` commands, which inspect the data directory of a stopped member.
 
-See also: `dledger_py.storage.inspection` reads the directory, and `backup_commands` copies it.
+See also: `dledger_py.backup.inspection` reads the directory, and `backup_commands` copies it.
 """
 
 import json
@@ -26,7 +26,7 @@ from dledger_py.cli.quantities import Integer
 from dledger_py.values.quantities import SIZE
 
 if TYPE_CHECKING:
-    from dledger_py.storage.inspection import DumpedEntry, Finding, Inspection, SegmentSummary
+    from dledger_py.backup.inspection import DumpedEntry, Finding, Inspection, SegmentSummary
 
 DEFAULT_DUMP_LIMIT = 1000
 """The default maximum number of entries in a dump."""
@@ -63,10 +63,10 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
 
     The exit code is 0 if DIR is sound, 1 if it is damaged, and 3 if it contains no log.
     """
+    from dledger_py.backup.backup import is_backup
+    from dledger_py.backup.inspection import inspect, inspect_archive
     from dledger_py.ledger.log_source import directory_source
     from dledger_py.storage import RealFiles
-    from dledger_py.storage.backup import is_backup
-    from dledger_py.storage.inspection import inspect, inspect_archive
 
     if is_backup(RealFiles(), directory):
         document = verify_backup(directory, config, as_json=as_json)
@@ -125,8 +125,8 @@ def dump(
 
     If an entry cannot be read, the command shows the entries before it and exits with code 1.
     """
+    from dledger_py.backup.inspection import dump as read_entries
     from dledger_py.storage import Corrupt, RealFiles
-    from dledger_py.storage.inspection import dump as read_entries
 
     printer = _DumpPrinter(as_json=as_json, preview_bytes=preview_bytes)
     with _reported_errors(directory):
@@ -152,8 +152,8 @@ def dump(
 @contextmanager
 def _reported_errors(directory: str) -> Iterator[None]:
     """Convert errors into a message on standard error and an exit code."""
+    from dledger_py.backup.inspection import NoLog
     from dledger_py.storage import DirectoryInUse
-    from dledger_py.storage.inspection import NoLog
 
     try:
         yield

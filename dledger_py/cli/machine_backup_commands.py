@@ -59,12 +59,12 @@ def backup(root: Path, config_file: Path, without: Collection[str], as_json: boo
 
 def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | None:
     """Add one group to the backup and describe the result, or explain why it was left out."""
+    from dledger_py.backup.backup import BackupError
+    from dledger_py.backup.inspection import NoLog
+    from dledger_py.backup.manifest import BadBackup
     from dledger_py.broker.waiting.removal_record import is_removed
     from dledger_py.storage import Corrupt, RealFiles
-    from dledger_py.storage.backup import BackupError
     from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
-    from dledger_py.storage.inspection import NoLog
-    from dledger_py.storage.manifest import BadBackup
 
     name, directory = group.broker_name, group.data_dir
     unfinished = root / f"{name}.{group.node}.unfinished"
@@ -125,7 +125,7 @@ def restore(
     This creates new broker groups, whose members are those in the settings. Run the command on each
     of those machines with the same backup, and then start them.
     """
-    from dledger_py.storage.backup import is_backup
+    from dledger_py.backup.backup import is_backup
     from dledger_py.storage.files import RealFiles
 
     machine = load_broker_config(config_file)
@@ -179,7 +179,7 @@ def _groups(machine: "BrokerConfig", names: Collection[str]) -> "list[BrokerConf
 
 
 def _missing(root: Path, names: Sequence[str]) -> list[str]:
-    from dledger_py.storage.manifest import MANIFEST_NAME
+    from dledger_py.backup.manifest import MANIFEST_NAME
 
     return [name for name in names if not (root / name / MANIFEST_NAME).exists()]
 

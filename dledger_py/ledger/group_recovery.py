@@ -28,6 +28,10 @@ from collections.abc import Callable, Sequence
 
 from attrs import evolve, field, frozen
 
+from dledger_py.backup.backup import read_manifest
+from dledger_py.backup.inspection import NoLog, inspect
+from dledger_py.backup.manifest import BackupFile
+from dledger_py.backup.restore import restore
 from dledger_py.ledger.log_source import LogSource, directory_source
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.ledger.member_info import Details
@@ -38,15 +42,11 @@ from dledger_py.raft.promotion import LogSummary, choose_log
 from dledger_py.raft.types import Entry, Kind, NodeId
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Corrupt, DirectoryId, FileSystem, Identity, recover
-from dledger_py.storage.backup import read_manifest
 from dledger_py.storage.directory_id import DIRECTORY_ID_BITS, replace_directory_id
 from dledger_py.storage.formats import End
 from dledger_py.storage.incoming import abandon_incoming
-from dledger_py.storage.inspection import NoLog, inspect
 from dledger_py.storage.log_replacement import check_not_switching
-from dledger_py.storage.manifest import BackupFile
 from dledger_py.storage.refusal import remove_refusal_file
-from dledger_py.storage.restore import restore
 
 RandomBits = Callable[[int], int]
 
@@ -112,7 +112,7 @@ def restore_member(
     **Durability**: the data directory is on disk when this function returns.
 
     **Raises** InvalidMembers if `members` is invalid or does not include `member`. This function
-    also raises the same errors as `storage.restore.restore`.
+    also raises the same errors as `backup.restore.restore`.
     """
     manifest = read_manifest(files, backup)
     original_identity = manifest.identity

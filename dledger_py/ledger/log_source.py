@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 from attrs import frozen
 
+from dledger_py.backup.manifest import SOURCE_NAME, Manifest
 from dledger_py.ledger import member_info
 from dledger_py.raft import membership
 from dledger_py.raft.types import NodeId
@@ -21,7 +22,6 @@ from dledger_py.storage import Corrupt, FileSystem
 from dledger_py.storage.directory_id import read_directory_id
 from dledger_py.storage.hard_state import read_hard_state
 from dledger_py.storage.incoming import is_copying
-from dledger_py.storage.manifest import SOURCE_NAME, Manifest
 from dledger_py.terms import MAIN_SITE, epoch_of, is_promoted_in
 
 _NOTE_BYTES_MAX: Final = 4096

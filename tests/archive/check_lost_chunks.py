@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.s3_store import open_bucket
+from dledger_py.archive.s3_store import open_bucket
+from dledger_py.archive.settings import ArchiveSettings
 from tests.archive.small_cluster import open_scene
 from tests.migration.apache.application import JavaError, eventually, label_of
 from toolchain.seaweed import open_seaweed

@@ -11,15 +11,15 @@ import pytest
 import trio
 from attrs import define
 
+from dledger_py.archive import s3_store
+from dledger_py.archive.object_store import ObjectExists
+from dledger_py.archive.s3_store import open_bucket
+from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.broker.archive.bucket import parse_object_name
 from dledger_py.broker.archive.merging import CHUNKS_MIN
 from dledger_py.client import Client, connect
 from dledger_py.client.errors import ClientError
 from dledger_py.cluster.local import LocalCluster
-from dledger_py.storage import s3_store
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.object_store import ObjectExists
-from dledger_py.storage.s3_store import open_bucket
 from tests.migration.apache.application import eventually
 from toolchain.seaweed import Seaweed
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.storage.chunk_format import chunk_name
-from dledger_py.storage.object_store import ObjectNotFound, ObjectStoreDenied, ObjectStoreError
-from dledger_py.storage.s3_store import PAGE_OBJECTS
+from dledger_py.archive.chunk_format import chunk_name
+from dledger_py.archive.object_store import ObjectNotFound, ObjectStoreDenied, ObjectStoreError
+from dledger_py.archive.s3_store import PAGE_OBJECTS
 from tests.storage.store_contract import check_contract
 from toolchain.seaweed import KEY_ID, SECRET, Seaweed, write_credentials
 

@@ -5,6 +5,7 @@ from random import Random
 
 import pytest
 
+from dledger_py.backup.backup import back_up
 from dledger_py.broker.state.feature_level import ARCHIVE, GAPS
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.errors import FellBehind
@@ -13,7 +14,6 @@ from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import decode_records, parse_offset_message_id
 from dledger_py.storage import RealFiles
-from dledger_py.storage.backup import back_up
 from tests.broker.running_brokers import brokers, dial, pull, send
 
 

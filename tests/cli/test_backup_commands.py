@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from attrs import evolve
 
+from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.storage import RealFiles, RecoveryResult, recover
-from dledger_py.storage.chunk_format import chunk_name
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES
 from dledger_py.storage.install_format import Marker, Phase
 from dledger_py.storage.log_replacement import begin_switch

@@ -7,6 +7,7 @@ from array import array
 
 import pytest
 
+from dledger_py.archive.chunk_format import _sorted
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.store.chunk_runs import run_of
@@ -14,7 +15,6 @@ from dledger_py.broker.store.key_ranges import _find_keys
 from dledger_py.broker.store.message_reader import _count_leading
 from dledger_py.ledger.errors import Reopen
 from dledger_py.remoting.wire.message import RECORD_OVERHEAD
-from dledger_py.storage.chunk_format import _sorted
 from tests.native.conftest import ExtensionComparer
 from tests.native.records import record_with
 

@@ -6,6 +6,8 @@ import pytest
 from attrs import evolve
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
+from dledger_py.backup.backup import back_up
+from dledger_py.backup.inspection import NoLog
 from dledger_py.ledger.group_recovery import (
     InvalidMembers,
     log_extent,
@@ -19,8 +21,6 @@ from dledger_py.ledger.member_info import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import Entry, Kind
 from dledger_py.storage import Corrupt, Identity, RealFiles, recover
-from dledger_py.storage.backup import back_up
-from dledger_py.storage.inspection import NoLog
 from tests.ledger.member_changes import members_of as members_in
 from tests.ledger.member_changes import wait_voters
 from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded

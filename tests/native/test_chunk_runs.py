@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
+from dledger_py.archive.chunk_format import key_entry
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.store.chunk_runs import key_hash, run_of
-from dledger_py.storage.chunk_format import key_entry
 from tests.native.records import record_with
 
 PIECES = [

@@ -8,6 +8,7 @@ from attrs import frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import definition_files, plain_acl
+from dledger_py.archive.settings import ArchiveSettings, read_credentials
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.client.credentials import Credentials
@@ -17,7 +18,6 @@ from dledger_py.migration.offline.broker_conf import read_broker_conf
 from dledger_py.namesrv.kv import KvTable
 from dledger_py.readers.text_files import read_text
 from dledger_py.runtime.settings import load_with_origins
-from dledger_py.storage.archive_settings import ArchiveSettings, read_credentials
 
 SECRET = "hunter2-0123456789abcdefghijklmnopqrstuvwxyz"
 

@@ -7,6 +7,7 @@ import pytest
 import trio
 from attrs import evolve
 
+from dledger_py.archive.chunk_format import ChunkId
 from dledger_py.broker.archive import channel, copying, peer_server, standby_chunks
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.retention import retention
@@ -17,7 +18,6 @@ from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.codes import ResponseCode
-from dledger_py.storage.chunk_format import ChunkId
 from tests.broker.pop.pop_harness import pop
 from tests.broker.running_brokers import bodies, send
 from tests.broker.transaction.transaction_requests import half_send, verdict

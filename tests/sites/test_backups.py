@@ -7,13 +7,13 @@ import structlog
 import trio
 from attrs import evolve
 
+from dledger_py.backup.backup import read_manifest
+from dledger_py.backup.manifest import SOURCE_NAME, encode_manifest
 from dledger_py.cli.main import main
 from dledger_py.storage import RealFiles, mark_for_replacement
-from dledger_py.storage.backup import read_manifest
 from dledger_py.storage.directory_id import DirectoryId, replace_directory_id
 from dledger_py.storage.install_format import Marker, Phase
 from dledger_py.storage.log_replacement import begin_switch
-from dledger_py.storage.manifest import SOURCE_NAME, encode_manifest
 from dledger_py.terms import first_term_of
 from tests.sites.site_states import stall_a_copy, supersede_main
 from tests.sites.two_sites import two_sites

@@ -1,8 +1,8 @@
 """Creates logs, and takes backups of them."""
 
 from chaos.doubles.fault_injection import FaultyFiles
+from dledger_py.backup.backup import BackupResult, back_up
 from dledger_py.storage import Identity
-from dledger_py.storage.backup import BackupResult, back_up
 from dledger_py.storage.formats import End
 from dledger_py.storage.snapshots import SnapshotPoint, open_snapshots
 from tests.storage.log_harness import DIRECTORY, ME, LogModel

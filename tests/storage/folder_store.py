@@ -5,9 +5,8 @@ from contextlib import closing, contextmanager, suppress
 
 from attrs import frozen
 
-from dledger_py.storage.file_writer import TEMPORARY_SUFFIX, write_file
-from dledger_py.storage.files import FileSystem
-from dledger_py.storage.object_store import (
+from dledger_py.archive.file_writer import TEMPORARY_SUFFIX, write_file
+from dledger_py.archive.object_store import (
     ObjectNotFound,
     ObjectStoreError,
     StoredObject,
@@ -15,6 +14,7 @@ from dledger_py.storage.object_store import (
     is_name,
     is_stored,
 )
+from dledger_py.storage.files import FileSystem
 
 
 @frozen(eq=False)

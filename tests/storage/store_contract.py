@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from dledger_py.storage.object_store import ObjectExists, ObjectNotFound, ObjectStore, StoredObject
+from dledger_py.archive.object_store import ObjectExists, ObjectNotFound, ObjectStore, StoredObject
 
 
 def check_contract(store: ObjectStore) -> None:

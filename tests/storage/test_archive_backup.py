@@ -3,11 +3,11 @@
 import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
-from dledger_py.storage.archive_folder import MISSING_NAME, ArchiveFolder, Piece
-from dledger_py.storage.backup import check_backup
-from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run, chunk_name
-from dledger_py.storage.inspection import inspect_archive
-from dledger_py.storage.restore import restore
+from dledger_py.archive.chunk_format import UNIT, ChunkBuilder, Run, chunk_name
+from dledger_py.archive.folder import MISSING_NAME, ArchiveFolder, Piece
+from dledger_py.backup.backup import check_backup
+from dledger_py.backup.inspection import inspect_archive
+from dledger_py.backup.restore import restore
 from tests.storage.backups import FOLDER, NEW, PAYLOAD, TO, create_model, save, take_backup
 from tests.storage.log_harness import DIRECTORY
 

@@ -3,8 +3,7 @@
 import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
-from dledger_py.storage import Corrupt, recover
-from dledger_py.storage.backup import (
+from dledger_py.backup.backup import (
     BackupError,
     NotEmpty,
     back_up,
@@ -12,9 +11,10 @@ from dledger_py.storage.backup import (
     is_backup,
     read_manifest,
 )
+from dledger_py.backup.inspection import NoLog, dump
+from dledger_py.backup.manifest import MANIFEST_NAME, UNFINISHED_NAME, BadBackup
+from dledger_py.storage import Corrupt, recover
 from dledger_py.storage.formats import KIND_CONFIG, End
-from dledger_py.storage.inspection import NoLog, dump
-from dledger_py.storage.manifest import MANIFEST_NAME, UNFINISHED_NAME, BadBackup
 from dledger_py.storage.snapshots import open_snapshots
 from tests.storage.backups import (
     TAKEN,

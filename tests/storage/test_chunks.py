@@ -11,8 +11,8 @@ from crc32c import crc32c
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from chaos.doubles.memory_store import MemoryStore
-from dledger_py.storage import chunk_format, chunks
-from dledger_py.storage.chunk_format import (
+from dledger_py.archive import chunk_format, chunks
+from dledger_py.archive.chunk_format import (
     BLOCK_BYTES,
     PAGE_BYTES,
     TRAILER_BYTES,
@@ -25,7 +25,7 @@ from dledger_py.storage.chunk_format import (
     key_entry,
     parse_name,
 )
-from dledger_py.storage.chunks import (
+from dledger_py.archive.chunks import (
     BytesSource,
     ChunkCache,
     ChunkIndex,

@@ -7,9 +7,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.object_store import ObjectExists, ObjectStoreError
-from dledger_py.storage.s3_store import open_bucket
+from dledger_py.archive.object_store import ObjectExists, ObjectStoreError
+from dledger_py.archive.s3_store import open_bucket
+from dledger_py.archive.settings import ArchiveSettings
 
 KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"}
 

@@ -7,6 +7,7 @@ import pytest
 from attrs import evolve
 
 from chaos.doubles.fault_injection import FaultyFiles
+from dledger_py.backup.inspection import Inspection, NoLog, Severity, dump, inspect
 from dledger_py.storage import Corrupt, DirectoryInUse, RealFiles, RecoveryResult, WrongIdentity
 from dledger_py.storage.formats import (
     HEADER_BLOCK_BYTES,
@@ -19,7 +20,6 @@ from dledger_py.storage.formats import (
     encode_segment_header,
     segment_name,
 )
-from dledger_py.storage.inspection import Inspection, NoLog, Severity, dump, inspect
 from tests.storage.log_harness import DIRECTORY, ME, LogModel, all_entries, open_log
 
 HARD_STATE = f"{DIRECTORY}/hard-state"

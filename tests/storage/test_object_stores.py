@@ -7,8 +7,8 @@ import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles
 from chaos.doubles.memory_store import Fault, MemoryStore
+from dledger_py.archive.object_store import ObjectStoreError
 from dledger_py.storage.files import RealFiles
-from dledger_py.storage.object_store import ObjectStoreError
 from tests.storage.folder_store import FolderStore
 from tests.storage.store_contract import check_contract
 

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
+from dledger_py.backup.backup import back_up
+from dledger_py.backup.inspection import Severity, dump, inspect
 from dledger_py.storage import Corrupt, RealFiles, appender
-from dledger_py.storage.backup import back_up
 from dledger_py.storage.formats import (
     ENTRY_HEADER_BYTES,
     HEADER_BLOCK_BYTES,
@@ -21,7 +22,6 @@ from dledger_py.storage.formats import (
     encode_trailer,
     segment_name,
 )
-from dledger_py.storage.inspection import Severity, dump, inspect
 from dledger_py.storage.repair import examine_remains, open_repair
 from tests.storage.backups import TAKEN, TO
 from tests.storage.log_harness import (

@@ -3,12 +3,12 @@
 import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
+from dledger_py.backup.backup import NotEmpty
+from dledger_py.backup.inspection import Severity, inspect
+from dledger_py.backup.manifest import BadBackup, Manifest
+from dledger_py.backup.restore import restore
 from dledger_py.storage import Corrupt, HardState, Identity, RecoveryResult, recover
-from dledger_py.storage.backup import NotEmpty
 from dledger_py.storage.formats import KIND_CONFIG, SEGMENT_HEADER_BYTES
-from dledger_py.storage.inspection import Severity, inspect
-from dledger_py.storage.manifest import BadBackup, Manifest
-from dledger_py.storage.restore import restore
 from dledger_py.storage.snapshots import open_snapshots
 from tests.storage.backups import FOLDER, NEW, PAYLOAD, TO, create_model, segments_of, take_backup
 from tests.storage.log_harness import CONFIGURATION, ME, Entries, Entry, all_entries

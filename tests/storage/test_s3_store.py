@@ -14,18 +14,18 @@ from pathlib import Path
 
 import pytest
 
-from dledger_py.broker.settings.config import BrokerConfig
-from dledger_py.cluster.ports import PortReservations
-from dledger_py.runtime.settings import SettingsError, load, load_with_origins, print_config
-from dledger_py.storage import s3_store
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.object_store import (
+from dledger_py.archive import s3_store
+from dledger_py.archive.object_store import (
     ObjectNotFound,
     ObjectStore,
     ObjectStoreDenied,
     ObjectStoreError,
 )
-from dledger_py.storage.s3_store import RETRIES_MAX, open_bucket
+from dledger_py.archive.s3_store import RETRIES_MAX, open_bucket
+from dledger_py.archive.settings import ArchiveSettings
+from dledger_py.broker.settings.config import BrokerConfig
+from dledger_py.cluster.ports import PortReservations
+from dledger_py.runtime.settings import SettingsError, load, load_with_origins, print_config
 
 KEYS = {
     "AWS_ACCESS_KEY_ID": "PRIVATE-id",

@@ -76,7 +76,7 @@ OFFSET_SUBTRACTION_ALLOWED = {
     "dledger_py/client/consume/queue_reader.py",  # `FilterMonitor` recognises a gap by its length.
     "dledger_py/embedded/journal.py",  # Lite topics have no gaps.
     "dledger_py/migration/offline/verification.py",  # An imported log has had no loss.
-    "dledger_py/storage/chunk_format.py",  # This is how a chunk detects gaps.
+    "dledger_py/archive/chunk_format.py",  # This is how a chunk detects gaps.
 }
 TEST_FILE = re.compile(r"(^|/)(test|check)_\w+\.py$")
 POLLING_ALLOWED = {

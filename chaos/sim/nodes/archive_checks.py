@@ -25,18 +25,18 @@ from chaos.sim.nodes.archive_history import COMPACTED
 from chaos.sim.nodes.bucket import KEEP_UNUSED_S, Bucket
 from chaos.sim.nodes.event_log import Violation
 from chaos.sim.nodes.members import Member
-from dledger_py.broker.archive.bucket import object_name
-from dledger_py.broker.archive.claim_format import Claim, claim_name, encode_claim, parse_claim_name
-from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.state.archive import Archive, Chunk
-from dledger_py.storage.chunk_format import (
+from dledger_py.archive.chunk_format import (
     ChunkId,
     CorruptChunk,
     chunk_name,
     index_name,
 )
-from dledger_py.storage.chunks import BytesSource, ChunkReader
-from dledger_py.storage.file_writer import TEMPORARY_SUFFIX
+from dledger_py.archive.chunks import BytesSource, ChunkReader
+from dledger_py.archive.file_writer import TEMPORARY_SUFFIX
+from dledger_py.broker.archive.bucket import object_name
+from dledger_py.broker.archive.claim_format import Claim, claim_name, encode_claim, parse_claim_name
+from dledger_py.broker.context import BrokerContext
+from dledger_py.broker.state.archive import Archive, Chunk
 
 CLOCK_ERROR_S = 1.0  # The members measure the time with the group time.
 

@@ -13,6 +13,10 @@ from chaos.sim.nodes.archive_history import POPPED
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault
+from dledger_py.archive.chunk_format import Run
+from dledger_py.archive.file_writer import FileWriter
+from dledger_py.archive.folder import ArchiveFolder
+from dledger_py.archive.object_store import ObjectStoreError
 from dledger_py.broker.archive import archive, claims, compaction
 from dledger_py.broker.archive.bucket import Bucket
 from dledger_py.broker.archive.claim_format import Claim
@@ -30,10 +34,6 @@ from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.rule_changes import RuleChanges
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-from dledger_py.storage.archive_folder import ArchiveFolder
-from dledger_py.storage.chunk_format import Run
-from dledger_py.storage.file_writer import FileWriter
-from dledger_py.storage.object_store import ObjectStoreError
 
 FOLDER = Mix.of(Workload.ARCHIVE)
 BUCKET = Mix.of(Workload.ARCHIVE, Feature.BUCKET)

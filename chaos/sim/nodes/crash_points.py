@@ -15,8 +15,8 @@ from chaos.sim.nodes.archive_checks import folder_of, id_of
 from chaos.sim.nodes.archive_history import COMPACTED, RULES
 from chaos.sim.nodes.host import Process
 from chaos.sim.nodes.members import Member
+from dledger_py.archive.chunk_format import ChunkId
 from dledger_py.broker.state.archive import Chunk
-from dledger_py.storage.chunk_format import ChunkId
 from dledger_py.storage.formats import SEGMENT_SUFFIX
 
 

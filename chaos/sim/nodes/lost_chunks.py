@@ -21,13 +21,13 @@ from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
+from dledger_py.archive.chunk_format import HEADER, chunk_name
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.client import ClientError
 from dledger_py.remoting.commands.lost_chunks import GiveUpChunk
-from dledger_py.storage.chunk_format import HEADER, chunk_name
 
 POLL_INTERVAL_S = 0.5
 GIVE_UP_TIMEOUT_S = 60.0

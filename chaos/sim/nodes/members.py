@@ -12,12 +12,12 @@ from chaos.sim.nodes.event_log import EventLog, Violation
 from chaos.sim.nodes.host import Machine, Process, client_environment
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.actors import fail_stop_in
+from dledger_py.archive.object_store import ObjectStore
 from dledger_py.broker.app import Broker
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.settings.config import BrokerConfig, LedgerSettings
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.storage.object_store import ObjectStore
 from dledger_py.terms import MAIN_SITE
 
 CLIENT_PORT = 10911

@@ -15,13 +15,13 @@ from chaos.sim.nodes.bucket import KEEP_UNUSED_S
 from chaos.sim.nodes.mix import Feature, Mix, Workload
 from dledger_py.access import cluster_keys
 from dledger_py.access.settings import AccessSettings
+from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.broker.archive import garbage, repair, rewriter
 from dledger_py.broker.leadership import move_guard
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state import archive
 from dledger_py.broker.store import disk_monitor
 from dledger_py.remoting.secret_files import create_secret_file
-from dledger_py.storage.archive_settings import ArchiveSettings
 
 T = TypeVar("T")
 

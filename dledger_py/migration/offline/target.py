@@ -23,6 +23,7 @@ from typing import Final
 
 from attrs import define, field
 
+from dledger_py.backup.backup import NotEmpty, check_empty
 from dledger_py.broker.state.effects import IndexLiteMessages, IndexMessages
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.names import LITE_INDEX
@@ -35,7 +36,6 @@ from dledger_py.migration.errors import MigrationRefused
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.raft.types import Entry, Index, NodeId, Term
 from dledger_py.storage import DirectoryInUse, Identity, RealFiles, batch, open_snapshots, snapshots
-from dledger_py.storage.backup import NotEmpty, check_empty
 from dledger_py.storage.directory_id import DIRECTORY_ID_BITS
 from dledger_py.storage.files import replace_file
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, KIND_COMMAND, End

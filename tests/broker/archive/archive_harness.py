@@ -6,6 +6,8 @@ from typing import Any
 
 from attrs import define, field
 
+from dledger_py.archive.chunk_format import ChunkBuilder
+from dledger_py.archive.chunks import BytesSource, ChunkIndex, ChunkReader
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.formats import UNIT_LOCATION
 from dledger_py.broker.state.archive import Chunk, ChunkId
@@ -14,8 +16,6 @@ from dledger_py.broker.state.commands.archive import RecordChunk
 from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.replies import Done
 from dledger_py.broker.store.chunk_runs import run_of
-from dledger_py.storage.chunk_format import ChunkBuilder
-from dledger_py.storage.chunks import BytesSource, ChunkIndex, ChunkReader
 from tests.broker.harness import Entry, FakeColdReads
 from tests.broker.pop.work_queue_harness import WorkQueueHarness
 

@@ -8,6 +8,9 @@ import trio
 from attrs import define, field
 
 from chaos.doubles.memory_store import MemoryStore
+from dledger_py.archive.chunk_format import chunk_name
+from dledger_py.archive.chunks import BytesSource, ChunkReader
+from dledger_py.archive.object_store import ObjectStoreError
 from dledger_py.broker.archive.claim_format import parse_claim_name
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.retention import retention
@@ -21,9 +24,6 @@ from dledger_py.client.transport.connection import Connection
 from dledger_py.ledger import snapshotter
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.wire.message import decode_records
-from dledger_py.storage.chunk_format import chunk_name
-from dledger_py.storage.chunks import BytesSource, ChunkReader
-from dledger_py.storage.object_store import ObjectStoreError
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, pull, send
 from tests.polling import PATIENCE_S, wait_next_poll
 

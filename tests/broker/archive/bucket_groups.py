@@ -7,6 +7,8 @@ import trio
 from attrs import define, field
 
 from chaos.doubles.memory_store import MemoryStore
+from dledger_py.archive.chunk_format import UNIT, ChunkBuilder, Run
+from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.broker.archive import claims
 from dledger_py.broker.archive.bucket import object_name, parse_object_name
 from dledger_py.broker.archive.claim_format import parse_claim_name
@@ -17,8 +19,6 @@ from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
 from dledger_py.broker.state.feature_level import CLAIMS
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.storage import RealFiles
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run
 from tests.broker.running_brokers import BrokerGroup, brokers, send
 
 TOPIC = "orders"

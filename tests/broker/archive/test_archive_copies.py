@@ -10,6 +10,9 @@ import trio
 from attrs import define, evolve
 
 from chaos.doubles.memory_store import Fault, MemoryStore
+from dledger_py.archive.chunk_format import UNIT, ChunkBuilder, Run, chunk_name, index_name
+from dledger_py.archive.settings import ArchiveSettings
+from dledger_py.backup.backup import back_up
 from dledger_py.broker.archive import channel, copying, garbage, membership, repair
 from dledger_py.broker.archive.bucket import object_name, parse_object_name
 from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
@@ -24,9 +27,6 @@ from dledger_py.ledger.fetch_client import FetchFailed
 from dledger_py.ledger.group_recovery import members_of, restore_member
 from dledger_py.ledger.peer_frames import PeerFrameError
 from dledger_py.storage import RealFiles
-from dledger_py.storage.archive_settings import ArchiveSettings
-from dledger_py.storage.backup import back_up
-from dledger_py.storage.chunk_format import UNIT, ChunkBuilder, Run, chunk_name, index_name
 from tests.broker.running_brokers import brokers, dial, send
 
 TOPIC = "orders"

@@ -3,6 +3,7 @@
 import pytest
 
 from chaos.doubles.memory_store import MemoryStore
+from dledger_py.archive.chunk_format import BLOCK_BYTES
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.retention import retention
 from dledger_py.ledger import snapshotter
@@ -12,7 +13,6 @@ from dledger_py.remoting.commands.queries import QueryMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire import properties
 from dledger_py.remoting.wire.message import decode_records
-from dledger_py.storage.chunk_format import BLOCK_BYTES
 from tests.broker.running_brokers import brokers, dial, send
 
 RECORD_BYTES = 2 * BLOCK_BYTES

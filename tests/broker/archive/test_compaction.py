@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 from attrs import define, evolve
 
+from dledger_py.archive.chunk_format import ChunkBuilder
 from dledger_py.broker.archive import compaction, merging, rewriter
 from dledger_py.broker.archive.errors import StoreFailed
 from dledger_py.broker.archive.merging import choose_merge
@@ -24,7 +25,6 @@ from dledger_py.remoting.wire.message import (
     decode_records,
     encode_batch_body,
 )
-from dledger_py.storage.chunk_format import ChunkBuilder
 from tests.broker.running_brokers import brokers, dial, pull, send
 from tests.broker.state.archive_states import chunk
 

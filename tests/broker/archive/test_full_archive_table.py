@@ -3,6 +3,7 @@
 import pytest
 from attrs import evolve
 
+from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
 from dledger_py.broker.archive import merging
 from dledger_py.broker.archive.merging import choose_merge, choose_policy
 from dledger_py.broker.monitoring import monitor
@@ -12,7 +13,6 @@ from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.wire import properties
-from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
 from tests.broker.archive.bucket_broker import FOREVER, open_bucket_broker
 from tests.broker.running_brokers import send
 

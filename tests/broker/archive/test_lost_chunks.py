@@ -16,6 +16,7 @@ from attrs import define, evolve
 from chaos.doubles.memory_store import Fault, MemoryStore
 from dledger_py.admin import Admin, queue_browser
 from dledger_py.admin.requester import Requester
+from dledger_py.archive.chunk_format import BLOCK_BYTES
 from dledger_py.broker.archive import archive, bucket, copying, membership, repair
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.open_chunks import file_name
@@ -45,7 +46,6 @@ from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.statistics import KeyValueTable
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import decode_records
-from dledger_py.storage.chunk_format import BLOCK_BYTES
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, pull, send
 from tests.broker.transaction.transaction_requests import half_send, verdict
 

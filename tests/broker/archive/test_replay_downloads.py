@@ -9,12 +9,12 @@ import trio
 from attrs import define, field
 
 from chaos.doubles.memory_store import Fault, MemoryStore
+from dledger_py.archive.chunk_format import BLOCK_BYTES, UNIT, ChunkBuilder, CorruptChunk, Run
+from dledger_py.archive.chunks import BytesSource, ChunkIndex, ChunkReader
+from dledger_py.archive.object_store import ObjectStoreError
 from dledger_py.broker.archive.bucket import object_name
 from dledger_py.broker.archive.read_ahead import ReadAhead
 from dledger_py.broker.state.archive import Chunk
-from dledger_py.storage.chunk_format import BLOCK_BYTES, UNIT, ChunkBuilder, CorruptChunk, Run
-from dledger_py.storage.chunks import BytesSource, ChunkIndex, ChunkReader
-from dledger_py.storage.object_store import ObjectStoreError
 
 MIB = 1 << 20
 RECORD_BYTES = 1_150

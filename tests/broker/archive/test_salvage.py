@@ -4,12 +4,12 @@ from itertools import accumulate
 
 import pytest
 
+from dledger_py.archive.chunk_format import BLOCK_BYTES, PAGE_BYTES, UNIT, ChunkBuilder
+from dledger_py.archive.chunks import BytesSource, ChunkReader
 from dledger_py.broker.archive.salvage import Salvage, is_intact
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.store.chunk_runs import run_of
 from dledger_py.remoting.wire.message import decode_records
-from dledger_py.storage.chunk_format import BLOCK_BYTES, PAGE_BYTES, UNIT, ChunkBuilder
-from dledger_py.storage.chunks import BytesSource, ChunkReader
 from tests.broker.archive.archive_harness import ArchiveHarness
 
 OFFSETS = {0: range(300), 1: [*range(0, 200, 2), *range(1 << 40, (1 << 40) + 200)]}

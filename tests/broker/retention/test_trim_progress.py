@@ -7,6 +7,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from chaos.doubles.memory_store import Fault
+from dledger_py.archive.folder import ArchiveFolder
 from dledger_py.broker.archive.archive import MemberArchive
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.retention import archiver
@@ -17,7 +18,6 @@ from dledger_py.broker.state.commands.trims import TrimMessages
 from dledger_py.broker.state.feature_level import ARCHIVE, TOPIC_GUARDS
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.remoting.commands.pop import PopMessage
-from dledger_py.storage.archive_folder import ArchiveFolder
 from tests.broker.archive.bucket_broker import FOREVER, UNTIL_CONSUMED, open_bucket_broker
 
 

@@ -8,6 +8,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.actors import FailStop
+from dledger_py.backup.backup import back_up
 from dledger_py.broker.app import Broker
 from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
 from dledger_py.broker.waiting import watch
@@ -15,7 +16,6 @@ from dledger_py.broker.waiting.discarding import MARK_NAME, discard
 from dledger_py.broker.waiting.founding import record_path
 from dledger_py.ledger.group_recovery import members_of, restore_member
 from dledger_py.storage import RealFiles
-from dledger_py.storage.backup import back_up
 from tests.broker.running_brokers import send
 from tests.broker.waiting.processes import impatient, open_processes
 from tests.polling import wait_until

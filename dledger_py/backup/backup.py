@@ -4,7 +4,7 @@
     00000000000000000000.log …            segments, up to the last entry of the backup
     snapshots/00000000000000000829.snapshot
     configuration-00000000000000000000    only if the log was trimmed
-    source.json                           only if the log may be outdated (`ledger.log_source`)
+    source.json                           only if the log may be outdated (`log_source`)
     archive/                              the member's chunks and indexes, if it has any
 
 The files have the same format as in a data directory, and `inspection.dump` can read them. A member
@@ -44,9 +44,21 @@ from typing import TYPE_CHECKING, Final, TypeVar
 from attrs import define, evolve, field, frozen
 from crc32c import crc32c
 
+from dledger_py.archive.folder import ARCHIVE_NAME, MISSING_NAME, ArchiveFolder
+from dledger_py.backup.archive_backup import ArchiveBackup
+from dledger_py.backup.inspection import NoLog
+from dledger_py.backup.manifest import (
+    MANIFEST_MAX_BYTES,
+    MANIFEST_NAME,
+    SOURCE_NAME,
+    UNFINISHED_NAME,
+    BackupFile,
+    BadBackup,
+    Manifest,
+    decode_manifest,
+    encode_manifest,
+)
 from dledger_py.runtime.progress import SILENT, ProgressReporter
-from dledger_py.storage.archive_backup import ArchiveBackup
-from dledger_py.storage.archive_folder import ARCHIVE_NAME, MISSING_NAME, ArchiveFolder
 from dledger_py.storage.files import DirectoryInUse, File, FileSystem
 from dledger_py.storage.formats import (
     ENTRY_HEADER_BYTES,
@@ -64,19 +76,7 @@ from dledger_py.storage.formats import (
     segment_name,
 )
 from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
-from dledger_py.storage.inspection import NoLog
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME, check_not_switching
-from dledger_py.storage.manifest import (
-    MANIFEST_MAX_BYTES,
-    MANIFEST_NAME,
-    SOURCE_NAME,
-    UNFINISHED_NAME,
-    BackupFile,
-    BadBackup,
-    Manifest,
-    decode_manifest,
-    encode_manifest,
-)
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.scan import (
     SCAN_BYTES,

@@ -13,11 +13,11 @@ from hashlib import sha256
 
 from attrs import define, field
 
+from dledger_py.archive.bucket_note import NOTE_NAME
+from dledger_py.archive.chunk_format import CorruptChunk, parse_name
+from dledger_py.archive.folder import ARCHIVE_NAME, MISSING_NAME, ArchiveFolder
+from dledger_py.backup.manifest import BackupFile, Manifest
 from dledger_py.runtime.progress import SILENT, ProgressReporter
-from dledger_py.storage.archive_folder import ARCHIVE_NAME, MISSING_NAME, ArchiveFolder
-from dledger_py.storage.bucket_note import NOTE_NAME
-from dledger_py.storage.chunk_format import CorruptChunk, parse_name
-from dledger_py.storage.manifest import BackupFile, Manifest
 from dledger_py.storage.scan import SCAN_BYTES
 
 

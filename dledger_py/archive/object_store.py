@@ -19,7 +19,7 @@ from typing import Final, Protocol
 
 from attrs import frozen
 
-from dledger_py.storage.file_writer import TEMPORARY_SUFFIX
+from dledger_py.archive.file_writer import TEMPORARY_SUFFIX
 
 READ_BYTES: Final = 8 << 20  # The size of one request when a whole object is read.
 

@@ -19,9 +19,9 @@ from enum import Enum
 
 from attrs import define, field, frozen
 
+from dledger_py.archive.chunk_format import CorruptChunk
+from dledger_py.archive.folder import MISSING_NAME, ArchiveFolder
 from dledger_py.runtime.progress import SILENT, ProgressReporter
-from dledger_py.storage.archive_folder import MISSING_NAME, ArchiveFolder
-from dledger_py.storage.chunk_format import CorruptChunk
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
     ADVICE_UPGRADE,

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from attrs import asdict, frozen
 
-from dledger_py.storage.archive_folder import ArchiveFolder
-from dledger_py.storage.archive_settings import ArchiveSettings
+from dledger_py.archive.folder import ArchiveFolder
+from dledger_py.archive.settings import ArchiveSettings
 from dledger_py.storage.checked_json import add_checksum, verified
 
 NOTE_NAME: Final = "bucket.json"

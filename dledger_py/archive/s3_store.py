@@ -30,10 +30,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
-from dledger_py.readers.pem_files import explain_pem
-from dledger_py.storage.archive_settings import ArchiveSettings, Credentials, read_credentials
-from dledger_py.storage.chunk_format import CHUNK_BYTES_TARGET
-from dledger_py.storage.object_store import (
+from dledger_py.archive.chunk_format import CHUNK_BYTES_TARGET
+from dledger_py.archive.object_store import (
     ObjectNotFound,
     ObjectStore,
     ObjectStoreDenied,
@@ -43,6 +41,8 @@ from dledger_py.storage.object_store import (
     is_name,
     is_stored,
 )
+from dledger_py.archive.settings import ArchiveSettings, Credentials, read_credentials
+from dledger_py.readers.pem_files import explain_pem
 
 if TYPE_CHECKING:
     from obstore.store import ClientConfig, S3Config, S3Credential

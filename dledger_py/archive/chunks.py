@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, Protocol
 from attrs import field, frozen
 from crc32c import crc32c
 
-from dledger_py.storage.chunk_format import (
+from dledger_py.archive.chunk_format import (
     BLOCK_BYTES,
     HEADER,
     PAGE_BYTES,
@@ -38,8 +38,8 @@ from dledger_py.storage.chunk_format import (
     decode_trailer,
     key_entry,
 )
+from dledger_py.archive.object_store import ObjectStore
 from dledger_py.storage.files import File
-from dledger_py.storage.object_store import ObjectStore
 
 INDEX_CACHE_BYTES: Final = 4 * 1024 * 1024  # This is enough for about 300 sequential readers.
 SCAN_BYTES: Final = 1024 * 1024  # The size of one read when a whole chunk is scanned.

@@ -18,9 +18,9 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.storage.chunk_format import INDEX_SUFFIX, CorruptChunk, parse_name
-from dledger_py.storage.chunks import ChunkIndex, ChunkReader, FileSource
-from dledger_py.storage.file_writer import SYNC_BYTES, TEMPORARY_SUFFIX, write_file
+from dledger_py.archive.chunk_format import INDEX_SUFFIX, CorruptChunk, parse_name
+from dledger_py.archive.chunks import ChunkIndex, ChunkReader, FileSource
+from dledger_py.archive.file_writer import SYNC_BYTES, TEMPORARY_SUFFIX, write_file
 from dledger_py.storage.files import FileSystem, replace_file
 
 ARCHIVE_NAME: Final = "archive"

@@ -20,11 +20,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 
+from dledger_py.archive.folder import ArchiveFolder
+from dledger_py.backup.archive_backup import restore_archive
+from dledger_py.backup.backup import check_backup, check_empty
+from dledger_py.backup.manifest import BackupFile, BadBackup, Manifest
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage.appender import create_segment, mark_successor
-from dledger_py.storage.archive_backup import restore_archive
-from dledger_py.storage.archive_folder import ArchiveFolder
-from dledger_py.storage.backup import check_backup, check_empty
 from dledger_py.storage.directory_id import DirectoryId, create_directory_id
 from dledger_py.storage.files import File, FileSystem
 from dledger_py.storage.formats import (
@@ -42,7 +43,6 @@ from dledger_py.storage.formats import (
 )
 from dledger_py.storage.hard_state import create_hard_state
 from dledger_py.storage.log_replacement import SNAPSHOTS_NAME
-from dledger_py.storage.manifest import BackupFile, BadBackup, Manifest
 from dledger_py.storage.nested_groups import nested_groups
 from dledger_py.storage.recovery import LOCK_NAME
 from dledger_py.storage.retention import mark_start

@@ -1,0 +1,1 @@
+"""Backs up, restores and inspects whole data directories, with both the log and the archive."""
