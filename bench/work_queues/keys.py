@@ -16,7 +16,7 @@ from bench.errors import LoadFailed
 from bench.load import FIRST_OPAQUE, numbered_send
 from bench.runner import Run
 from dledger_py.client import PopConsumer, connect
-from dledger_py.client.consume.pop_options import OrderBy
+from dledger_py.client.pop.options import OrderBy
 from dledger_py.remoting.wire import properties as props
 
 TOPIC: Final = "Keys"

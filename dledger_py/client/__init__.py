@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from dledger_py.client.client import Client
     from dledger_py.client.consumer import Consumer
     from dledger_py.client.factory import connect
-    from dledger_py.client.lite_consumer import LiteConsumer
-    from dledger_py.client.pop_consumer import PopConsumer
+    from dledger_py.client.pop.consumer import PopConsumer
+    from dledger_py.client.pop.lite_consumer import LiteConsumer
     from dledger_py.client.pull import PullResult, PullStatus
     from dledger_py.client.subscriptions import Sql
     from dledger_py.client.transactions import Transaction, TransactionState
@@ -55,9 +55,9 @@ else:  # Loaded on first use, because servers and `Admin` need only the connecti
         "Client": "client",
         "connect": "factory",
         "Consumer": "consumer",
-        "LiteConsumer": "lite_consumer",
+        "LiteConsumer": "pop.lite_consumer",
         "open_tasks": "transport.tasks",
-        "PopConsumer": "pop_consumer",
+        "PopConsumer": "pop.consumer",
         "PullResult": "pull",
         "PullStatus": "pull",
         "Sql": "subscriptions",

@@ -18,8 +18,6 @@ import msgspec
 
 from dledger_py.client.bodies import BODY_BYTES_MAX, NO_JSON, compress_bodies, encode_body
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.consume.lite_subscriptions import checked_names
-from dledger_py.client.consume.pop_options import OrderBy, pop_options
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX, checked_limit
 from dledger_py.client.consumer import Consumer, open_consumer
 from dledger_py.client.deadlines import within
@@ -30,7 +28,6 @@ from dledger_py.client.errors import (
     NoRoute,
     SendUncertain,
 )
-from dledger_py.client.lite_consumer import LiteConsumer, open_lite_consumer
 from dledger_py.client.messages import (
     Message,
     Outgoing,
@@ -39,8 +36,11 @@ from dledger_py.client.messages import (
     checked_topic,
     timeout_or_default,
 )
-from dledger_py.client.pop_consumer import PopConsumer
-from dledger_py.client.pop_opening import open_pop_consumer
+from dledger_py.client.pop.consumer import PopConsumer
+from dledger_py.client.pop.lite_consumer import LiteConsumer, open_lite_consumer
+from dledger_py.client.pop.lite_subscriptions import checked_names
+from dledger_py.client.pop.opening import open_pop_consumer
+from dledger_py.client.pop.options import OrderBy, pop_options
 from dledger_py.client.produce.encoded_send import EncodedSend, parse_receipt
 from dledger_py.client.produce.message_encoding import encode_message
 from dledger_py.client.produce.message_properties import (
@@ -647,7 +647,7 @@ class Client:
         - *group*: the consumer group. Its attribute `lite.bind.topic` must name *parent*.
         - *parent*: the parent topic, which has the type LITE.
         - *names*: the lite topics to subscribe to on entry. A single string counts as one name.
-        - *concurrency*, *invisible_s*, *prefetch_bytes_max*: the same as for `pop_consumer`.
+        - *concurrency*, *invisible_s*, *prefetch_bytes_max*: the same as for `pop.consumer`.
 
         **Raises** the same errors as `consumer`, and on entry those of `LiteConsumer.subscribe`.
         """

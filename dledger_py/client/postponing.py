@@ -11,7 +11,7 @@ from typing import Final
 
 from dledger_py.client import sync
 from dledger_py.client.messages import Received, as_datetime
-from dledger_py.client.pop_consumer import RELEASE_DELAY_S, PopConsumer
+from dledger_py.client.pop.consumer import RELEASE_DELAY_S, PopConsumer
 from dledger_py.remoting.wire.properties import FIRST_POP_TIME, LAST_ERROR
 
 WAIT_S_MAX: Final = 3600.0

@@ -41,13 +41,10 @@ from attrs import field, fields, frozen
 
 from dledger_py.client import consumer as async_consumer
 from dledger_py.client import deadlines, factory
-from dledger_py.client import lite_consumer as async_lite_consumer
 from dledger_py.client import messages as async_messages
-from dledger_py.client import pop_consumer as async_pop_consumer
 from dledger_py.client.bodies import NO_JSON, encode_body
 from dledger_py.client.client import PRODUCER_GROUP
 from dledger_py.client.client import Client as AsyncClient
-from dledger_py.client.consume.lite_subscriptions import LiteFrom
 from dledger_py.client.credentials import FilePath
 from dledger_py.client.messages import (
     MessageSource,
@@ -58,6 +55,9 @@ from dledger_py.client.messages import (
     report_outcome,
     timeout_or_default,
 )
+from dledger_py.client.pop import consumer as async_pop_consumer
+from dledger_py.client.pop import lite_consumer as async_lite_consumer
+from dledger_py.client.pop.lite_subscriptions import LiteFrom
 from dledger_py.client.pull import PullResult, pull_timeout_s
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import From

@@ -13,12 +13,12 @@ from attrs import asdict, evolve, frozen
 
 from dledger_py.client import sync
 from dledger_py.client.client import Client
-from dledger_py.client.consume.pop_handles import PoppedMessage
-from dledger_py.client.consume.pop_options import PopOptions, pop_options
-from dledger_py.client.consume.pop_settings import read_retries_max
-from dledger_py.client.consume.pop_suspects import deaths_of
 from dledger_py.client.messages import Message, Received, checked_topic
-from dledger_py.client.pop_consumer import PopConsumer
+from dledger_py.client.pop.consumer import PopConsumer
+from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.client.pop.options import PopOptions, pop_options
+from dledger_py.client.pop.settings import read_retries_max
+from dledger_py.client.pop.suspects import deaths_of
 from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS

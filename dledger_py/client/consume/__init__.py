@@ -1,1 +1,1 @@
-"""Internal: queue assignment, queue readers and pop bookkeeping."""
+"""Internal: the pull consumer's queue assignment and queue readers."""

@@ -7,7 +7,7 @@ import trio
 import trio.testing
 
 from dledger_py.client import Queue, connect, sync
-from dledger_py.client.consume.pop_acks import Acknowledger
+from dledger_py.client.pop.acks import Acknowledger
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.pop import IN_ORDER, AckMessages, BatchAcks, Handle, Origin
 from tests.client.fake_broker import connected

@@ -8,7 +8,7 @@ import trio
 from attrs import evolve
 
 from dledger_py.client import CallTimedOut, ConsumerFailed, NoRoute, ResponseError, connect, sync
-from dledger_py.client.consume import lite_subscriptions
+from dledger_py.client.pop import lite_subscriptions
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lite import SubscriptionChanges
 from dledger_py.remoting.wire.frame import encode_response

@@ -8,7 +8,7 @@ import pytest
 from attrs import define, field
 
 from dledger_py.client import Client
-from dledger_py.client.consume.pop_order import PopOrder
+from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.retry import BackOff

@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 import trio
 
-from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
+from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.remoting.commands.pop import (
     ALONE_DEATHS,
     SUSPECT_ALONE_MS_MAX,

@@ -8,9 +8,10 @@ import trio
 from anyio.abc import ByteStream
 
 from chaos.nemesis.network import open_network
-from dledger_py.client import connect, pop_consumer
+from dledger_py.client import connect
 from dledger_py.client.environment import ClientEnvironment, dial
 from dledger_py.client.errors import CallTimedOut, SendUncertain
+from dledger_py.client.pop import consumer
 from dledger_py.client.transport import connection as connection_module
 from dledger_py.client.transport import dead_connections
 from dledger_py.client.transport.connection import open_connection
@@ -132,7 +133,7 @@ async def test_a_transfer_that_makes_progress_still_ends_at_the_timeout_of_its_s
 async def test_a_message_that_a_forgotten_connection_took_arrives_on_the_next_one(
     site, mq, route, quick_probes, monkeypatch, ordered
 ):
-    monkeypatch.setattr(pop_consumer, "LONG_POLL_MARGIN_S", 3600)
+    monkeypatch.setattr(consumer, "LONG_POLL_MARGIN_S", 3600)
     members = [member.broker.context for member in site.groups["a"].members.values()]
     async with mq.pop_consumer("g", "t", invisible_s=300, ordered=ordered) as messages:
         await wait_until(lambda: any(member.held_pops.waiting for member in members))

@@ -6,7 +6,7 @@ Invariants:
   of that time has passed, the message is first *renewed*, which restarts its invisible time. A
   renewal does not count as a delivery attempt.
 * A delivered message is not renewed, because its invisible time is the handler's time limit. Only
-  the application extends it (see `pop_extensions`).
+  the application extends it (see `extensions`).
 * Renewals indicate that too many messages were prefetched. Each renewed message halves the prefetch
   window, which can shrink to zero. The window grows by one for each message that is delivered
   promptly.
@@ -28,12 +28,12 @@ from collections.abc import Callable, Container, Sequence
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage
-from dledger_py.client.consume.pop_order import PopOrder
-from dledger_py.client.consume.pop_settings import is_priority_topic, was_delayed
 from dledger_py.client.consume.pull_budget import size_of
 from dledger_py.client.errors import ClientError
 from dledger_py.client.logs import escaping_logger
+from dledger_py.client.pop.handles import OrderKey, PoppedMessage
+from dledger_py.client.pop.order import PopOrder
+from dledger_py.client.pop.settings import is_priority_topic, was_delayed
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter

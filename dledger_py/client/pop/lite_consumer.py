@@ -21,18 +21,18 @@ import anyio
 from attrs import asdict
 
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.consume.lite_subscriptions import (
+from dledger_py.client.deadlines import within
+from dledger_py.client.errors import ClientError, ConsumerFailed
+from dledger_py.client.pop.consumer import CLOSE_TIMEOUT_S, POLL_TIMEOUT_S, PopConsumer
+from dledger_py.client.pop.handles import PoppedMessage, parse_lite_messages
+from dledger_py.client.pop.lite_subscriptions import (
     LiteFrom,
     LiteSubscriptions,
     checked_names,
     lite_refusal,
 )
-from dledger_py.client.consume.pop_handles import PoppedMessage, parse_lite_messages
-from dledger_py.client.consume.pop_options import PopOptions
-from dledger_py.client.consume.pop_sequence import SequenceFields
-from dledger_py.client.deadlines import within
-from dledger_py.client.errors import ClientError, ConsumerFailed
-from dledger_py.client.pop_consumer import CLOSE_TIMEOUT_S, POLL_TIMEOUT_S, PopConsumer
+from dledger_py.client.pop.options import PopOptions
+from dledger_py.client.pop.sequence import SequenceFields
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics

@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.errors import ClientError
+from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester

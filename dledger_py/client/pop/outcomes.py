@@ -19,14 +19,14 @@ from typing import TypeVar
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S, Acknowledger
-from dledger_py.client.consume.pop_handles import PoppedMessage
-from dledger_py.client.consume.pop_settings import read_group
 from dledger_py.client.consume.send_back import new_request_id
 from dledger_py.client.errors import ClientError
 from dledger_py.client.failures import traceback_of
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import EXTENSION_S_MAX, Message
+from dledger_py.client.pop.acks import REPORT_TIMEOUT_S, Acknowledger
+from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.client.pop.settings import read_group
 from dledger_py.client.transport import retry
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter

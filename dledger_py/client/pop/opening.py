@@ -6,8 +6,8 @@ from contextlib import asynccontextmanager
 from attrs import asdict
 
 from dledger_py.client.consume.assignment import Services
-from dledger_py.client.consume.pop_options import PopOptions
-from dledger_py.client.pop_consumer import PopConsumer
+from dledger_py.client.pop.consumer import PopConsumer
+from dledger_py.client.pop.options import PopOptions
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.client.telemetry.metrics import ClientMetrics
 from dledger_py.client.transport.tasks import open_tasks

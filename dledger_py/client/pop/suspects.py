@@ -24,12 +24,12 @@ from weakref import WeakSet
 import anyio
 from attrs import define, field
 
-from dledger_py.client.consume.pop_extensions import Extender
-from dledger_py.client.consume.pop_handles import PoppedMessage
-from dledger_py.client.consume.pop_outcomes import OutcomeReporter
-from dledger_py.client.consume.pop_prefetch import Prefetch
 from dledger_py.client.errors import ClientError
 from dledger_py.client.messages import Message
+from dledger_py.client.pop.extensions import Extender
+from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.client.pop.outcomes import OutcomeReporter
+from dledger_py.client.pop.prefetch import Prefetch
 from dledger_py.remoting.commands.pop import (
     SUSPECT_ALONE_MS_MAX,
     SUSPECT_DEATHS,

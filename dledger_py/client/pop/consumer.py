@@ -9,12 +9,12 @@ Invariants:
 
 * Queues are not assigned and offsets are not committed. The broker tracks each message's invisible
   time instead, so a group may have more consumers than queues.
-* Each message is acknowledged once, using its handle (see `pop_acks`). If the acknowledgement is
+* Each message is acknowledged once, using its handle (see `acks`). If the acknowledgement is
   missing or lost, the message's invisible time expires and the broker redelivers it, possibly to
   another consumer.
-* A message does not expire before the application has seen it (see `pop_prefetch`). When the
+* A message does not expire before the application has seen it (see `prefetch`). When the
   consumer returns an undelivered message, it asks the broker not to count a delivery attempt.
-* A message does not wait here while another consumer of the group is idle (see `pop_sharing`).
+* A message does not wait here while another consumer of the group is idle (see `sharing`).
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
   rest of the queue meanwhile. A failed message is returned to the broker, together with the
   messages after it. If a pop's response is lost, the consumer recovers the messages by repeating
@@ -38,23 +38,23 @@ from attrs import frozen
 from dledger_py.client.consume.advice import LateFinishDetector, StallDetector
 from dledger_py.client.consume.assignment import Services
 from dledger_py.client.consume.handover import DRAIN_TIMEOUT_S
-from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
-from dledger_py.client.consume.pop_errors import fatal_pop_error
-from dledger_py.client.consume.pop_extensions import Extender, consumer_closed
-from dledger_py.client.consume.pop_handles import OrderKey, PoppedMessage, parse_messages
-from dledger_py.client.consume.pop_order import PopOrder
-from dledger_py.client.consume.pop_outcomes import OutcomeReporter
-from dledger_py.client.consume.pop_prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
-from dledger_py.client.consume.pop_receivers import Receivers
-from dledger_py.client.consume.pop_routes import PopRoutes
-from dledger_py.client.consume.pop_sequence import PopSequence, SequenceFields
-from dledger_py.client.consume.pop_sharing import Sharer
-from dledger_py.client.consume.pop_suspects import CHECK_S, SuspectGuard
 from dledger_py.client.consume.pull_budget import PREFETCH_BYTES_MAX
 from dledger_py.client.deadlines import within
 from dledger_py.client.errors import ClientClosed, ClientError, ConsumerFailed
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
+from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
+from dledger_py.client.pop.errors import fatal_pop_error
+from dledger_py.client.pop.extensions import Extender, consumer_closed
+from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
+from dledger_py.client.pop.order import PopOrder
+from dledger_py.client.pop.outcomes import OutcomeReporter
+from dledger_py.client.pop.prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
+from dledger_py.client.pop.receivers import Receivers
+from dledger_py.client.pop.routes import PopRoutes
+from dledger_py.client.pop.sequence import PopSequence, SequenceFields
+from dledger_py.client.pop.sharing import Sharer
+from dledger_py.client.pop.suspects import CHECK_S, SuspectGuard
 from dledger_py.client.pull import LONG_POLL_MARGIN_S
 from dledger_py.client.queues import Queue
 from dledger_py.client.subscriptions import Subscription, pop_consumer_data

@@ -6,9 +6,9 @@ from typing import NamedTuple
 import anyio
 from attrs import define, evolve
 
-from dledger_py.client.consume.pop_acks import REPORT_TIMEOUT_S
 from dledger_py.client.errors import ConsumerFailed, MalformedAnswer, ResponseError
 from dledger_py.client.messages import Message, MessageSource, as_message
+from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
 from dledger_py.client.pull import records
 from dledger_py.client.queues import Queue
 from dledger_py.client.transport.connection import Reply

@@ -3,7 +3,7 @@
 Invariants:
 
 * An extension replaces the message's handle, so at most one is in flight per message, and the
-  message's outcome is reported only after it has completed (see `pop_outcomes`).
+  message's outcome is reported only after it has completed (see `outcomes`).
 * The request runs in a task of the consumer. If it were cancelled together with its caller, the new
   handle would be lost, and the acknowledgement would have no effect.
 * On dledger-py's brokers, the handle is marked as renewable. It then stays valid even if the
@@ -15,8 +15,8 @@ from collections.abc import Callable
 import anyio
 from attrs import define, evolve, field
 
-from dledger_py.client.consume.pop_handles import PoppedMessage
 from dledger_py.client.errors import ClientError, ConsumerFailed, ResponseError
+from dledger_py.client.pop.handles import PoppedMessage
 from dledger_py.client.transport.queue_requests import QueueRequester
 from dledger_py.client.transport.tasks import Starter
 from dledger_py.remoting.commands.pop import IN_ORDER, RENEWABLE, Outcome

@@ -41,7 +41,7 @@ from dledger_py.remoting.commands.pop import (
 from dledger_py.remoting.wire.codes import ResponseCode
 
 REPORT_TIMEOUT_S = 5.0
-"""How long to retry a request about a popped message. See `pop_outcomes` for what follows."""
+"""How long to retry a request about a popped message. See `outcomes` for what follows."""
 
 BATCH_MAX = 1024
 """The maximum number of messages per request. This project's broker accepts 16,384."""

@@ -1,0 +1,1 @@
+"""Internal: the pop consumer and the lite consumer. Start with `consumer`."""
