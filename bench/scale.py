@@ -26,7 +26,7 @@ from bench.cluster import QUEUES_PER_TOPIC, Bench, Row, open_bench
 from bench.report import print_progress
 from bench.runner import Benchmark, Run, positive, positive_int
 from dledger_py.broker.settings.config import LedgerSettings
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 
 QUEUES: Final = 10_000
 CONNECTIONS: Final = (64, 500, 2_000)

@@ -106,11 +106,11 @@ from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
 from dledger_py.broker.store.key_index import KeyIndex
 from dledger_py.broker.ticker import Ticker
-from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.errors import Reopen
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
-from dledger_py.ledger.peer_acceptor import PeerAcceptor
+from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.storage import remove_all_summaries
 
 log = structlog.get_logger()

@@ -71,7 +71,7 @@ from dledger_py.broker.waiting.watch import GroupWatch
 from dledger_py.ledger.config import split_address
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed, RoleView
-from dledger_py.ledger.peer_acceptor import PeerAcceptor
+from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
 from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.connection_reporter import ConnectionReporter
 from dledger_py.remoting.router import RequestContext, ResponseWriter, Routes

@@ -47,10 +47,10 @@ from dledger_py.broker.settings.start_checks import (
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.broker.waiting.discarding import finish_discarding
 from dledger_py.ledger.config import split_address
-from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.errors import Reopen
-from dledger_py.ledger.peer_acceptor import PeerAcceptor
-from dledger_py.ledger.peer_listener import open_listener
+from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
+from dledger_py.ledger.peers.peer_listener import open_listener
 from dledger_py.monitoring.endpoint import Endpoint
 from dledger_py.proxy import app
 from dledger_py.remoting.local_socket import LocalServers

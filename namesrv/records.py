@@ -16,7 +16,7 @@ MASTER_ID: Final = 0
 _LOCATION_HASH_DIGITS: Final = 16
 """The number of hexadecimal digits in a location hash. A hash is always at least 2**63.
 
-See also: `dledger_py.ledger.members.LOCATION_HASH_BIT`.
+See also: `dledger_py.ledger.membership.members.LOCATION_HASH_BIT`.
 """
 
 ConnectionId = int

@@ -30,11 +30,16 @@ from attrs import define, field, frozen
 
 from dledger_py.archive.chunk_format import ChunkId, chunk_name, parse_name
 from dledger_py.archive.folder import Piece
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.fetch_frames import Unavailable, decode_fetch_response
-from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.peer_frames import PeerFrameError, are_integers, decode_array, encode_array
+from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.peer_frames import (
+    PeerFrameError,
+    are_integers,
+    decode_array,
+    encode_array,
+)
+from dledger_py.ledger.repair.fetch_client import FetchFailed
+from dledger_py.ledger.repair.fetch_frames import Unavailable, decode_fetch_response
 
 ARCHIVE_CHANNEL: Final = "archive"
 

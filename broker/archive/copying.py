@@ -24,8 +24,8 @@ from dledger_py.broker.archive.channel import (
     open_peer,
 )
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.members import Members
+from dledger_py.ledger.membership.members import Members
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext

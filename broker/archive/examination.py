@@ -21,7 +21,7 @@ from dledger_py.broker.archive.salvage import LostRange, Salvage, is_intact
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 from dledger_py.remoting.commands.lost_chunks import LostMessages
 from dledger_py.remoting.router import Refused
 

@@ -16,7 +16,7 @@ from attrs import define, field
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.archive.channel import open_peer
 from dledger_py.broker.context import BrokerContext
-from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 
 log = structlog.get_logger()
 

@@ -23,9 +23,9 @@ from dledger_py.broker.archive.channel import (
 from dledger_py.broker.archive.copying import check_terms, copy_from
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.frame_stream import FrameStream
-from dledger_py.ledger.peer_frames import Hello, PeerFrameError
+from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.peer_frames import Hello, PeerFrameError
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 
 IDLE_TIMEOUT_S: Final = 60.0
 """How long a connection may wait for the other member, which pauses only to write to its disk."""

@@ -28,7 +28,7 @@ from dledger_py.broker.archive.copying import RESERVE_DIVISOR, copy_available, s
 from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.archive import Chunk, ChunkId
-from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 
 log = structlog.get_logger()
 

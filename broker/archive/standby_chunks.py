@@ -29,7 +29,7 @@ from dledger_py.broker.state.commands.archive import RecordChunk
 from dledger_py.broker.state.commands.lost_chunks import GiveUpChunk
 from dledger_py.broker.state.commands.trims import TrimMessages
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
-from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 from dledger_py.raft.types import Entry
 from dledger_py.storage.formats import KIND_COMMAND
 

@@ -1,6 +1,6 @@
 """Reads the other members' clocks over the "clock" channel on the peer port.
 
-The channel uses the frame format from `ledger.peer_frames`. The request is the array [1]. The
+The channel uses the frame format from `ledger.peers.peer_frames`. The request is the array [1]. The
 response is [2, wall clock, group time, agreed], where `agreed` is 1 if the member has synchronised
 with a majority and 0 otherwise. Times are in nanoseconds since 1970.
 
@@ -15,18 +15,18 @@ import trio
 from attrs import define, field
 
 from dledger_py.broker.clock.group_clock import ClockReading, GroupClock
-from dledger_py.ledger.admission import is_unknown_channel_rejection
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.fetch_frames import Unavailable, decode_fetch_response
-from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.peer_frames import (
+from dledger_py.ledger.peers.admission import is_unknown_channel_rejection
+from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.peer_frames import (
     Hello,
     PeerFrameError,
     are_integers,
     decode_array,
     encode_array,
 )
+from dledger_py.ledger.repair.fetch_client import FetchFailed
+from dledger_py.ledger.repair.fetch_frames import Unavailable, decode_fetch_response
 
 log = structlog.get_logger()
 

@@ -16,7 +16,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.preferred_leader import LAG_ENTRIES_MAX, PreferredLeader
 from dledger_py.client.errors import ClientError
 from dledger_py.ledger.config import split_address
-from dledger_py.ledger.membership_updater import MembershipGuard
+from dledger_py.ledger.membership.updater import MembershipGuard
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.commands.statistics import KeyValueTable

@@ -2,8 +2,8 @@
 
 A process may run members of several broker groups. Each group has its own preferred leader, so that
 the load is spread evenly again after a node has been down. The log names that member, or else the
-settings do (see `ledger.moves`). Leadership is transferred once the following conditions have held
-for a waiting period:
+settings do (see `ledger.membership.moves`). Leadership is transferred once the following conditions
+have held for a waiting period:
 
 - This member is the leader, and another member is preferred.
 - The preferred member is a voter, is connected, and has a correct clock.
@@ -39,7 +39,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.settings.group_count import default_leader
 from dledger_py.ledger.errors import LedgerError
 from dledger_py.ledger.ledger import LedgerStatistics
-from dledger_py.ledger.moves import preferred_leader
+from dledger_py.ledger.membership.moves import preferred_leader
 
 log = structlog.get_logger()
 

@@ -21,9 +21,9 @@ from dledger_py.broker.monitoring.site_monitor import LagSource, SiteMonitor
 from dledger_py.broker.monitoring.state_survey import StateSurvey
 from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.store.oldest_message import OldestMessage
-from dledger_py.ledger.credentials import PeerCredentials
 from dledger_py.ledger.ledger import LedgerStatistics
 from dledger_py.ledger.machine import RoleView
+from dledger_py.ledger.peers.credentials import PeerCredentials
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
 from dledger_py.monitoring.limit_reports import LimitEvents, collect_limits
 from dledger_py.monitoring.samples import Samples

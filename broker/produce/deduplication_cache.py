@@ -33,8 +33,8 @@ from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.effects import IndexMessages
 from dledger_py.broker.state.put_messages import HEAD, MESSAGE, decode_put_messages
 from dledger_py.broker.state.replies import MessageReply
-from dledger_py.ledger.log_commands import Payload
 from dledger_py.ledger.machine import Applied, Committed
+from dledger_py.ledger.persistence.log_commands import Payload
 from dledger_py.storage.formats import PAYLOAD_MAX_BYTES
 
 _TABLE_COUNT: Final = 4  # Three tables hold `count` messages while the fourth fills.

@@ -36,8 +36,8 @@ from dledger_py.broker.produce.deduplication_cache import DeduplicationCache
 from dledger_py.broker.state.log_losses import LogLosses
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.log_commands import Payload, payloads_between
 from dledger_py.ledger.machine import RoleView
+from dledger_py.ledger.persistence.log_commands import Payload, payloads_between
 from dledger_py.runtime.host import Host
 from dledger_py.storage import Corrupt
 

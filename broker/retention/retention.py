@@ -25,8 +25,8 @@ Invariants:
 - Segments expire in log order. A segment with old timestamps is kept until all earlier segments
   have expired.
 
-See also: `consume.pull_handler` handles reads at the start of the log, and `ledger.snapshotter`
-deletes the files.
+See also: `consume.pull_handler` handles reads at the start of the log, and
+`ledger.persistence.snapshotter` deletes the files.
 """
 
 from collections.abc import Mapping

@@ -13,7 +13,8 @@ Invariants: The gaps grow with time, faster than a broker can use up offsets or 
 therefore also clear the numbers of an earlier restore of the same backup, of which this log has no
 record. Offsets stay below 2**53, so that JavaScript clients represent them exactly.
 
-See also: `ledger.losses` detects a loss, and `docs/decisions/gaps-after-a-loss.md` has the reasons.
+See also: `ledger.persistence.losses` detects a loss, and `docs/decisions/gaps-after-a-loss.md` has
+the reasons.
 """
 
 from typing import Final

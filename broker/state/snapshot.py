@@ -15,8 +15,8 @@ determines which version is written, so that members running an older release ca
 snapshots. Derived data is not included, because the consume queues have separate checkpoints (see
 `store.checkpoints`).
 
-See also: `snapshot_sections` defines the contents of the sections, and `ledger.snapshotter` decides
-when snapshots are taken and where they are stored.
+See also: `snapshot_sections` defines the contents of the sections, and
+`ledger.persistence.snapshotter` decides when snapshots are taken and where they are stored.
 """
 
 import struct

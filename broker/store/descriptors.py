@@ -4,7 +4,7 @@ from contextvars import ContextVar
 from typing import Final
 
 from dledger_py.broker.store.queue_files import OPEN_FILES_MAX
-from dledger_py.ledger.peer_listener import UNIDENTIFIED_CONNECTIONS_MAX
+from dledger_py.ledger.peers.peer_listener import UNIDENTIFIED_CONNECTIONS_MAX
 from dledger_py.runtime import descriptors
 from dledger_py.storage.segment import READ_FILES_MAX
 

@@ -24,7 +24,7 @@ from dledger_py.broker.store import queue_files
 from dledger_py.broker.store.key_files import KEY_INDEX_DIRECTORY
 from dledger_py.broker.waiting import removal_record
 from dledger_py.broker.waiting.founding import create_mark, has_mark, record_founding
-from dledger_py.ledger import losses
+from dledger_py.ledger.persistence import losses
 from dledger_py.storage import DirectoryInUse, FileSystem
 from dledger_py.storage.directory_id import DIRECTORY_ID_NAME
 from dledger_py.storage.formats import segment_start

@@ -11,8 +11,8 @@ anything else, and recovery rejects a log that has no hard state. A partly resto
 therefore never opened, and can be deleted. Until the hard state is written, each file only has to
 be durable before the next one is started.
 
-See also: `backup` describes backups, and `ledger.group_recovery` chooses the members of the new
-group.
+See also: `backup` describes backups, and `ledger.repair.group_recovery` chooses the members of the
+new group.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 These commands copy a member's log, and create a new broker group from the copy.
 
-See also: `dledger_py.backup.backup` and `dledger_py.ledger.group_recovery` implement these
+See also: `dledger_py.backup.backup` and `dledger_py.ledger.repair.group_recovery` implement these
 operations.
 """
 
@@ -29,8 +29,8 @@ if TYPE_CHECKING:
     from dledger_py.backup.backup import BackupResult
     from dledger_py.backup.manifest import BackupFile, Manifest
     from dledger_py.cli.backup_archive import BackupArchive
-    from dledger_py.ledger.group_recovery import LogExtent
-    from dledger_py.ledger.log_source import LogSource
+    from dledger_py.ledger.repair.group_recovery import LogExtent
+    from dledger_py.ledger.repair.log_source import LogSource
     from dledger_py.storage import Identity
 
 COMMIT_WAIT_TIMEOUT_S = 5.0
@@ -137,8 +137,8 @@ def take_backup(
     """Back up one member. **Raises** the same errors as `back_up` and `check_archive`."""
     from dledger_py.backup.backup import back_up
     from dledger_py.cli.backup_archive import check_archive
-    from dledger_py.ledger.group_recovery import members_of
-    from dledger_py.ledger.log_source import backup_source, source_note
+    from dledger_py.ledger.repair.group_recovery import members_of
+    from dledger_py.ledger.repair.log_source import backup_source, source_note
     from dledger_py.storage import RealFiles
 
     directory, to = _without_trailing_slash(directory), _without_trailing_slash(to)
@@ -177,7 +177,7 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
     """Verify a backup, and print the result unless `as_json`. Return the JSON document."""
     from dledger_py.backup.backup import check_backup
     from dledger_py.cli.backup_archive import check_archive
-    from dledger_py.ledger.log_source import backup_source
+    from dledger_py.ledger.repair.log_source import backup_source
     from dledger_py.storage import RealFiles
 
     with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
@@ -297,7 +297,7 @@ class Restore:
         from dledger_py.backup.backup import read_manifest
         from dledger_py.backup.restore import check_unused
         from dledger_py.cli.backup_archive import check_archive
-        from dledger_py.ledger.log_source import backup_source
+        from dledger_py.ledger.repair.log_source import backup_source
         from dledger_py.storage import RealFiles
 
         source = _without_trailing_slash(source)
@@ -321,7 +321,7 @@ class Restore:
         self, member: str, members: Sequence[str], cluster: str | None, group: str | None
     ) -> dict[str, Any]:
         """Restore the member, and print the result unless `as_json`. Return the JSON document."""
-        from dledger_py.ledger.group_recovery import restore_member
+        from dledger_py.ledger.repair.group_recovery import restore_member
         from dledger_py.storage import RealFiles
 
         directory, original = self.directory, self.archive.identity
@@ -397,7 +397,7 @@ def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) 
     Without --accept-data-loss, the command only shows its choice and which data would be lost.
     """
     from dledger_py.cli.rescue_reports import read_report
-    from dledger_py.ledger.group_recovery import best_extent, log_extent
+    from dledger_py.ledger.repair.group_recovery import best_extent, log_extent
     from dledger_py.storage import RealFiles
 
     local, reported = [], []
@@ -470,7 +470,7 @@ def _warn(survivor: "LogExtent") -> None:
 
 
 def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
-    from dledger_py.ledger.group_recovery import rescue_member
+    from dledger_py.ledger.repair.group_recovery import rescue_member
     from dledger_py.storage import RealFiles
 
     if not as_json:
@@ -498,7 +498,7 @@ def _reported_errors(directory: str) -> Iterator[None]:
     from dledger_py.backup.backup import BackupError, NotEmpty
     from dledger_py.backup.inspection import NoLog
     from dledger_py.backup.manifest import BadBackup
-    from dledger_py.ledger.group_recovery import InvalidMembers
+    from dledger_py.ledger.repair.group_recovery import InvalidMembers
     from dledger_py.storage import Corrupt, DirectoryInUse
 
     try:

@@ -65,7 +65,7 @@ def verify(directory: str, config: Path | None, as_json: bool) -> None:
     """
     from dledger_py.backup.backup import is_backup
     from dledger_py.backup.inspection import inspect, inspect_archive
-    from dledger_py.ledger.log_source import directory_source
+    from dledger_py.ledger.repair.log_source import directory_source
     from dledger_py.storage import RealFiles
 
     if is_backup(RealFiles(), directory):

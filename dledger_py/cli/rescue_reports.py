@@ -6,8 +6,8 @@ from typing import Annotated, Final
 import msgspec
 
 from dledger_py.cli.exits import fail
-from dledger_py.ledger.group_recovery import LogExtent
-from dledger_py.ledger.log_source import LogSource
+from dledger_py.ledger.repair.group_recovery import LogExtent
+from dledger_py.ledger.repair.log_source import LogSource
 from dledger_py.readers.text_files import decode_text, read_file
 from dledger_py.storage import Identity
 

@@ -27,33 +27,33 @@ from typing import Any
 from attrs import frozen
 
 from dledger_py.actors import Actor, Child, Inbox, Restart, SupervisedTask, Supervisor
-from dledger_py.ledger.admission import Admission
-from dledger_py.ledger.applier import Applier
-from dledger_py.ledger.background_copy import BackgroundCopy
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.credentials import PeerCredentials
-from dledger_py.ledger.driver import Driver
-from dledger_py.ledger.entry_reader import EntryReader
+from dledger_py.ledger.consensus.applier import Applier
+from dledger_py.ledger.consensus.driver import Driver
+from dledger_py.ledger.consensus.pending_proposals import PendingProposals
+from dledger_py.ledger.consensus.raft_core import initial_hard_state, start_core
+from dledger_py.ledger.consensus.ticker import RaftTicker
 from dledger_py.ledger.errors import as_fail_stop
-from dledger_py.ledger.fetch_server import FetchServer
 from dledger_py.ledger.hooks import Hooks
-from dledger_py.ledger.links import Links
-from dledger_py.ledger.log_tail import LogTail
-from dledger_py.ledger.log_writer import LogWriter
 from dledger_py.ledger.logged_progress import CatchUpMonitor
-from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, AppliedPoint, Committed, Machine
-from dledger_py.ledger.members import Members, own_details
-from dledger_py.ledger.membership_updater import MembershipGuard, MembershipUpdater
-from dledger_py.ledger.move_control import MoveControl
-from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
-from dledger_py.ledger.peer_listener import PeerListener
-from dledger_py.ledger.pending_proposals import PendingProposals
-from dledger_py.ledger.raft_core import initial_hard_state, start_core
-from dledger_py.ledger.scrubber import Scrubber
-from dledger_py.ledger.site_control import SiteControl
-from dledger_py.ledger.snapshotter import MachineSnapshots, Snapshotter
-from dledger_py.ledger.ticker import RaftTicker
+from dledger_py.ledger.membership.members import Members, own_details
+from dledger_py.ledger.membership.move_control import MoveControl
+from dledger_py.ledger.membership.site_control import SiteControl
+from dledger_py.ledger.membership.updater import MembershipGuard, MembershipUpdater
+from dledger_py.ledger.peers.admission import Admission
+from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.peers.links import Links
+from dledger_py.ledger.peers.peer_acceptor import GroupAcceptor, PeerAcceptor
+from dledger_py.ledger.peers.peer_listener import PeerListener
+from dledger_py.ledger.persistence.entry_reader import EntryReader
+from dledger_py.ledger.persistence.log_tail import LogTail
+from dledger_py.ledger.persistence.log_writer import LogWriter
+from dledger_py.ledger.persistence.losses import LossTracker
+from dledger_py.ledger.persistence.snapshotter import MachineSnapshots, Snapshotter
+from dledger_py.ledger.repair.background_copy import BackgroundCopy
+from dledger_py.ledger.repair.fetch_server import FetchServer
+from dledger_py.ledger.repair.scrubber import Scrubber
 from dledger_py.raft.membership import MEMBERS_MAX
 from dledger_py.raft.raft import Raft
 from dledger_py.raft.types import LossRiskChanged

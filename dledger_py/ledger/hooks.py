@@ -7,8 +7,8 @@ from collections.abc import Callable
 from attrs import define, field
 
 from dledger_py.ledger.machine import Applied, Committed, RoleView
-from dledger_py.ledger.peer_listener import RequestServer
-from dledger_py.ledger.sites import StandbyGuard
+from dledger_py.ledger.membership.sites import StandbyGuard
+from dledger_py.ledger.peers.peer_listener import RequestServer
 
 
 @define(eq=False, kw_only=True)

@@ -28,6 +28,7 @@ from attrs import evolve
 from dledger_py.actors import FailStop, Inbox, RestartsExhausted, Supervisor, TreeNode
 from dledger_py.ledger.assembly import Parts, assemble, essential
 from dledger_py.ledger.config import LedgerConfig, split_address
+from dledger_py.ledger.consensus.pending_proposals import PendingProposals, Waiter
 from dledger_py.ledger.errors import (
     ChangeRefused,
     FellBehind,
@@ -37,31 +38,30 @@ from dledger_py.ledger.errors import (
     Reopen,
     TooLarge,
 )
-from dledger_py.ledger.fetch_client import dial_channel
-from dledger_py.ledger.frame_stream import FrameStream
 from dledger_py.ledger.hooks import Hooks
-from dledger_py.ledger.log_opener import LogOpener
-from dledger_py.ledger.losses import LossTracker
 from dledger_py.ledger.machine import Applied, Committed, Machine, RoleView, SnapshottingMachine
-from dledger_py.ledger.member_changes import (
+from dledger_py.ledger.membership.member_changes import (
     CHANGE_RETRY_DELAY_S,
     commit_change,
     quorum_loss_reason,
     recently_active_members,
     record_sole_member,
 )
-from dledger_py.ledger.member_info import Details
-from dledger_py.ledger.members import Members
-from dledger_py.ledger.membership_updater import MembershipGuard
-from dledger_py.ledger.move_control import MoveControl
-from dledger_py.ledger.moves import addition
-from dledger_py.ledger.peer_acceptor import PeerAcceptor
-from dledger_py.ledger.peer_frames import Hello
-from dledger_py.ledger.peer_listener import RequestServer, open_listener
-from dledger_py.ledger.pending_proposals import PendingProposals, Waiter
-from dledger_py.ledger.site_control import SiteControl
-from dledger_py.ledger.sites import StandbyGuard, check_site
-from dledger_py.ledger.snapshotter import restore_machine
+from dledger_py.ledger.membership.member_info import Details
+from dledger_py.ledger.membership.members import Members
+from dledger_py.ledger.membership.move_control import MoveControl
+from dledger_py.ledger.membership.moves import addition
+from dledger_py.ledger.membership.site_control import SiteControl
+from dledger_py.ledger.membership.sites import StandbyGuard, check_site
+from dledger_py.ledger.membership.updater import MembershipGuard
+from dledger_py.ledger.peers.frame_stream import FrameStream
+from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
+from dledger_py.ledger.peers.peer_frames import Hello
+from dledger_py.ledger.peers.peer_listener import RequestServer, open_listener
+from dledger_py.ledger.persistence.log_opener import LogOpener
+from dledger_py.ledger.persistence.losses import LossTracker
+from dledger_py.ledger.persistence.snapshotter import restore_machine
+from dledger_py.ledger.repair.fetch_client import dial_channel
 from dledger_py.ledger.statistics import LedgerStatistics as LedgerStatistics
 from dledger_py.ledger.statistics import collect_statistics
 from dledger_py.raft import types as raft

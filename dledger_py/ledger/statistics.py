@@ -5,10 +5,10 @@ from __future__ import annotations
 from attrs import frozen
 
 from dledger_py.ledger.assembly import Parts
-from dledger_py.ledger.log_writer import WriterStatistics
+from dledger_py.ledger.consensus.pending_proposals import PendingProposals
 from dledger_py.ledger.machine import RoleView
-from dledger_py.ledger.peer_link import LinkStatistics
-from dledger_py.ledger.pending_proposals import PendingProposals
+from dledger_py.ledger.peers.peer_link import LinkStatistics
+from dledger_py.ledger.persistence.log_writer import WriterStatistics
 from dledger_py.raft.statistics import RaftStatistics
 from dledger_py.runtime.histogram import Distribution, Histogram
 from dledger_py.storage import LogStatistics

@@ -1,6 +1,6 @@
 /* Splits the frames between members, and encodes and decodes the header of a Raft message. The
  * header is a short CBOR array of unsigned integers in their shortest form (RFC 8949, sections 3
- * and 4.2.1). ledger/peer_frames.py defines the frame. */
+ * and 4.2.1). ledger/peers/peer_frames.py defines the frame. */
 
 #include "native.h"
 

@@ -38,7 +38,7 @@ entry that is missing from such a copy can ever be committed again. A fenced mem
 the committed entries of a leader in its new epoch, because it has acknowledged nothing in that one.
 
 See also: replication.py for ordinary replication, `Raft` and `LogView.trim_before` for trimming,
-and `ledger.log_installer` for copying the log.
+and `ledger.repair.log_installer` for copying the log.
 """
 
 from typing import TYPE_CHECKING

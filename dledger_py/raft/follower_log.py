@@ -109,7 +109,7 @@ def truncate_conflicting_entries(raft: "Raft", conflicting: Entry) -> None:
     storage/log.py).
 
     Retention trims the beginning of the log (broker/retention/retention.py), and a member that is
-    too far behind replaces its entire log (ledger/log_installer.py).
+    too far behind replaces its entire log (ledger/repair/log_installer.py).
     """
     if conflicting.index <= raft.commit:
         raise ProtocolViolation(

@@ -1,6 +1,7 @@
 """Predicts which ticks will have no effect, so that an idle member need not wake up for them.
 
-See also: `Raft._on_tick`, which this module must agree with, and `dledger_py.ledger.ticker`.
+See also: `Raft._on_tick`, which this module must agree with, and
+`dledger_py.ledger.consensus.ticker`.
 """
 
 from dledger_py.raft.raft import Raft

@@ -19,7 +19,7 @@ Invariants:
 
 Callers are responsible for timeouts.
 
-See also: `dledger_py.ledger.credentials` decides which name is expected and when files are
+See also: `dledger_py.ledger.peers.credentials` decides which name is expected and when files are
 reloaded, and `client_tls` builds the contexts for client ports.
 """
 

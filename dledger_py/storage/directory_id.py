@@ -11,12 +11,12 @@ The file is named `birth`, and has a second copy of the record at byte 512, in a
 a member's directory is wiped, the member restarts with the same name but has no record of its votes
 or acknowledgements. The broker group detects this because the directory id has changed. The file is
 created before the hard state, and is replaced only when an operator rescues a member to form a new
-group (`ledger.group_recovery`).
+group (`ledger.repair.group_recovery`).
 
 Data directories from old versions have no id. Such a directory is assigned an id when it is opened.
 Flag 1 is set in this case, because the directory may already contain votes.
 
-See also: `ledger.members` stores directory ids and handles mismatches.
+See also: `ledger.membership.members` stores directory ids and handles mismatches.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ directory is created. If that file is missing after a crash, copying starts from
 
 All functions block, and only one thread at a time may call them.
 
-See also: `ledger.log_installer` chooses the source member and ensures that the bytes are committed,
-and `log_replacement` replaces the member's log with the copy.
+See also: `ledger.repair.log_installer` chooses the source member and ensures that the bytes are
+committed, and `log_replacement` replaces the member's log with the copy.
 """
 
 from __future__ import annotations

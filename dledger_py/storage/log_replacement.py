@@ -16,8 +16,8 @@ starts:
 A crash before step 1 is durable leaves the old log intact, and copying can resume. All later steps
 are idempotent, and every startup first calls `finish_switch`, which repeats them.
 
-See also: `ledger.log_installer` decides whether the copy may replace the log, and `incoming` builds
-the copy.
+See also: `ledger.repair.log_installer` decides whether the copy may replace the log, and `incoming`
+builds the copy.
 """
 
 from __future__ import annotations

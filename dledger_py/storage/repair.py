@@ -31,7 +31,8 @@ Invariants:
    not needed, because the CRC chain carries the same information. Segments do not have to be the
    same size.
 
-See also: `ledger.log_repairer` chooses the source members and ensures that the bytes are committed.
+See also: `ledger.repair.log_repairer` chooses the source members and ensures that the bytes are
+committed.
 """
 
 from __future__ import annotations

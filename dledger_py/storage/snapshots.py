@@ -14,7 +14,7 @@ Invariants:
 All methods block. Unless otherwise noted, only one thread at a time may call them.
 
 See also: `snapshot_format` defines the header, the state machine defines the body, and
-`ledger.snapshotter` decides when to take a snapshot.
+`ledger.persistence.snapshotter` decides when to take a snapshot.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ Invariants:
    everything.
 
 See also: `appender` decides when a segment is full, `recovery` uses summaries at startup, and
-`ledger.scrubber` verifies the segments in the background.
+`ledger.repair.scrubber` verifies the segments in the background.
 """
 
 from __future__ import annotations

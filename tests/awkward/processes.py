@@ -13,7 +13,7 @@ from attrs import evolve
 from dledger_py.cluster.layout import Layout
 from dledger_py.cluster.local import LocalCluster
 from dledger_py.cluster.state import MAIN
-from dledger_py.ledger import losses
+from dledger_py.ledger.persistence import losses
 from tests.awkward.links import Links, open_links
 from tests.awkward.situations import SWITCH, Situation
 from tests.polling import PATIENCE_S, wait_until

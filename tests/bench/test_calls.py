@@ -40,7 +40,7 @@ def test_the_tracer_counts_only_what_runs_between_two_signals(tmp_path):
 
 
 def test_counts_are_added_up_by_member_and_package_and_compared_with_the_baseline():
-    ledger = Count("/a/dledger_py/ledger/driver.py", "step", 2, 300)
+    ledger = Count("/a/dledger_py/ledger/consensus/driver.py", "step", 2, 300)
     loop = Count("/a/site-packages/trio/_core/_run.py", "run", 1, 100)
     report = Report(benchmark="calls")
 
@@ -53,7 +53,7 @@ def test_counts_are_added_up_by_member_and_package_and_compared_with_the_baselin
     tables = {table.title: table.rows for table in report.tables}
     assert ("send", ".", 4, 500, 0.5, [3, 1], [400, 100], 1.0) == tables["Cost of one request"][1]
     assert (".", "trio", 200, 0.4, [0.25, 1.0]) == tables["Bytecodes by package: send"][-1]
-    assert [("ledger/driver.py", "`step`", 2, 300)] == tables[
+    assert [("ledger/consensus/driver.py", "`step`", 2, 300)] == tables[
         "Top functions of the leader: send, in ."
     ]
 

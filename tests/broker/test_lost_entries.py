@@ -9,7 +9,7 @@ from dledger_py.backup.backup import back_up
 from dledger_py.broker.state.feature_level import ARCHIVE, GAPS
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.errors import FellBehind
-from dledger_py.ledger.group_recovery import members_of, rescue_member, restore_member
+from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.remoting.commands.queries import ViewMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.message import decode_records, parse_offset_message_id

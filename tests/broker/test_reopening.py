@@ -8,8 +8,8 @@ from dledger_py.actors import FailStop
 from dledger_py.broker import node
 from dledger_py.broker.node import live
 from dledger_py.client import ClientError
-from dledger_py.ledger import scrubber
 from dledger_py.ledger.errors import Reopen
+from dledger_py.ledger.repair import scrubber
 from dledger_py.storage import sparse_index
 from tests.broker.running_brokers import brokers, dial, pull, send
 from tests.broker.supervised_brokers import DialTarget, Nodes

@@ -7,7 +7,7 @@ import pytest
 
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.broker.waiting.removal_record import record_removal
-from dledger_py.ledger.group_recovery import log_extent
+from dledger_py.ledger.repair.group_recovery import log_extent
 from dledger_py.storage import Identity, RealFiles
 from dledger_py.storage.formats import HEADER_BLOCK_BYTES
 from tests.cli.data_directories import flip, made

@@ -11,8 +11,9 @@ import pytest
 from crc32c import crc32c
 from msgspec.structs import astuple
 
-from dledger_py.ledger import fetch_frames, peer_frames
-from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError, encode_array
+from dledger_py.ledger.peers import peer_frames
+from dledger_py.ledger.peers.peer_frames import FrameReader, PeerFrameError, encode_array
+from dledger_py.ledger.repair import fetch_frames
 from dledger_py.storage import batch
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES, End, walk
 from tests.fuzz import inputs
@@ -21,8 +22,8 @@ from tests.storage.log_harness import Entry
 
 GUIDED_BY = (
     "dledger_py.native",
-    "dledger_py.ledger.peer_frames",
-    "dledger_py.ledger.fetch_frames",
+    "dledger_py.ledger.peers.peer_frames",
+    "dledger_py.ledger.repair.fetch_frames",
     "dledger_py.storage.formats",
 )
 WORDS = [inputs.SEPARATOR, b"\x1b\x7f" + 7 * b"\xff", b"\x40" + bytes(7), 8 * b"\xff"]

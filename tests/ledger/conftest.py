@@ -14,11 +14,11 @@ from attrs import define, field
 
 from dledger_py.actors import Child, Restart, Supervisor
 from dledger_py.cluster.ports import PortReservations
-from dledger_py.ledger import snapshotter
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import Applied, Committed
-from dledger_py.ledger.peer_listener import open_listener
+from dledger_py.ledger.peers.peer_listener import open_listener
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.storage import FileSystem
 from tests.polling import Changes, WaitTimedOut, wait_until
 

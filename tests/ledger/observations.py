@@ -4,7 +4,7 @@ from contextlib import suppress
 
 import trio
 
-from dledger_py.ledger.fetch_frames import decode_refusal, encode_refusal
+from dledger_py.ledger.repair.fetch_frames import decode_refusal, encode_refusal
 
 
 def logged_events(logs, event, **facts):

@@ -6,8 +6,8 @@ from random import Random
 import trio
 
 from dledger_py.actors import Child, Supervisor
-from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
-from dledger_py.ledger.peer_link import PeerLink
+from dledger_py.ledger.peers.peer_frames import CHANNEL_FETCH, Hello, encode_hello
+from dledger_py.ledger.peers.peer_link import PeerLink
 from dledger_py.runtime.host import RealHost
 
 HELLO = encode_hello(Hello(cluster="c", group="g", sender="a", receiver="b", incarnation=1))

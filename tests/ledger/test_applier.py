@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import trio
 
-from dledger_py.ledger.applier import Applier
-from dledger_py.ledger.log_tail import LogTail
+from dledger_py.ledger.consensus.applier import Applier
 from dledger_py.ledger.machine import Applied
+from dledger_py.ledger.persistence.log_tail import LogTail
 from dledger_py.storage.formats import KIND_COMMAND
 
 

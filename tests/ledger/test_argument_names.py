@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from dledger_py.ledger import Ledger, LedgerConfig, NotLeader
-from dledger_py.ledger.peer_acceptor import PeerAcceptor
-from dledger_py.ledger.peer_listener import open_listener
-from dledger_py.ledger.pending_proposals import Waiter
+from dledger_py.ledger.consensus.pending_proposals import Waiter
+from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
+from dledger_py.ledger.peers.peer_listener import open_listener
 from dledger_py.runtime.host import RealHost
 from tests.ledger.conftest import TIMEOUT_S, Recorder
 

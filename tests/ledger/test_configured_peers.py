@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger.configured_peers import (
+from dledger_py.ledger.membership.configured_peers import (
     INITIAL_MEMBERS_MAX_BYTES,
     MembershipView,
     contradiction,

@@ -8,8 +8,9 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import log_installer, log_repairer, snapshot_repairer, snapshotter
 from dledger_py.ledger.errors import Reopen
+from dledger_py.ledger.persistence import snapshotter
+from dledger_py.ledger.repair import log_installer, log_repairer, snapshot_repairer
 from dledger_py.storage import Corrupt
 from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded
 from tests.ledger.snapshot_recorder import SnapshotRecorder, failed_start

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.ledger.member_info import TEXT_BYTES_MAX, Details, Fork, decode, encode
+from dledger_py.ledger.membership.member_info import TEXT_BYTES_MAX, Details, Fork, decode, encode
 
 TEXTS = st.text(st.characters(codec="utf-8"), max_size=TEXT_BYTES_MAX // 4)
 

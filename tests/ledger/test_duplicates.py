@@ -5,14 +5,14 @@ import shutil
 import trio
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import duplicates
-from dledger_py.ledger.duplicates import (
+from dledger_py.ledger.peers import duplicates
+from dledger_py.ledger.peers.duplicates import (
     PeerConnection,
     PeerConnections,
     Process,
     is_duplicate_rejection,
 )
-from dledger_py.ledger.peer_frames import Hello
+from dledger_py.ledger.peers.peer_frames import Hello
 from dledger_py.storage.refusal import REFUSAL_NAME
 from tests.ledger.conftest import Group
 from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded

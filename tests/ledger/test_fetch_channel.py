@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import trio
 
-from dledger_py.ledger import fetch_server
-from dledger_py.ledger.fetch_client import FetchFailed, open_fetch
-from dledger_py.ledger.fetch_frames import CHUNK_MAX_BYTES, decode_refusal
-from dledger_py.ledger.fetch_server import FetchRateLimiter
-from dledger_py.ledger.peer_frames import CHANNEL_FETCH, Hello, encode_hello
+from dledger_py.ledger.peers.peer_frames import CHANNEL_FETCH, Hello, encode_hello
+from dledger_py.ledger.repair import fetch_server
+from dledger_py.ledger.repair.fetch_client import FetchFailed, open_fetch
+from dledger_py.ledger.repair.fetch_frames import CHUNK_MAX_BYTES, decode_refusal
+from dledger_py.ledger.repair.fetch_server import FetchRateLimiter
 from dledger_py.raft.membership import decode
 from dledger_py.runtime.host import RealHost
 from tests.ledger.peer_links import directory_id_of, hello_to, sender_of

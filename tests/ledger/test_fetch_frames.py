@@ -9,7 +9,8 @@ from crc32c import crc32c
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.ledger.fetch_frames import (
+from dledger_py.ledger.peers.peer_frames import FrameReader, PeerFrameError
+from dledger_py.ledger.repair.fetch_frames import (
     CHUNK_MAX_BYTES,
     REASON_MAX_BYTES,
     DescribeLog,
@@ -26,7 +27,6 @@ from dledger_py.ledger.fetch_frames import (
     encode_refusal,
     encode_request,
 )
-from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError
 
 NUMBERS = st.integers(0, 2**63 - 1)
 SEVENS = DescribeLogResponse(

@@ -10,7 +10,7 @@ import trio
 from chaos.doubles.fault_injection import FaultyFiles
 from dledger_py.actors import FailStop, fail_stop_in
 from dledger_py.ledger import Busy, Indefinite, LedgerError, NotLeader, TooLarge, TransferFailed
-from dledger_py.ledger.peer_frames import Hello, encode_hello
+from dledger_py.ledger.peers.peer_frames import Hello, encode_hello
 from dledger_py.storage import Identity, recover
 from tests.ledger.observations import closed_by_the_other_side
 from tests.ledger.proposals import commands, commit_all, wait_directory_ids_recorded
@@ -244,7 +244,7 @@ async def test_entries_committed_before_a_clean_shutdown_are_replayed_without_pe
 
 
 async def test_commit_index_is_persisted_under_load(open_group, monkeypatch, tmp_path):
-    monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_INTERVAL_S", 0.0)
+    monkeypatch.setattr("dledger_py.ledger.persistence.log_writer.COMMIT_HINT_INTERVAL_S", 0.0)
     disks = {}
 
     def files(name):
@@ -264,7 +264,7 @@ async def test_commit_index_is_persisted_under_load(open_group, monkeypatch, tmp
 
 
 async def test_commit_index_is_persisted_when_the_group_becomes_idle(open_group, monkeypatch):
-    monkeypatch.setattr("dledger_py.ledger.log_writer.COMMIT_HINT_INTERVAL_S", 0.3)
+    monkeypatch.setattr("dledger_py.ledger.persistence.log_writer.COMMIT_HINT_INTERVAL_S", 0.3)
     async with open_group(3) as group:
         await group.start()
         leader = await group.wait_leader()
@@ -353,7 +353,7 @@ async def test_long_replay_yields_to_the_event_loop(open_group, monkeypatch):
             leader.ledger.propose(payload, done.append)
         await group.wait_until(lambda: len(done) == 400)
         await group.stop("n0")
-        monkeypatch.setattr("dledger_py.ledger.applier.SLICE_S", 0.0)
+        monkeypatch.setattr("dledger_py.ledger.consensus.applier.SLICE_S", 0.0)
         member = group.make("n0")
         seen = set()
 

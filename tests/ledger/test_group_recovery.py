@@ -8,16 +8,16 @@ from attrs import evolve
 from chaos.doubles.fault_injection import FaultyFiles, PowerCut
 from dledger_py.backup.backup import back_up
 from dledger_py.backup.inspection import NoLog
-from dledger_py.ledger.group_recovery import (
+from dledger_py.ledger.membership.member_info import Details
+from dledger_py.ledger.membership.member_info import decode as decode_details
+from dledger_py.ledger.membership.member_info import encode as encode_details
+from dledger_py.ledger.repair.group_recovery import (
     InvalidMembers,
     log_extent,
     members_of,
     rescue_member,
     restore_member,
 )
-from dledger_py.ledger.member_info import Details
-from dledger_py.ledger.member_info import decode as decode_details
-from dledger_py.ledger.member_info import encode as encode_details
 from dledger_py.raft.membership import Configuration, decode, encode
 from dledger_py.raft.types import Entry, Kind
 from dledger_py.storage import Corrupt, Identity, RealFiles, recover

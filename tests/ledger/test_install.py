@@ -11,9 +11,10 @@ from structlog.testing import capture_logs
 
 from chaos.doubles import fault_injection
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import log_installer, snapshotter
 from dledger_py.ledger.errors import FellBehind, Reopen
-from dledger_py.ledger.fetch_client import FetchConnection, FetchFailed
+from dledger_py.ledger.persistence import snapshotter
+from dledger_py.ledger.repair import log_installer
+from dledger_py.ledger.repair.fetch_client import FetchConnection, FetchFailed
 from dledger_py.raft.membership import Configuration, encode
 from dledger_py.storage import Identity, mark_for_replacement, recover
 from tests.ledger.faulty_disks import Disks, PowerFailure, others_than

@@ -3,8 +3,8 @@
 import pytest
 
 from chaos.doubles.fault_injection import FaultyFiles
-from dledger_py.ledger import log_commands
-from dledger_py.ledger.log_commands import commands_between, payloads_between
+from dledger_py.ledger.persistence import log_commands
+from dledger_py.ledger.persistence.log_commands import commands_between, payloads_between
 from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_COMMAND, KIND_NOOP
 from tests.storage.log_harness import Entry, open_log

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from dledger_py.ledger.log_tail import LogTail
+from dledger_py.ledger.persistence.log_tail import LogTail
 from dledger_py.storage import batch
 from dledger_py.storage.formats import EMPTY, ENTRY_HEADER_BYTES, End
 from tests.storage.log_harness import Entry

@@ -11,8 +11,8 @@ from attrs import define, field
 
 from chaos.doubles.fault_injection import FaultyFile, FaultyFiles
 from dledger_py.actors import FailStop
-from dledger_py.ledger import log_writer
-from dledger_py.ledger.log_writer import (
+from dledger_py.ledger.persistence import log_writer
+from dledger_py.ledger.persistence.log_writer import (
     COMMIT_HINT_INTERVAL_S,
     FAST_DISK_S,
     INLINE_BYTES_MAX,

@@ -4,9 +4,14 @@ import pytest
 from attrs import evolve
 
 from dledger_py.ledger.config import LedgerConfig
-from dledger_py.ledger.member_info import Details, encode
-from dledger_py.ledger.members import LOCATION_HASH_BIT, Members
-from dledger_py.ledger.peer_frames import HELLO_LIMIT_BYTES, Hello, PeerFrameError, encode_hello
+from dledger_py.ledger.membership.member_info import Details, encode
+from dledger_py.ledger.membership.members import LOCATION_HASH_BIT, Members
+from dledger_py.ledger.peers.peer_frames import (
+    HELLO_LIMIT_BYTES,
+    Hello,
+    PeerFrameError,
+    encode_hello,
+)
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.membership import encode as encode_configuration
 from dledger_py.storage import DirectoryId

@@ -7,7 +7,7 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from dledger_py.ledger.errors import ChangeRefused, Indefinite, NotLeader
-from dledger_py.ledger.member_changes import recently_active_members
+from dledger_py.ledger.membership.member_changes import recently_active_members
 from tests.ledger.member_changes import (
     INITIAL_MEMBERS,
     initial_members,

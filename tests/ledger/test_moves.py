@@ -3,9 +3,9 @@
 import pytest
 import trio
 
-from dledger_py.ledger import moves
 from dledger_py.ledger.errors import ChangeRefused
-from dledger_py.ledger.member_changes import quorum_loss_reason, recently_active_members
+from dledger_py.ledger.membership import moves
+from dledger_py.ledger.membership.member_changes import quorum_loss_reason, recently_active_members
 from dledger_py.raft.membership import decode
 from dledger_py.raft.types import Kind
 from tests.ledger.member_changes import (
@@ -104,7 +104,7 @@ async def test_removing_the_replaced_voter_leaves_no_extra_voter(open_group, mon
         leader, old, other = await start_group(group)
         await leader.ledger.moves.start("n3", group.peers["n3"], old)
         await leader.ledger.remove_member(old)
-        monkeypatch.setattr("dledger_py.ledger.member_changes.CHANGE_WAIT_S", 0)
+        monkeypatch.setattr("dledger_py.ledger.membership.member_changes.CHANGE_WAIT_S", 0)
         with pytest.raises(ChangeRefused, match=f"n3 is taking the place of {old}"):
             await leader.ledger.add_member(old, group.peers[old])
         await start_joining(group, "n3")

@@ -13,10 +13,10 @@ import trio.testing
 
 from dledger_py.actors import Child, Supervisor
 from dledger_py.ledger import Ledger, LedgerConfig
-from dledger_py.ledger.fetch_frames import decode_refusal
-from dledger_py.ledger.peer_acceptor import GroupAcceptor, PeerAcceptor
-from dledger_py.ledger.peer_frames import Hello, encode_hello
-from dledger_py.ledger.peer_listener import RequestServer, open_listener
+from dledger_py.ledger.peers.peer_acceptor import GroupAcceptor, PeerAcceptor
+from dledger_py.ledger.peers.peer_frames import Hello, encode_hello
+from dledger_py.ledger.peers.peer_listener import RequestServer, open_listener
+from dledger_py.ledger.repair.fetch_frames import decode_refusal
 from dledger_py.runtime.host import RealHost
 from tests.ledger.conftest import TIMEOUT_S, Recorder
 from tests.ledger.peer_links import FRAME, Inbox

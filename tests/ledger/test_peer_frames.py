@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from dledger_py.ledger.peer_frames import (
+from dledger_py.ledger.peers.peer_frames import (
     FRAME_LIMIT_BYTES,
     HELLO_LIMIT_BYTES,
     FrameReader,

@@ -8,7 +8,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.ledger.peer_listener import PeerListener, open_listener
+from dledger_py.ledger.peers.peer_listener import PeerListener, open_listener
 from dledger_py.runtime.host import RealHost
 from tests.ledger.peer_links import FRAME, HELLO, Inbox, link_to, running
 from tests.polling import wait_until
@@ -105,7 +105,7 @@ async def test_a_peer_that_was_seen_is_dialled_without_waiting(listener):
 
 
 async def test_an_unreachable_peer_is_logged_once(listener, monkeypatch):
-    monkeypatch.setattr("dledger_py.ledger.peer_link.UNREACHABLE_WARNING_DELAY_S", 0.0)
+    monkeypatch.setattr("dledger_py.ledger.peers.peer_link.UNREACHABLE_WARNING_DELAY_S", 0.0)
     link = link_to(listener, [], redial_max_s=0.0)
     host, port = listener.getsockname()
     listener.close()
@@ -121,7 +121,7 @@ async def test_an_unreachable_peer_is_logged_once(listener, monkeypatch):
 
 
 async def test_a_connection_without_a_hello_is_closed(listener, monkeypatch):
-    monkeypatch.setattr("dledger_py.ledger.peer_listener.HELLO_TIMEOUT_S", 0.01)
+    monkeypatch.setattr("dledger_py.ledger.peers.peer_listener.HELLO_TIMEOUT_S", 0.01)
     inbox = Inbox()
     async with running(acceptor=PeerListener(listener, lambda hello: inbox, RealHost())):
         stream = await trio.open_tcp_stream(*listener.getsockname())
@@ -135,7 +135,7 @@ async def test_a_connection_without_a_hello_is_closed(listener, monkeypatch):
 async def test_connections_without_a_hello_beyond_the_limit_are_closed_immediately(
     listener, monkeypatch
 ):
-    monkeypatch.setattr("dledger_py.ledger.peer_listener.UNIDENTIFIED_CONNECTIONS_MAX", 2)
+    monkeypatch.setattr("dledger_py.ledger.peers.peer_listener.UNIDENTIFIED_CONNECTIONS_MAX", 2)
     inbox = Inbox()
     async with running(acceptor=PeerListener(listener, lambda hello: inbox, RealHost())):
         streams = [await trio.open_tcp_stream(*listener.getsockname()) for _ in range(3)]

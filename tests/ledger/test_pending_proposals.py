@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
+from dledger_py.ledger.consensus.pending_proposals import PendingProposals
 from dledger_py.ledger.errors import Busy, Indefinite, NotLeader
-from dledger_py.ledger.pending_proposals import PendingProposals
 
 
 def raise_it(error: Exception) -> None:

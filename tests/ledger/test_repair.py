@@ -10,8 +10,8 @@ from structlog.testing import capture_logs
 
 from chaos.doubles import fault_injection
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import log_repairer
-from dledger_py.ledger.fetch_client import FetchConnection, FetchFailed
+from dledger_py.ledger.repair import log_repairer
+from dledger_py.ledger.repair.fetch_client import FetchConnection, FetchFailed
 from dledger_py.storage.formats import ENTRY_HEADER_BYTES
 from tests.ledger.faulty_disks import Disks, PowerFailure, filled, others_than, places
 from tests.ledger.proposals import commands, commit_all

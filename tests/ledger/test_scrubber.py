@@ -10,8 +10,8 @@ import trio
 from structlog.testing import capture_logs
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import scrubber
 from dledger_py.ledger.errors import Reopen
+from dledger_py.ledger.repair import scrubber
 from dledger_py.storage import sparse_index
 from dledger_py.storage.log import ScrubResult
 from tests.ledger.faulty_disks import Disks, places

@@ -10,8 +10,8 @@ from attrs import define, field
 
 from chaos.doubles.fault_injection import FaultyFiles
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger import snapshotter
 from dledger_py.ledger.errors import Reopen
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.storage import Corrupt, Log
 from tests.ledger.proposals import commands, commit_all
 from tests.ledger.snapshot_recorder import CapturedState, SnapshotRecorder, failed_start

@@ -6,7 +6,7 @@ import trio
 import trio.testing
 
 from dledger_py.actors import Child, Supervisor
-from dledger_py.ledger.ticker import RaftTicker
+from dledger_py.ledger.consensus.ticker import RaftTicker
 
 
 async def test_ticks_are_regular_and_missed_ticks_are_not_replayed(mock_clock):

@@ -14,13 +14,13 @@ import trio
 import trustme
 from structlog.testing import capture_logs
 
-from dledger_py.ledger import log_repairer
-from dledger_py.ledger.credentials import PeerCredentials
-from dledger_py.ledger.fetch_client import FetchFailed, open_fetch
-from dledger_py.ledger.fetch_frames import decode_refusal
-from dledger_py.ledger.peer_acceptor import PeerAcceptor
-from dledger_py.ledger.peer_frames import Hello, encode_hello
-from dledger_py.ledger.peer_listener import HELLO_TIMEOUT_S, PeerListener, open_listener
+from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.peers.peer_acceptor import PeerAcceptor
+from dledger_py.ledger.peers.peer_frames import Hello, encode_hello
+from dledger_py.ledger.peers.peer_listener import HELLO_TIMEOUT_S, PeerListener, open_listener
+from dledger_py.ledger.repair import log_repairer
+from dledger_py.ledger.repair.fetch_client import FetchFailed, open_fetch
+from dledger_py.ledger.repair.fetch_frames import decode_refusal
 from dledger_py.runtime.host import RealHost
 from dledger_py.runtime.tls import TlsFiles, TlsSocket
 from tests.ledger.faulty_disks import Disks, filled, places

@@ -6,7 +6,7 @@ from contextlib import closing
 
 import pytest
 
-from dledger_py.ledger.peer_listener import open_listener as open_peer_listener
+from dledger_py.ledger.peers.peer_listener import open_listener as open_peer_listener
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.listeners import open_listener
 from dledger_py.remoting.wire.frame import encode_request

@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from dledger_py.client.transport.connection import open_connection
 from dledger_py.cluster.ports import PortReservations
 from dledger_py.console.web_server import serve_app
-from dledger_py.ledger import peer_listener
+from dledger_py.ledger.peers import peer_listener
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.runtime import descriptors, process
 from dledger_py.runtime.descriptors import (

@@ -14,7 +14,7 @@ from dledger_py.broker.registration import name_server_addresses
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig, BrokerMetricsSettings
 from dledger_py.broker.settings.start_checks import check_start
-from dledger_py.ledger.peer_listener import open_listener
+from dledger_py.ledger.peers.peer_listener import open_listener
 from dledger_py.monitoring import endpoint
 from dledger_py.namesrv import apache_settings
 from dledger_py.namesrv import app as namesrv

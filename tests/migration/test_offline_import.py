@@ -27,8 +27,8 @@ from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.cli.main import cli
 from dledger_py.cli.migrate_import_command import METADATA_FORMATS
 from dledger_py.ledger.errors import FellBehind
-from dledger_py.ledger.log_commands import commands_between
-from dledger_py.ledger.snapshotter import load_latest_snapshot
+from dledger_py.ledger.persistence.log_commands import commands_between
+from dledger_py.ledger.persistence.snapshotter import load_latest_snapshot
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.metadata.layouts import LAYOUTS
 from dledger_py.migration.offline import conversion, store_import, target

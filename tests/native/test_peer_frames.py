@@ -4,7 +4,12 @@ from random import Random
 
 import pytest
 
-from dledger_py.ledger.peer_frames import FrameReader, PeerFrameError, decode_message, encode_array
+from dledger_py.ledger.peers.peer_frames import (
+    FrameReader,
+    PeerFrameError,
+    decode_message,
+    encode_array,
+)
 from dledger_py.storage import batch
 from dledger_py.storage.formats import End
 from tests.native.mutations import mutated, seeds

@@ -2,7 +2,7 @@
 
 import trio
 
-from dledger_py.ledger.fetch_client import FetchConnection
+from dledger_py.ledger.repair.fetch_client import FetchConnection
 
 
 async def lose_main(sites, *, running=()):

@@ -13,8 +13,8 @@ from dledger_py.broker.archive.open_chunks import file_name
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC, TIMER_TOPIC
 from dledger_py.client.errors import ResponseError
-from dledger_py.ledger import snapshotter
-from dledger_py.ledger.fetch_client import FetchFailed
+from dledger_py.ledger.persistence import snapshotter
+from dledger_py.ledger.repair.fetch_client import FetchFailed
 from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.codes import ResponseCode

@@ -9,7 +9,7 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
 from dledger_py.client.errors import ClientError
-from dledger_py.ledger import log_writer
+from dledger_py.ledger.persistence import log_writer
 from dledger_py.namesrv.app import NameServer
 from dledger_py.remoting.commands.sites import GetSiteStatus, PromoteSite
 from dledger_py.storage import RealFiles

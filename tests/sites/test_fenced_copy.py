@@ -4,9 +4,9 @@ import pytest
 import trio
 
 from dledger_py.broker.retention import retention
-from dledger_py.ledger import snapshotter
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.log_installer import LogInstaller
+from dledger_py.ledger.persistence import snapshotter
+from dledger_py.ledger.repair.fetch_client import FetchFailed
+from dledger_py.ledger.repair.log_installer import LogInstaller
 from tests.sites.site_archives import SMALL_LOG, trim_log
 from tests.sites.two_sites import interrupt_promotion, two_sites
 

@@ -12,7 +12,7 @@ from dledger_py.broker.environment import Environment
 from dledger_py.client import TransactionState, connect
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.peer_link import PeerLink
+from dledger_py.ledger.peers.peer_link import PeerLink
 from dledger_py.remoting.commands.sites import FenceMember, TakeOver
 from dledger_py.runtime.host import RealHost
 from dledger_py.terms import epoch_of, first_term_of

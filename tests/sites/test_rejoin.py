@@ -6,9 +6,10 @@ import trio
 from dledger_py.broker.archive import channel, standby_chunks
 from dledger_py.broker.retention import retention
 from dledger_py.client.errors import ResponseError
-from dledger_py.ledger import background_copy, log_installer, snapshotter
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.log_installer import LogInstaller
+from dledger_py.ledger.persistence import snapshotter
+from dledger_py.ledger.repair import background_copy, log_installer
+from dledger_py.ledger.repair.fetch_client import FetchFailed
+from dledger_py.ledger.repair.log_installer import LogInstaller
 from dledger_py.remoting.commands.operations import DiscardMember
 from dledger_py.remoting.commands.sites import RejoinSite
 from dledger_py.remoting.commands.topics import CreateTopic

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dledger_py.backup.backup import back_up
-from dledger_py.ledger.group_recovery import members_of, rescue_member, restore_member
+from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.remoting.commands.sites import FenceMember
 from dledger_py.storage import RealFiles
 from dledger_py.storage.log_replacement import mark_for_replacement

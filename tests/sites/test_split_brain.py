@@ -16,7 +16,7 @@ from dledger_py.client import connect
 from dledger_py.client.errors import AccessDenied, ResponseError, TlsFailed, Unreachable
 from dledger_py.client.transport import routes
 from dledger_py.ledger.ledger import Ledger
-from dledger_py.ledger.peer_link import PeerLink
+from dledger_py.ledger.peers.peer_link import PeerLink
 from dledger_py.proxy import name_servers
 from dledger_py.proxy.connections import Connections
 from dledger_py.remoting.commands.sites import AnnouncePromotion

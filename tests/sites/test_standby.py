@@ -8,7 +8,7 @@ import trio
 from dledger_py.admin import Admin, settings
 from dledger_py.broker.leadership import feature_levels
 from dledger_py.client.errors import ResponseError
-from dledger_py.ledger.fetch_client import FetchConnection
+from dledger_py.ledger.repair.fetch_client import FetchConnection
 from tests.polling import wait_until
 from tests.sites.two_sites import two_sites
 

@@ -61,8 +61,8 @@ BROAD_EXCEPT_ALLOWED = {
     "dledger_py/runtime/reactor.py",  # The waiting task raises the exception.
     "dledger_py/runtime/supervisor.py",
     "dledger_py/ledger/assembly.py",
-    "dledger_py/ledger/driver.py",
-    "dledger_py/ledger/log_writer.py",
+    "dledger_py/ledger/consensus/driver.py",
+    "dledger_py/ledger/persistence/log_writer.py",
     "dledger_py/runtime/process.py",
     "dledger_py/worker/deliveries.py",  # A user's handler may raise anything.
     "dledger_py/worker/process/application.py",

@@ -43,7 +43,7 @@ from dledger_py.broker.clock.group_clock import SKEW_MAX_MS
 from dledger_py.broker.state.snapshot import SnapshotPoint, capture
 from dledger_py.ledger.ledger import Ledger
 from dledger_py.ledger.machine import RoleView
-from dledger_py.ledger.peer_frames import (
+from dledger_py.ledger.peers.peer_frames import (
     CHANNEL_RAFT,
     FrameReader,
     Hello,

@@ -19,11 +19,11 @@ from dledger_py.broker.clock.group_clock import GroupClock
 from dledger_py.broker.clock.monitor import ClockMonitor
 from dledger_py.broker.store import checkpoints
 from dledger_py.broker.store.queue_checksums import CHECKSUMS_DIRECTORY, Checksums
-from dledger_py.ledger import snapshotter
-from dledger_py.ledger.driver import Driver
-from dledger_py.ledger.log_writer import LogWriter, Write
+from dledger_py.ledger.consensus.driver import Driver
 from dledger_py.ledger.machine import AppliedPoint
-from dledger_py.ledger.members import Members
+from dledger_py.ledger.membership.members import Members
+from dledger_py.ledger.persistence import snapshotter
+from dledger_py.ledger.persistence.log_writer import LogWriter, Write
 from dledger_py.storage import HardState, HardStateFile, Log
 
 

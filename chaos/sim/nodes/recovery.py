@@ -22,7 +22,7 @@ from chaos.sim.nodes.world import World
 from dledger_py.backup.backup import BackupError, back_up, read_manifest
 from dledger_py.broker.archive import backup_chunks
 from dledger_py.client import ClientError
-from dledger_py.ledger.group_recovery import members_of, rescue_member, restore_member
+from dledger_py.ledger.repair.group_recovery import members_of, rescue_member, restore_member
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.storage.directory_id import read_directory_id

@@ -31,7 +31,7 @@ from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
 from chaos.verdict import Checker
 from dledger_py.client import ClientError
-from dledger_py.ledger.fetch_client import RESPONSE_TIMEOUT_S
+from dledger_py.ledger.repair.fetch_client import RESPONSE_TIMEOUT_S
 from dledger_py.remoting.commands.gaps import OFFSET_GAP_MIN
 
 RECOVERY_TIMEOUT_S = 10.0

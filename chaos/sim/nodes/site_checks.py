@@ -34,10 +34,10 @@ from chaos.sim.nodes.name_servers import NameServerNode
 from chaos.sim.nodes.scheduling import TASKS, Tasks
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.sites.lag import FRESH_S
-from dledger_py.ledger import driver
+from dledger_py.ledger.consensus import driver
 from dledger_py.ledger.machine import RoleView
-from dledger_py.ledger.peer_frames import decode_message
-from dledger_py.ledger.site_control import SiteControl
+from dledger_py.ledger.membership.site_control import SiteControl
+from dledger_py.ledger.peers.peer_frames import decode_message
 from dledger_py.raft.types import AppendEntries, Message
 from dledger_py.remoting.commands.routing import RegisterBroker, RegisterReply
 from dledger_py.remoting.commands.sites import SiteStatus

@@ -19,8 +19,8 @@ from dledger_py.broker.sites.lag import LagMeter
 from dledger_py.client import Client, ClientError
 from dledger_py.client.errors import AUTH_ERRORS
 from dledger_py.client.transport.name_server_queries import NameServerQueries
-from dledger_py.ledger.driver import Driver
-from dledger_py.ledger.site_control import SiteControl
+from dledger_py.ledger.consensus.driver import Driver
+from dledger_py.ledger.membership.site_control import SiteControl
 from dledger_py.namesrv.name_owners import NameOwners
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.sites import SiteTable

@@ -21,7 +21,7 @@ from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.operations import GetBrokerRuntime
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.running_brokers import BrokerGroup, Member, brokers, dial, pull, send

@@ -23,9 +23,9 @@ from dledger_py.broker.monitoring import monitor
 from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands.archive import DropChunks, RecordChunk
 from dledger_py.ledger.errors import ChangeRefused
-from dledger_py.ledger.fetch_client import FetchFailed
-from dledger_py.ledger.group_recovery import members_of, restore_member
-from dledger_py.ledger.peer_frames import PeerFrameError
+from dledger_py.ledger.peers.peer_frames import PeerFrameError
+from dledger_py.ledger.repair.fetch_client import FetchFailed
+from dledger_py.ledger.repair.group_recovery import members_of, restore_member
 from dledger_py.storage import RealFiles
 from tests.broker.running_brokers import brokers, dial, send
 

@@ -6,7 +6,7 @@ from attrs import evolve
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.client.errors import ResponseError
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.offsets import GetMinOffset, SearchOffset
 from dledger_py.remoting.commands.pop import FROM_FIRST
 from dledger_py.remoting.commands.queries import QueryMessage, ViewMessage

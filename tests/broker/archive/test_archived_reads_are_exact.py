@@ -6,7 +6,7 @@ from chaos.doubles.memory_store import MemoryStore
 from dledger_py.archive.chunk_format import BLOCK_BYTES
 from dledger_py.broker.environment import Environment
 from dledger_py.broker.retention import retention
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.commands.pull import CARRIES_SUBSCRIPTION, PullMessage
 from dledger_py.remoting.commands.queries import QueryMessage

@@ -32,8 +32,8 @@ from dledger_py.broker.state.names import HALF_TOPIC, SCHEDULE_TOPIC
 from dledger_py.cli.main import main
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger import snapshotter
 from dledger_py.ledger.machine import LOSS_COMMAND
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.lost_chunks import (
     ChunkList,

@@ -10,7 +10,7 @@ from dledger_py.broker.archive.bucket import object_name, writer_of
 from dledger_py.broker.archive.channel import Kind, PeerRequest, open_peer
 from dledger_py.broker.archive.claim_format import claim_name
 from dledger_py.broker.archive.errors import StoreFailed
-from dledger_py.ledger.group_recovery import rescue_member
+from dledger_py.ledger.repair.group_recovery import rescue_member
 from dledger_py.storage import RealFiles
 from tests.broker.archive.bucket_groups import DiskImage, names, open_world
 

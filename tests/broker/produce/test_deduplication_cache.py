@@ -19,8 +19,8 @@ from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic
 from dledger_py.broker.state.put_messages import Message, decode_put_messages, encode_put_messages
 from dledger_py.broker.state.queues import Queues
 from dledger_py.broker.state.topics import TopicConfig, Topics
-from dledger_py.ledger.log_commands import Payload
 from dledger_py.ledger.machine import Applied
+from dledger_py.ledger.persistence.log_commands import Payload
 from dledger_py.remoting.wire.message import encode_record, pack_host
 
 HOST = pack_host("10.0.0.1", 10911)

@@ -6,7 +6,7 @@ import pytest
 
 from dledger_py.broker.retention import retention
 from dledger_py.client.transport.connection import Connection
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.operations import TransferLeadership
 from tests.broker.produce.resends import count_stored, send_one, text
 from tests.broker.running_brokers import BrokerGroup, brokers, dial, send

@@ -14,7 +14,7 @@ from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.names import HALF_TOPIC, retry_topic_name
 from dledger_py.client.errors import ClientError
 from dledger_py.embedded import open_cluster
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.topic_storage import TopicStorage
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.wire import properties

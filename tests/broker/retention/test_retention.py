@@ -24,8 +24,8 @@ from dledger_py.broker.state.lite_topics import LiteTopics
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.subscribers import Subscribers
 from dledger_py.broker.store.entry_times import first_message
-from dledger_py.ledger import snapshotter
 from dledger_py.ledger.errors import NotLeader, Reopen
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.gaps import NO_GAPS
 from dledger_py.remoting.commands.offsets import GetMinOffset
 from dledger_py.remoting.wire.codes import ResponseCode

@@ -26,7 +26,7 @@ from dledger_py.cli.topic_commands import update_topic
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.embedded import Cluster, Options, open_cluster
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import PopMessage
 from dledger_py.remoting.wire.codes import ResponseCode

@@ -24,7 +24,7 @@ from dledger_py.broker.state.recorded_settings import RecordedSettings
 from dledger_py.broker.store.disk_monitor import DiskMonitor
 from dledger_py.client import ResponseError, connect
 from dledger_py.embedded import open_cluster
-from dledger_py.ledger import snapshotter
+from dledger_py.ledger.persistence import snapshotter
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig
 from dledger_py.remoting.commands.settings_text import encode_settings
 from dledger_py.runtime.host import RealHost

@@ -14,7 +14,7 @@ from dledger_py.broker.settings.config import BrokerConfig, GroupSettings
 from dledger_py.broker.waiting import watch
 from dledger_py.broker.waiting.discarding import MARK_NAME, discard
 from dledger_py.broker.waiting.founding import record_path
-from dledger_py.ledger.group_recovery import members_of, restore_member
+from dledger_py.ledger.repair.group_recovery import members_of, restore_member
 from dledger_py.storage import RealFiles
 from tests.broker.running_brokers import send
 from tests.broker.waiting.processes import impatient, open_processes

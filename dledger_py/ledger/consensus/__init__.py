@@ -1,0 +1,1 @@
+"""Runs the Raft core, and applies what it commits. Start with `driver`."""

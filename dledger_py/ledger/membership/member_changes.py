@@ -1,0 +1,89 @@
+"""What all membership changes have in common: waiting their turn, and keeping a majority."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from dledger_py.ledger.consensus.driver import Driver
+from dledger_py.ledger.errors import ChangeRefused
+from dledger_py.ledger.membership.member_info import encode
+from dledger_py.ledger.membership.members import Members
+from dledger_py.raft.raft import Raft
+from dledger_py.raft.types import Change, Describe, NodeId
+
+CHANGE_WAIT_S: Final = 5.0
+"""How long a membership change waits for the previous one. This is enough for a few elections."""
+
+CHANGE_RETRY_DELAY_S: Final = 0.05
+"""The delay between two attempts at a membership change."""
+
+
+async def commit_change(driver: Driver, plan: Callable[[], Change]) -> None:
+    """Make a membership change, waiting up to `CHANGE_WAIT_S` if another one is in progress.
+
+    `plan` is called for each attempt, so it sees the configuration to which its change applies.
+    """
+    deadline = trio.current_time() + CHANGE_WAIT_S
+    while True:
+        try:
+            await driver.change_members(plan())
+            return
+        except ChangeRefused as error:
+            if not error.passing or trio.current_time() >= deadline:
+                raise
+        await trio.sleep(CHANGE_RETRY_DELAY_S)
+
+
+async def record_sole_member(driver: Driver, members: Members) -> None:
+    """Record the metadata of a group's only member, which must precede that of any other.
+
+    Once the log contains any directory id, a member without a recorded id cannot vote.
+    """
+    if members.is_unrecorded_sole_member:
+        details = ((NodeId(members.config.node), encode(members.own)),)
+        await commit_change(driver, lambda: Describe(details=details))
+
+
+def recently_active_members(core: Raft) -> tuple[str, ...]:
+    """Return the members that have recently acknowledged an append from this leader.
+
+    The time of last contact is not reliable, because a new leader resets that time for every member
+    to avoid stepping down during the first election timeout.
+    """
+    return tuple(
+        follower.peer
+        for follower in core.statistics().peers
+        if follower.match and follower.ticks_since_contact < core.config.election_timeout_ticks
+    )
+
+
+def is_caught_up(core: Raft, peer: str) -> bool:
+    """Check whether `peer` is caught up, so that it receives new entries without delay."""
+    statistics = core.statistics()
+    return any(
+        follower.peer == peer
+        and (
+            follower.state == "streaming"
+            or (follower.state == "catching-up" and follower.match == statistics.last_index)
+        )
+        for follower in statistics.peers
+    )
+
+
+def quorum_loss_reason(core: Raft, removed: str, added: Sequence[str] = ()) -> str | None:
+    """Return the reason why the group would lose its quorum without `removed`, or None."""
+    voters = core.configuration.voters
+    if removed not in voters or not core.statistics().peers:
+        return None
+    remaining = [voter for voter in dict.fromkeys((*voters, *added)) if voter != removed]
+    reachable = (core.node, *recently_active_members(core))
+    unreachable = [voter for voter in remaining if voter not in reachable]
+    if 2 * len(unreachable) < len(remaining):
+        return None
+    return (
+        f"removing {removed} would leave the group with no majority, because "
+        f"{', '.join(unreachable)} cannot be reached"
+    )

@@ -1,0 +1,580 @@
+"""Tracks the members of the group, using the log and the hellos that other members send.
+
+The current configuration (see `dledger_py.raft.membership`) lists the members. Until the first
+configuration is written, the list comes from the settings. Each member reports its address and the
+*id of its data directory* in its hello, which is the first frame of a connection. The leader
+records both values in the configuration.
+
+Invariants:
+- *A member whose data directory has been wiped is rejected.* Its directory id differs from the id
+  in the log, and it has lost its voting record and the entries that it acknowledged. To rejoin, it
+  must be removed and then added again as a learner.
+- *Once the log contains directory ids, a member whose id is not recorded cannot vote,* because its
+  directory may have been wiped. Such a member ignores vote requests and does not stand for
+  election. It still accepts entries, so that its id can be recorded quickly. The initial
+  members are recorded together, so that a majority of them can always vote. A restored or imported
+  group has a configuration from the start, so the same applies there to a member that lacks it.
+- *Every hello contains the latest committed configuration.* A member that has been down may not
+  know the current leader's directory id. Without the newer configuration, that member would reject
+  the leader and could never receive the entry that contains the id. Trusting the newer
+  configuration is safe, because the removal of the old directory is committed. A vote from the new
+  directory cannot elect a candidate whose log lacks the removal entry.
+- *A member that is added again must send a new hello.* Earlier metadata under the same name may
+  come from a data directory that has been deleted. That metadata is discarded, and the member's
+  connection is closed.
+- *A group that has been copied or moved as a whole ignores the addresses in its log* (see
+  `configured_peers`). Its first leader records the new addresses of all members in one entry.
+  Otherwise a member could reach the original group through an outdated address.
+- *Non-members may connect and receive responses.* A lagging member may not yet know that its new
+  leader is a member. A removed member may still request votes, which the core denies.
+
+See also: `dledger_py.raft` for the rules of membership changes, `updater` for recording
+metadata and promoting learners, and `links` for the connections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+
+import structlog
+from attrs import define, evolve, field, frozen
+
+from dledger_py.ledger.config import LedgerConfig, split_address
+from dledger_py.ledger.membership.configured_peers import (
+    MembershipView,
+    addresses_of,
+    contradiction,
+    decode_membership_view,
+    encode_initial_members,
+    has_moved,
+    other_addresses,
+)
+from dledger_py.ledger.membership.member_info import Details, Fork, decode, encode
+from dledger_py.ledger.peers.peer_frames import (
+    HELLO_LIMIT_BYTES,
+    Hello,
+    PeerFrameError,
+    encode_hello,
+)
+from dledger_py.raft.membership import Configuration
+from dledger_py.raft.membership import decode as decode_configuration
+from dledger_py.raft.membership import encode as encode_configuration
+from dledger_py.raft.types import NodeId
+from dledger_py.runtime.host import Socket
+from dledger_py.storage import DirectoryId
+from dledger_py.terms import MAIN_SITE
+
+log = structlog.get_logger()
+
+EXPECTS_OTHER_DIRECTORY = "expects a different data directory"
+
+LOCATION_HASH_BIT = 1 << 63
+"""The bit that distinguishes location hashes (set) from directory ids (clear)."""
+
+
+@frozen(kw_only=True)
+class MemberView:
+    """A description of one member, for display to operators."""
+
+    name: str
+    role: str
+    """One of "voter", "learner", "standby", "joining" and "leaving" (gaining or losing a vote)."""
+    address: str
+    contact: str
+    stays_learner: bool
+    site: str = MAIN_SITE
+
+
+@define(eq=False)
+class Members:
+    """The members of one group. Use this class only from the event loop."""
+
+    config: LedgerConfig
+    own: Details
+    """The metadata that this member reports about itself."""
+    directory: DirectoryId
+    _configuration: Configuration
+    _index: int
+    """The log index of the current configuration."""
+    standbys: tuple[NodeId, ...] = field(default=(), init=False)
+    """The members at a site that has no voters (see `sites`)."""
+    admission_index: int = field(default=0, init=False)
+    """The entry that recorded this member's directory, or 0 if it did so before startup."""
+    _details: dict[str, Details] = field(factory=dict, init=False)
+    _reported_details: dict[str, Details] = field(factory=dict, init=False)
+    """The metadata that each member reported in its latest hello."""
+    _newer_index: int = field(init=False, default=0)
+    _newer_directory_ids: dict[str, int] = field(factory=dict, init=False)
+    """The directory ids from a newer committed configuration that is not yet in the local log."""
+    _moved: bool = field(init=False, default=False)
+    """Whether all members have been copied or moved since their addresses were recorded."""
+    _admitted: bool = field(init=False, default=False)
+    _has_missed_founding: bool = field(init=False, default=False)
+    """Whether a hello has shown that the group may be older than this data directory."""
+
+    def __attrs_post_init__(self) -> None:
+        self._reported_details[self.config.node] = self.own
+        self._admitted = self.directory.predates_id
+        self.use(self._configuration, self._index)
+        self.admission_index = 0
+
+    # ---- membership according to the log
+
+    def use(self, configuration: Configuration, index: int) -> tuple[str, ...]:
+        """Switch to `configuration`, which is at `index` in the log.
+
+        Return the other members that were added or re-added. These members have no directory id in
+        the new configuration, and were either absent from the previous configuration or had an id
+        in it.
+
+        **Raises** ValueError if the member metadata was written by a newer release.
+        """
+        previously_unrecorded = {name for name in self.names if not self.directory_id_of(name)}
+        if not self.is_recorded:
+            self.admission_index = index
+        self._configuration = configuration
+        self._index = index
+        self._details = {node: decode(raw) for node, raw in configuration.details}
+        voting_sites = set(map(self.site_of, configuration.all_voters))
+        self.standbys = tuple(
+            name for name in configuration.learners if self.site_of(name) not in voting_sites
+        )
+        own_name = self.config.node
+        moved = has_moved(own_name, self._configured_addresses, self._logged_addresses)
+        if moved and not self._moved:
+            log.warning(
+                "members.all_moved",
+                node=own_name,
+                addresses=self._configured_addresses,
+                before=self._logged_addresses,
+                advice="every member has a different address in the settings than in the log, "
+                "so the data directories must have been moved or copied. Only the addresses in "
+                "the settings are used",
+            )
+        self._moved = moved
+        if self.is_recorded:
+            self._admitted = True
+        unrecorded = [
+            name for name in self.names if name != own_name and not self.directory_id_of(name)
+        ]
+        added = tuple(name for name in unrecorded if name not in previously_unrecorded)
+        for name in added:
+            self._reported_details.pop(name, None)
+        return added
+
+    @property
+    def completed(self) -> bool:
+        """Whether the log contains the directory id of at least one member."""
+        return any(details.directory_id for details in self._details.values())
+
+    @property
+    def has_vote(self) -> bool:
+        """Whether this member's data directory allows it to vote and to stand for election."""
+        is_founder = (self._index > 0 or not self.config.join) and not self._has_missed_founding
+        return self._admitted or (is_founder and not self.completed)
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all members, including learners."""
+        return self._configuration.members
+
+    @property
+    def voters(self) -> tuple[str, ...]:
+        """The names of the voters. During a membership change, this is the new set of voters."""
+        return self._configuration.voters
+
+    @property
+    def learners(self) -> tuple[str, ...]:
+        return self._configuration.learners
+
+    @property
+    def details(self) -> Mapping[str, Details]:
+        """The metadata in the log. An initial member has none until it has connected."""
+        return self._details
+
+    @property
+    def moves(self) -> dict[str, str]:
+        """The member that each new member replaces (see `moves`)."""
+        return {name: value.replaces for name, value in self._details.items() if value.replaces}
+
+    @property
+    def known_peers(self) -> list[str]:
+        """The peers that have connected, whether or not the local log lists them."""
+        return [name for name in self._reported_details if name != self.config.node]
+
+    @property
+    def changing(self) -> bool:
+        """Whether a change of the voters is in progress."""
+        return self._configuration.is_joint
+
+    def others(self) -> dict[str, tuple[str, ...]]:
+        """Return the addresses of the other members, omitting members that have none."""
+        others = (name for name in self.names if name != self.config.node)
+        return {name: addresses for name in others if (addresses := self.addresses_of(name))}
+
+    def addresses_of(self, name: str) -> tuple[str, ...]:
+        """Return the addresses of the member `name`, in order of preference.
+
+        The settings take precedence over the log, because this member may need a special route to
+        the peer. The address from the peer's latest hello comes last, in case the peer has moved
+        and both the settings and the log are out of date.
+        """
+        addresses = addresses_of(name, self.config.peers, self._logged_addresses, moved=self._moved)
+        reported_details = self._reported_details.get(name)
+        return (
+            addresses
+            if reported_details is None or reported_details.address in addresses
+            else (*addresses, reported_details.address)
+        )
+
+    @property
+    def _configured_addresses(self) -> dict[str, str]:
+        """The addresses from the settings, including this member's actual address."""
+        return {**self.config.peers, self.config.node: self.own.address}
+
+    @property
+    def _logged_addresses(self) -> dict[str, str]:
+        return {node: details.address for node, details in self._details.items()}
+
+    def _logged_address(self, name: str) -> str | None:
+        details = self._details.get(name)
+        return details.address if details is not None else None
+
+    def contact_of(self, name: str) -> str | None:
+        """Return the `contact` setting (usually a client address) of `name`, or None if unknown."""
+        details = self._details.get(name)
+        return (details.contact or None) if details is not None else None
+
+    def directory_id_of(self, name: str) -> int:
+        """Return the member's data directory id according to the log, or 0 if none is recorded."""
+        details = self._details.get(name)
+        return details.directory_id if details is not None else 0
+
+    def known_directory_id_of(self, name: str) -> int:
+        """Return the member's directory id, preferring a newer configuration from a hello."""
+        if self._newer_index > self._index and name in self._newer_directory_ids:
+            return self._newer_directory_ids[name]
+        return self.directory_id_of(name)
+
+    def folders(self) -> tuple[int, ...]:
+        """Return a fingerprint that distinguishes this group from others with the same names.
+
+        The fingerprint is a tuple of numbers. It starts with the directory ids recorded in the log,
+        or with the member's own id in a single-member group. The ids are followed by location
+        hashes, in which `LOCATION_HASH_BIT` is set. Each hash covers a member's directory id and
+        client address. The result is empty if no id has been recorded yet.
+
+        Directories are replaced and members are moved one at a time, so the fingerprints from two
+        members of the same group always have a number in common. A copy of the group has the same
+        directory ids, but different location hashes.
+        """
+        if self.names == (self.config.node,):
+            known_details = {self.config.node: self.own}
+        else:
+            known_details = {
+                name: details for name, details in self._details.items() if details.directory_id
+            }
+        directory_ids = {details.directory_id for details in known_details.values()}
+        if self._moved:
+            known_details = {
+                name: details
+                for name, details in self._reported_details.items()
+                if name in known_details
+            }
+        locations = {
+            _location_hash(details.directory_id, details.contact)
+            for details in known_details.values()
+            if details.contact
+        }
+        return (*sorted(directory_ids), *sorted(locations))
+
+    def fingerprint(self) -> str:
+        """Return the result of `folders` in the form that requests and responses use."""
+        return ",".join(f"{number:x}" for number in self.folders())
+
+    def stays_learner(self, name: str) -> bool:
+        details = self._details.get(name)
+        return details is not None and details.stays_learner
+
+    def site_of(self, name: str) -> str:
+        details = self._details.get(name)
+        return details.site if details is not None else MAIN_SITE
+
+    @property
+    def own_site(self) -> str:
+        return self.site_of(self.config.node)
+
+    @property
+    def active_site(self) -> str:
+        """The site of the voters. During a switch, this is the new site."""
+        return self.site_of(self.voters[0])
+
+    def voters_at(self, site: str) -> tuple[str, ...]:
+        """Return the members that would be the voters after a switch to `site` or its promotion."""
+        return tuple(
+            name
+            for name in sorted(self.names)
+            if self.site_of(name) == site
+            and self.directory_id_of(name)
+            and not self.stays_learner(name)
+            and self._details[name].replaces not in self.names
+        )
+
+    @property
+    def fork(self) -> Fork | None:
+        """The fork of the last promotion, if there was one."""
+        return next((details.fork for details in self._details.values() if details.fork), None)
+
+    @property
+    def is_recorded(self) -> bool:
+        """Whether the configuration describes this data directory, and not an earlier one."""
+        return self.directory_id_of(self.config.node) == self.own.directory_id
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether this member's log does not yet reach the entry that admitted its directory."""
+        node = self.config.node
+        if self.directory_id_of(node):
+            return not self.is_recorded
+        return node in self.learners or (self.config.join and node not in self.names)
+
+    @property
+    def is_standby(self) -> bool:
+        return self.config.node in self.standbys
+
+    @property
+    def is_unrecorded_sole_member(self) -> bool:
+        """Whether this is the only member and its directory id is not in the log yet."""
+        return self.names == (self.config.node,) and not self.is_recorded
+
+    def views(self) -> tuple[MemberView, ...]:
+        """Return a description of each member, sorted by name."""
+        return tuple(self._view(name) for name in sorted(self.names))
+
+    def _view(self, name: str) -> MemberView:
+        configuration = self._configuration
+        role = "standby" if name in self.standbys else "learner"
+        if name in configuration.voters:
+            previous_voters = configuration.voters_old or configuration.voters
+            role = "voter" if name in previous_voters else "joining"
+        elif name in configuration.voters_old:
+            role = "leaving"
+        return MemberView(
+            name=name,
+            role=role,
+            address=self._logged_address(name) or self.config.peers.get(name, ""),
+            contact=self.contact_of(name) or "",
+            stays_learner=self.stays_learner(name),
+            site=self.site_of(name),
+        )
+
+    # ---- hellos
+
+    def hello_to(self, peer: str, incarnation: int, committed: tuple[int, bytes]) -> Hello:
+        """Return the hello to send to `peer`.
+
+        `committed` is the index and encoding of the latest committed configuration. A member of a
+        new group sends its initial members instead.
+        """
+        index, configuration = committed
+        if not index:
+            configuration = encode_initial_members(self._initial_members)
+        hello = Hello(
+            cluster=self.config.cluster,
+            group=self.config.group,
+            sender=self.config.node,
+            receiver=peer,
+            incarnation=incarnation,
+            directory_id=self.own.directory_id,
+            receiver_directory_id=self.known_directory_id_of(peer),
+            completed=self.completed,
+            address=self.own.address,
+            contact=self.own.contact,
+            configuration_index=index,
+            configuration=configuration,
+        )
+        if len(encode_hello(hello)) > HELLO_LIMIT_BYTES:
+            return evolve(hello, configuration=_only_ids(configuration) if index else b"")
+        return hello
+
+    def rejection(self, hello: Hello) -> str | None:
+        """Return the reason to reject the sender of `hello`, or None if there is no reason."""
+        config = self.config
+        if hello.cluster != config.cluster:
+            return (
+                f"{hello.sender!r} belongs to cluster {hello.cluster!r}, not to {config.cluster!r}"
+            )
+        if hello.group != config.group:
+            return f"{hello.sender!r} belongs to group {hello.group!r}, not to {config.group!r}"
+        if hello.receiver != config.node:
+            return (
+                f"{hello.sender!r} tried to connect to {hello.receiver!r}, but reached "
+                f"{config.node!r}"
+            )
+        if hello.sender == config.node:
+            return f"another process also claims to be {config.node!r}"
+        if hello.receiver_directory_id and hello.receiver_directory_id != self.own.directory_id:
+            if self.is_recorded:
+                return (
+                    f"{hello.sender!r} expects an older data directory for {config.node!r}: the "
+                    "sender's configuration predates this member's replacement, restore or "
+                    "rescue"
+                )
+            return f"{hello.sender!r} {EXPECTS_OTHER_DIRECTORY} for {config.node!r}"
+        return None
+
+    @property
+    def is_new_group(self) -> bool:
+        """Whether this is an initial member whose log has no configuration yet."""
+        return not self._index and not self.config.join
+
+    @property
+    def _initial_members(self) -> dict[str, str]:
+        return self._configured_addresses if self.is_new_group else {}
+
+    def settings_conflict_reason(self, hello: Hello) -> str | None:
+        """Return the reason why the sender's settings conflict with this member's, or None.
+
+        **Raises** PeerFrameError if the configuration in the hello is malformed.
+        """
+        try:
+            theirs = decode_membership_view(
+                hello.sender, hello.configuration_index, hello.configuration
+            )
+        except ValueError as error:
+            raise _decode_error(hello, error) from error
+        logged_members = () if self.is_new_group or not self._index else self.names
+        ours = MembershipView(
+            node=self.config.node, initial_members=self._initial_members, members=logged_members
+        )
+        reason = contradiction(ours, theirs)
+        if reason is None:
+            for name, (our_address, their_address) in other_addresses(ours, theirs).items():
+                log.warning(
+                    "members.addresses_differ",
+                    member=name,
+                    node=self.config.node,
+                    address=our_address,
+                    told_by=hello.sender,
+                    other_address=their_address,
+                )
+        return reason
+
+    def directory_rejection(self, hello: Hello) -> str | None:
+        """Return the reason to reject the sender's data directory.
+
+        Return None if the directory's id matches the recorded id, if no id is recorded, or if the
+        hello supersedes the recorded ids.
+        """
+        is_expected = self.known_directory_id_of(hello.sender) in (0, hello.directory_id)
+        if is_expected or self._supersedes_ids(hello):
+            return None
+        return (
+            f"{hello.sender!r} has a different data directory than the group expects: the "
+            "directory was wiped or swapped, so the member has lost the record of its votes"
+        )
+
+    def _supersedes_ids(self, hello: Hello) -> bool:
+        """Check whether the hello has a newer configuration from a sender that can be trusted.
+
+        Normally the sender must be a known member. However, a new member first receives the entries
+        from before it joined, and every directory in those may have been replaced since. It trusts
+        any sender that knows its directory id, because only its own group has recorded that id.
+        """
+        if hello.configuration_index <= max(self._index, self._newer_index):
+            return False
+        if hello.receiver_directory_id != self.own.directory_id:
+            return False
+        is_catching_up = not self.is_recorded
+        return is_catching_up or hello.directory_id == self.known_directory_id_of(hello.sender) != 0
+
+    def record_hello(self, hello: Hello) -> None:
+        """Record the metadata that a peer reports about itself and the group.
+
+        **Raises** PeerFrameError if the configuration in the hello is malformed.
+        """
+        if self._supersedes_ids(hello):
+            self._newer_directory_ids = _directory_ids(hello)
+            self._newer_index = hello.configuration_index
+        if hello.completed or (hello.configuration_index and self.is_new_group):
+            self._has_missed_founding = True
+        if hello.receiver_directory_id == self.own.directory_id:
+            self._admitted = True
+        if hello.address:
+            self._reported_details[hello.sender] = Details(
+                address=hello.address, directory_id=hello.directory_id, contact=hello.contact
+            )
+
+    @property
+    def all_voters_connected(self) -> bool:
+        """Whether a hello has been received from every voter."""
+        return all(name in self._reported_details for name in self.voters)
+
+    def outdated_details(self) -> tuple[tuple[NodeId, Details], ...]:
+        """Return the members whose metadata in the log is out of date, with their new metadata.
+
+        The result is empty for a single-member group. After the whole group has moved, it includes
+        every member whose address has changed.
+        """
+        if len(self.names) == 1:
+            return ()
+        outdated = []
+        for name in self._configuration.members:
+            logged_details = self._details.get(name)
+            reported_details = self._reported_details.get(name)
+            if reported_details is None and self._moved and logged_details is not None:
+                address = self.config.peers.get(name, "")
+                reported_details = Details(
+                    address=address, directory_id=logged_details.directory_id
+                )
+            if reported_details is None:
+                continue
+            new_details = evolve(
+                logged_details or reported_details,
+                address=reported_details.address,
+                directory_id=reported_details.directory_id,
+                contact=reported_details.contact,
+            )
+            if new_details != logged_details:
+                outdated.append((name, new_details))
+        return tuple(outdated)
+
+
+def own_details(config: LedgerConfig, directory_id: DirectoryId, listener: Socket) -> Details:
+    """Return the metadata that this member reports about itself."""
+    host, port = split_address(config.peers[config.node], owner=config.node)
+    if not port:  # The operating system chose the port.
+        port = listener.getsockname()[1]
+    host = f"[{host}]" if ":" in host else host
+    return Details(
+        address=f"{host}:{port}", directory_id=directory_id.number, contact=config.contact
+    )
+
+
+def _location_hash(directory_id: int, contact: str) -> int:
+    """Return a hash that identifies a data directory at a particular address."""
+    digest = blake2b(f"{directory_id:x} {contact}".encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "big") | LOCATION_HASH_BIT
+
+
+def _only_ids(configuration: bytes) -> bytes:
+    """Reduce a configuration's metadata to the directory ids, which are all that a hello needs."""
+    decoded = decode_configuration(configuration)
+    details = tuple(
+        (name, encode(Details(address="", directory_id=decode(raw).directory_id)))
+        for name, raw in decoded.details
+    )
+    return encode_configuration(evolve(decoded, details=details))
+
+
+def _directory_ids(hello: Hello) -> dict[str, int]:
+    try:
+        decoded = decode_configuration(hello.configuration)
+        return {name: decode(raw).directory_id for name, raw in decoded.details}
+    except ValueError as error:
+        raise _decode_error(hello, error) from error
+
+
+def _decode_error(hello: Hello, error: ValueError) -> PeerFrameError:
+    return PeerFrameError(f"cannot decode the configuration from {hello.sender!r}: {error}")

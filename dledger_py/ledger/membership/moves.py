@@ -1,0 +1,135 @@
+"""The rules for moving a member, and for the preferred leader. This module does no I/O.
+
+A *move* is a new member whose metadata names the member that it `replaces`. Every step follows from
+the current configuration, so any leader can continue a move, also after a change of sites:
+
+1. The new member joins as a learner, at the site of the old one, and catches up.
+2. It takes an old voter's place in one joint change. An old learner or standby member is removed.
+   A sole voter is joined by the new member and removed later, so that it can hand over first.
+3. The leader clears `replaces`. Until then, the old name cannot be added again.
+
+If the old member is removed by other means, the new one is promoted like any other learner. If the
+new member is removed, the move is cancelled.
+
+Invariants:
+- A group has at most one move.
+- A change of sites never makes voters of both members of a move (see `Members.voters_at`).
+- Each site has at most one preferred leader. Both members of a move carry its flag, so the
+  preference outlasts the removal of either.
+
+See also: `updater` takes the steps, and `move_control` starts a move.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from attrs import evolve
+
+from dledger_py.ledger.errors import ChangeRefused
+from dledger_py.ledger.membership.member_info import Details, encode
+from dledger_py.ledger.membership.members import Members
+from dledger_py.raft.types import AddLearner, Describe, NodeId, Promote, Remove, Replace
+
+
+def addition(members: Members, name: str, details: Details) -> AddLearner:
+    """Return the change that adds a learner. **Raises** ChangeRefused if a move has its name."""
+    for new, old in members.moves.items():
+        if name == old and name not in members.names:
+            reason = f"{new} is taking the place of {old}; wait until it has finished"
+            raise ChangeRefused(reason, passing=True)
+    return AddLearner(node=NodeId(name), details=encode(details))
+
+
+def first_step(
+    members: Members, new: str, address: str, old: str, *, configured_leader: str
+) -> AddLearner | Describe:
+    """Return the change that starts a move. It is empty if the move has started or finished.
+
+    **Raises** ChangeRefused if the move is not allowed.
+    """
+    if new in members.names:
+        logged = members.details.get(new)
+        if members.moves.get(new) != old and old in members.names:
+            raise ChangeRefused(f"{new} is already a member")
+        if logged is not None and not logged.directory_id and logged.address != address:
+            raise ChangeRefused(f"{new} was added with the address {logged.address}; remove it")
+        return Describe(details=())
+    if old not in members.names:
+        raise ChangeRefused(f"{old} is not a member")
+    for other_new, other_old in members.moves.items():
+        raise ChangeRefused(
+            f"{other_new} is taking the place of {other_old}; wait until it has finished, or "
+            f"remove {other_new} to cancel that move",
+            passing=other_old not in members.names,
+        )
+    site = members.site_of(old)
+    details = Details(
+        address=address,
+        stays_learner=members.stays_learner(old),
+        site=site,
+        replaces=old,
+        preferred=preferred_leader(members, site, configured_leader) == old,
+    )
+    return addition(members, new, details)
+
+
+def cancellation(members: Members, new: str, old: str) -> Remove:
+    """Return the change that cancels a move. **Raises** ChangeRefused if `old` has left."""
+    if members.moves.get(new) != old or old not in members.names:
+        raise ChangeRefused(f"{new} is not waiting to take the place of {old}")
+    return Remove(node=NodeId(new))
+
+
+def next_step(members: Members, new: str) -> Describe | Promote | Remove | Replace:
+    """Return the change to make once the new member of a move is ready."""
+    old, voters = members.moves[new], members.voters
+    if old not in members.names:
+        if new not in voters and new in members.voters_at(members.active_site):
+            return Promote(node=NodeId(new))
+        return description({new: evolve(members.details[new], replaces="")})
+    if new in voters or old not in voters:
+        return Remove(node=NodeId(old))
+    if len(voters) == 1:
+        return Promote(node=NodeId(new))
+    return Replace(old=NodeId(old), new=NodeId(new))
+
+
+def preferred_leader(members: Members, site: str, configured: str) -> str:
+    """Return the preferred leader of `site`. `configured` applies if the log names none.
+
+    If that member is being replaced, the result is the member that takes its place.
+    """
+    flagged = (
+        name
+        for name, details in members.details.items()
+        if details.preferred and details.site == site
+    )
+    name = next(flagged, configured)
+    return next((new for new, old in members.moves.items() if old == name), name)
+
+
+def preference(members: Members, name: str) -> Describe:
+    """Return the change that makes `name` the preferred leader of its site.
+
+    **Raises** ChangeRefused if it cannot become the leader.
+    """
+    if name not in members.names:
+        raise ChangeRefused(f"{name} is not a member")
+    if name not in members.details:
+        raise ChangeRefused(f"{name} has never connected to the group", passing=True)
+    if members.stays_learner(name):
+        raise ChangeRefused(f"{name} is a permanent learner")
+    chosen = (name, *(new for new, old in members.moves.items() if old == name))
+    return description(
+        {
+            node: evolve(details, preferred=node in chosen)
+            for node, details in members.details.items()
+            if details.site == members.site_of(name)
+        }
+    )
+
+
+def description(details: Mapping[str, Details]) -> Describe:
+    """Return the change that records the metadata of these members."""
+    return Describe(details=tuple((NodeId(name), encode(value)) for name, value in details.items()))

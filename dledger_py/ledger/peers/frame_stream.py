@@ -1,0 +1,75 @@
+"""A request-response connection between two members.
+
+On the Raft channel, frames flow in one direction and may be dropped. On a `FrameStream`, each side
+waits for the other, and frames are never dropped.
+
+See also: `fetch_frames` for the requests and responses of the fetch channel.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from math import inf
+
+import trio
+
+from dledger_py.ledger.peers.peer_frames import FrameReader
+from dledger_py.runtime.host import Host, Socket
+
+RECEIVE_BYTES = 64 << 10
+
+
+class FrameStream:
+    """An ordered, bidirectional stream of frames."""
+
+    def __init__(
+        self,
+        sock: Socket,
+        host: Host,
+        reader: FrameReader,
+        received: Iterable[tuple[bytes, bytes]] = (),
+    ) -> None:
+        """Wrap a connected socket. `received` contains the frames that were already parsed."""
+        self._socket = sock
+        self._host = host
+        self._reader = reader
+        self._received = deque(received)
+
+    def close(self) -> None:
+        """Close the socket. Call this only on the side that opened the connection."""
+        self._host.notify_closing(self._socket)
+        self._socket.close()
+
+    async def send(self, *parts: bytes) -> None:
+        """Send the parts of one frame, and return once the kernel has accepted all of them.
+
+        **Raises** OSError if the connection fails.
+        """
+        for part in parts:
+            unsent = memoryview(part)
+            while unsent:
+                try:
+                    unsent = unsent[self._socket.send(unsent) :]
+                except BlockingIOError:
+                    await self._host.wait_writable(self._socket)
+
+    async def receive(self, silence_s: float = inf) -> tuple[bytes, bytes] | None:
+        """Return the header and body of the next frame, or None if the peer has closed the stream.
+
+        **Raises** PeerFrameError if the frame is malformed, OSError if the connection fails, and
+        TooSlowError if no data arrives for `silence_s`.
+        """
+        while not self._received:
+            try:
+                # Read before waiting, because the TLS layer may have buffered data even though the
+                # socket is not readable.
+                content = self._socket.recv(RECEIVE_BYTES)
+            except BlockingIOError:
+                with trio.fail_after(silence_s):
+                    await self._host.wait_readable(self._socket)
+                continue
+            if not content:
+                return None
+            self._received += self._reader.feed(memoryview(content))
+        return self._received.popleft()

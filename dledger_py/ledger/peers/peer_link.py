@@ -1,0 +1,324 @@
+"""The outgoing connection to one peer, which reconnects automatically after a failure.
+
+Each member connects to every other member. It only *sends* on the connections that it opened, and
+only *reads* from the connections that it accepted (see `peer_listener`). The messages to a peer
+therefore form one ordered stream with a single owner, and the two directions fail and recover
+independently. A broken connection is reported immediately, so the exit of a peer's process is
+detected without waiting for an election timeout.
+
+Invariants:
+- `PeerLink.send` never blocks. It sends as much as the socket accepts and buffers the rest. When
+  the buffer is full, new frames are dropped and counted, because Raft tolerates lost messages
+  better than delayed ones.
+- A frame is never partially dropped. Once part of a frame has been sent, the rest follows unless
+  the connection closes.
+
+The link uses non-blocking sockets directly, because Trio's `send` always yields to the scheduler
+and most sends here do not need to wait.
+
+See also: `peer_frames` for the wire format.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections import deque
+from collections.abc import Callable, Sequence
+
+import structlog
+import trio
+from attrs import frozen
+
+from dledger_py.actors import SupervisedTask
+from dledger_py.ledger.peers.credentials import PeerCredentials
+from dledger_py.ledger.repair.fetch_frames import (
+    REFUSAL_MAX_BYTES,
+    decode_refusal,
+)
+from dledger_py.runtime import system
+from dledger_py.runtime.host import Host, Socket
+from dledger_py.runtime.tls import READ_MIN_BYTES, TlsError
+
+log = structlog.get_logger()
+
+PARTS_LIMIT = 16
+"""The maximum number of separate buffers in one send. The caller concatenates any more.
+
+Copying is cheaper than having the kernel process many small buffers, and it keeps the buffer count
+below the kernel's limit of 1024.
+"""
+
+UNACKNOWLEDGED_MAX_S = 5.0
+"""How long sent data may stay unacknowledged before the connection is closed (TCP_USER_TIMEOUT).
+
+Without this limit, TCP's retransmission backoff could keep a link silent for a minute after a long
+partition has healed.
+"""
+
+STABLE_CONNECTION_S = 1.0
+"""How long a connection must last before the reconnect backoff is reset.
+
+A connection that closes immediately has been rejected, and reconnecting without a backoff would
+flood the logs on both sides.
+"""
+
+UNREACHABLE_WARNING_DELAY_S = 10.0
+"""How long a peer must be unreachable before a warning is logged. The warning is not repeated.
+
+The delay avoids warnings when members are simply started one after another.
+"""
+
+
+@frozen(kw_only=True)
+class LinkStatistics:
+    """The state and the counters of the outgoing connection to one peer."""
+
+    peer: str
+    connected: bool
+    buffered_bytes: int
+    frames_sent: int
+    frames_dropped: int
+    dials: int
+
+
+class PeerLink(SupervisedTask):
+    """Maintains the outgoing connection to one peer, and sends frames on it after the hello."""
+
+    def __init__(
+        self,
+        peer: str,
+        addresses: Sequence[tuple[str, int]],
+        hello: Callable[[], bytes],
+        *,
+        buffer_max_bytes: int,
+        connect_timeout_s: float,
+        redial_max_s: float,
+        on_lost: Callable[[str], None],
+        on_refused: Callable[[str, str], None] = lambda peer, reason: None,
+        host: Host,
+        credentials: PeerCredentials | None = None,
+    ) -> None:
+        """Create a link without connecting it.
+
+        `on_refused` is called with the peer's name and its reason for rejecting a connection. The
+        link uses TLS only if `credentials` is given.
+        """
+        self.peer = peer
+        self._addresses = addresses
+        self._address = 0  # The index of the current address.
+        self._hello = hello
+        self._buffer_max_bytes = buffer_max_bytes
+        self._connect_timeout_s = connect_timeout_s
+        self._redial_max_s = redial_max_s
+        self._on_lost = on_lost
+        self._on_refused = on_refused
+        self._host = host
+        self._credentials = credentials
+        self._socket: Socket | None = None
+        self._backlog: deque[memoryview] = deque()
+        self._backlog_bytes = 0
+        self._has_backlog = trio.Event()
+        self._redial_now = trio.Event()
+        self._frames_sent = 0
+        self._frames_dropped = 0
+        self._dials = 0
+        self.refusal = ""  # The last rejection reason that was logged.
+        self._unreachable_since: float | None = None
+        self._unreachable_logged = False
+
+    def send(self, parts: Sequence[bytes | memoryview], size_bytes: int) -> None:
+        """Send the frame that consists of `parts`, and buffer what the socket does not accept.
+
+        `size_bytes` is the size of all parts, of which there may be at most `PARTS_LIMIT`. The
+        frame is dropped if the link is disconnected or its buffer is full.
+        """
+        if self._socket is None or self._backlog_bytes > self._buffer_max_bytes:
+            self._frames_dropped += 1
+            return
+        self._frames_sent += 1
+        try:
+            sent_bytes = 0 if self._backlog else self._socket.sendmsg(parts)
+        except BlockingIOError:
+            sent_bytes = 0
+        except OSError:
+            return  # The task that monitors the connection reports the error.
+        if sent_bytes < size_bytes:
+            self._buffer_unsent(parts, sent_bytes)
+
+    def use(self, addresses: Sequence[tuple[str, int]]) -> None:
+        """Replace the peer's addresses. The previous addresses must be a prefix of the new ones."""
+        self._addresses = addresses
+
+    def dial_now(self) -> None:
+        """Skip the current reconnect delay, because the peer has just connected to this member."""
+        self._redial_now.set()
+
+    def statistics(self) -> LinkStatistics:
+        return LinkStatistics(
+            peer=self.peer,
+            connected=self._socket is not None,
+            buffered_bytes=self._backlog_bytes,
+            frames_sent=self._frames_sent,
+            frames_dropped=self._frames_dropped,
+            dials=self._dials,
+        )
+
+    async def work(self) -> None:
+        pause_s = self._redial_max_s / 50
+        while True:
+            self._dials += 1
+            started_at = trio.current_time()
+            try:
+                sock = await self._dial()
+            except OSError as error:
+                if isinstance(error, TlsError):
+                    self._log_refusal(str(error))
+                else:
+                    self._log_unreachable(error)
+                log.debug("peer.dial_failed", peer=self.peer, reason=str(error))
+                self._address = (self._address + 1) % len(self._addresses)
+            else:
+                self._unreachable_since, self._unreachable_logged = None, False
+                await self._serve(sock)
+            if trio.current_time() - started_at > STABLE_CONNECTION_S + self._connect_timeout_s:
+                pause_s = self._redial_max_s / 50
+                self.refusal = ""
+            self._redial_now = trio.Event()
+            # Jitter only shortens the delay, so the maximum is never exceeded.
+            with trio.move_on_after(pause_s * (0.5 + 0.5 * self._host.random.random())):
+                await self._redial_now.wait()
+            pause_s = min(2 * pause_s, self._redial_max_s)
+
+    async def _dial(self) -> Socket:
+        host, port = self._addresses[self._address]
+        with trio.move_on_after(self._connect_timeout_s):
+            sock = await self._host.dial(host, port)
+            set_socket_options(sock)
+            if self._credentials is None:
+                return sock
+            return await self._credentials.connect_tls(sock, self.peer, self._host)
+        raise OSError(f"could not connect to {host}:{port} within {self._connect_timeout_s:g} s")
+
+    async def _serve(self, sock: Socket) -> None:
+        self._backlog.clear()
+        self._backlog_bytes = 0
+        self._has_backlog = trio.Event()
+        self._socket = sock
+        reason = ""
+        hello = self._hello()
+        self.send([hello], len(hello))
+        log.info("peer.dialled", peer=self.peer)
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._write_backlog, sock, nursery.cancel_scope)
+                reason = await wait_for_close(sock, self._host)
+                nursery.cancel_scope.cancel()
+        finally:
+            self._socket = None
+            self._host.notify_closing(sock)
+            sock.close()
+        if reason:
+            self._log_refusal(reason)
+            self._address = (self._address + 1) % len(self._addresses)
+            self._on_refused(self.peer, reason)
+        log.info("peer.lost", peer=self.peer, direction="to")
+        self._on_lost(self.peer)
+
+    def _log_refusal(self, reason: str) -> None:
+        host, port = self._addresses[self._address]
+        address = f"{host}:{port}"
+        if reason == self.refusal:
+            log.debug("peer.dial_refused", peer=self.peer, address=address, reason=reason)
+            return
+        self.refusal = reason
+        log.warning("peer.dial_refused", peer=self.peer, address=address, reason=reason)
+
+    def _log_unreachable(self, error: OSError) -> None:
+        now = trio.current_time()
+        if self._unreachable_since is None:
+            self._unreachable_since = now
+        if self._unreachable_logged or now - self._unreachable_since < UNREACHABLE_WARNING_DELAY_S:
+            return
+        self._unreachable_logged = True
+        host, port = self._addresses[self._address]
+        cause: BaseException = error.__cause__ or error
+        if isinstance(cause, BaseExceptionGroup):  # The group has one error per resolved address.
+            cause = cause.exceptions[0]
+        error_number = cause.errno if isinstance(cause, OSError) else None
+        reason = (
+            os.strerror(error_number)
+            if error_number and error_number > 0
+            else getattr(cause, "strerror", None)
+        )
+        log.warning(
+            "peer.not_reached",
+            peer=self.peer,
+            address=f"{host}:{port}",
+            reason=reason or str(error),
+        )
+
+    def _buffer_unsent(self, parts: Sequence[bytes | memoryview], sent_bytes: int) -> None:
+        for part in parts:
+            if sent_bytes >= len(part):
+                sent_bytes -= len(part)
+                continue
+            unsent = memoryview(part)[sent_bytes:]
+            sent_bytes = 0
+            self._backlog.append(unsent)
+            self._backlog_bytes += len(unsent)
+        self._has_backlog.set()
+
+    async def _write_backlog(self, sock: Socket, scope: trio.CancelScope) -> None:
+        backlog = self._backlog
+        while True:
+            if not backlog:
+                self._has_backlog = trio.Event()
+                await self._has_backlog.wait()
+            await self._host.wait_writable(sock)
+            while backlog:
+                try:
+                    sent_bytes = sock.send(backlog[0])
+                except BlockingIOError:
+                    break
+                except OSError:
+                    scope.cancel()
+                    return
+                self._backlog_bytes -= sent_bytes
+                if sent_bytes < len(backlog[0]):
+                    backlog[0] = backlog[0][sent_bytes:]
+                    break
+                backlog.popleft()
+
+
+async def wait_for_close(sock: Socket, host: Host) -> str:
+    """Wait until an outgoing connection is closed or fails, and return the peer's reason.
+
+    The only data that the peer ever sends on this connection is a rejection reason. Return an empty
+    string if there was none.
+    """
+    received = b""
+    while True:
+        await host.wait_readable(sock)
+        try:
+            content = sock.recv(READ_MIN_BYTES)
+        except BlockingIOError:
+            continue
+        except TlsError as error:
+            # With TLS 1.3, the client does not learn until this point that its certificate was
+            # rejected.
+            return str(error)
+        except OSError:
+            break
+        if not content:
+            break
+        received += content[: REFUSAL_MAX_BYTES - len(received)]
+    return decode_refusal(received)
+
+
+def set_socket_options(sock: Socket) -> None:
+    """Make the socket non-blocking, and set TCP_NODELAY and, if available, TCP_USER_TIMEOUT."""
+    sock.setblocking(False)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if (option := system.TCP_USER_TIMEOUT) is not None:
+        sock.setsockopt(socket.IPPROTO_TCP, option, int(UNACKNOWLEDGED_MAX_S * 1000))

@@ -1,0 +1,1 @@
+"""Opens, writes and reads this member's log, and takes its snapshots."""

@@ -1,0 +1,1 @@
+"""Finds damage, repairs or replaces a member's log, and recovers a group that is lost."""
