@@ -27,7 +27,8 @@ from chaos.recorder import Recorder
 from chaos.server_logs import UNSTRUCTURED, unexpected_errors
 from chaos.verdict import Verdict
 from chaos.workloads.messages import value_of
-from dledger_py.admin import retention, settings
+from dledger_py.admin import retention
+from dledger_py.admin.broker_groups import settings
 from dledger_py.client import connect
 from dledger_py.cluster.errors import ServerFailed
 from dledger_py.cluster.local import LocalCluster

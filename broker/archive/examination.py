@@ -2,7 +2,7 @@
 
 A member may not know yet that its own file is damaged, so the files are read and not just listed.
 
-See also: `salvage` combines the copies, and `admin.lost_chunks` acts on the result.
+See also: `salvage` combines the copies, and `admin.broker_groups.lost_chunks` acts on the result.
 """
 
 from contextlib import ExitStack, closing, suppress

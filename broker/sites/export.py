@@ -5,8 +5,8 @@ learn that its last entries were acknowledged. A message is exported from
 the entry that accepted it, which is its send or its commit, and never from a copy that a timer or a
 retry made. Only if the log was trimmed does a timer's copy stand for an original that may be gone.
 
-See also: `archive_export` reads what has left the log, and `dledger_py.admin.site_export` joins the
-pages.
+See also: `archive_export` reads what has left the log, and `dledger_py.admin.sites.site_export`
+joins the pages.
 """
 
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,8 @@
 Invariants: A reason contains nothing that varies between the messages of a topic, so that the tool
 can count the messages by reason.
 
-See also: `dledger_py.admin.resend_plan` adds the rules that compare messages with each other, and
-docs/guide/operations/site-export.md lists all rules.
+See also: `dledger_py.admin.sites.resend_plan` adds the rules that compare messages with each other,
+and docs/guide/operations/site-export.md lists all rules.
 """
 
 from attrs import frozen

@@ -3,7 +3,7 @@
 A row outlasts its resize, so that a late request cannot pause the topic again. It is deleted with
 its topic, so `topics.TOPICS_MAX` limits the table.
 
-See also: `admin.ordered_resize` decides the steps.
+See also: `admin.queues.ordered_resize` decides the steps.
 """
 
 from typing import Final, NamedTuple

@@ -15,7 +15,7 @@ from chaos.sites.cluster import BROKER_NAME, TwoSites
 from chaos.sites.network import MAIN
 from chaos.workloads.topic_reader import read_to_end
 from dledger_py.admin import Admin
-from dledger_py.admin.requester import decode_response
+from dledger_py.admin.requests.requester import decode_response
 from dledger_py.client import Client, ClientError
 from dledger_py.client.produce.unique_ids import UniqueIds
 from dledger_py.remoting.commands.operations import UpdateBrokerConfig

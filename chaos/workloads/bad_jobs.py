@@ -17,7 +17,7 @@ from chaos.checkers.workers import DeadLetter, repeated
 from chaos.load import RECOVERY_TIMEOUT_S
 from chaos.workloads.messages import value_of
 from chaos.workloads.worker_journal import POLL_INTERVAL_S, Journal
-from dledger_py.admin.dead_letters import dead_letters
+from dledger_py.admin.messages.dead_letters import dead_letters
 from dledger_py.client import Client
 
 OUTAGE, HOT_KEY, SLOW = "outage", "hot-key", "slow"

@@ -3,12 +3,10 @@
 See also: docs/internals/admin-commands.md, which explains how to add an admin command.
 """
 
-from dledger_py.admin.access import PolicyEntry, User
+from dledger_py.admin.access.users import PolicyEntry, User
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.all_groups import PartlyChanged
-from dledger_py.admin.group_sites import GroupSites, Promotion
-from dledger_py.admin.health import Finding, GroupHealth, Health, Severity
-from dledger_py.admin.missing_groups import GroupsMissing, partial_results
+from dledger_py.admin.health.health import Finding, GroupHealth, Health, Severity
+from dledger_py.admin.health.site_health import StandbyHealth
 from dledger_py.admin.records import (
     BrokerState,
     GroupProgress,
@@ -20,7 +18,9 @@ from dledger_py.admin.records import (
     RaftState,
     UnknownName,
 )
-from dledger_py.admin.site_health import StandbyHealth
+from dledger_py.admin.requests.all_groups import PartlyChanged
+from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
+from dledger_py.admin.sites.group_sites import GroupSites, Promotion
 from dledger_py.remoting.commands.events import Event
 from dledger_py.remoting.commands.lost_chunks import ChunkLoss, LostMessages, UnreadableChunk
 from dledger_py.remoting.commands.quotas import QuotaStatus

@@ -30,26 +30,26 @@ from typing import TypeVar
 
 from attrs import frozen
 
-from dledger_py.admin.config_tables import read_groups
-from dledger_py.admin.lost_chunks import ChunkAdmin
-from dledger_py.admin.members import MemberAdmin
-from dledger_py.admin.missing_groups import GroupsMissing, report_missing
-from dledger_py.admin.quotas import QuotaAdmin
+from dledger_py.admin.access.quotas import QuotaAdmin
+from dledger_py.admin.broker_groups.lost_chunks import ChunkAdmin
+from dledger_py.admin.broker_groups.members import MemberAdmin
+from dledger_py.admin.consumers.subscriptions import SubscriptionAdmin
 from dledger_py.admin.records import (
     GroupProgress,
     QueueLag,
     QueueState,
     UnknownName,
 )
-from dledger_py.admin.requester import (
+from dledger_py.admin.requests.config_tables import read_groups
+from dledger_py.admin.requests.missing_groups import GroupsMissing, report_missing
+from dledger_py.admin.requests.requester import (
     absent_groups,
     decode_response,
     groups_of,
     map_concurrently,
     preferred_address,
 )
-from dledger_py.admin.sites import SiteAdmin
-from dledger_py.admin.subscriptions import SubscriptionAdmin
+from dledger_py.admin.sites.sites import SiteAdmin
 from dledger_py.client.errors import (
     ClientError,
     NoRoute,

@@ -13,10 +13,10 @@ from typing import Any
 from attrs import evolve, frozen
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.config_tables import read_groups
-from dledger_py.admin.missing_groups import any_group_suffices
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import (
+from dledger_py.admin.requests.config_tables import read_groups
+from dledger_py.admin.requests.missing_groups import any_group_suffices
+from dledger_py.admin.requests.requester import (
     decode_response,
     leader_of,
     map_concurrently,

@@ -14,11 +14,11 @@ from attrs import evolve, frozen
 
 from dledger_py.admin import message_states
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
-from dledger_py.admin.missing_groups import partial_results
-from dledger_py.admin.queue_browser import address_of
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
+from dledger_py.admin.messages.queue_browser import address_of
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import leader_of, map_concurrently, writable
+from dledger_py.admin.requests.missing_groups import partial_results
+from dledger_py.admin.requests.requester import leader_of, map_concurrently, writable
 from dledger_py.client.errors import AccessDenied, NoRoute, Refused, ResponseError
 from dledger_py.client.transport.connection import HeaderT, Reply
 from dledger_py.remoting.commands.job_actions import (

@@ -15,10 +15,10 @@ from attrs import asdict, define, evolve, field, frozen
 from attrs.filters import exclude
 
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
-from dledger_py.admin.messages import messages_in
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
+from dledger_py.admin.messages.lookups import messages_in
 from dledger_py.admin.records import UnknownName
-from dledger_py.admin.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
 from dledger_py.client.errors import MalformedAnswer, NoRoute, ResponseError
 from dledger_py.client.messages import Message
 from dledger_py.remoting.commands.job_ids import JobId

@@ -15,11 +15,11 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin import messages as lookups
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX, resent_copies
-from dledger_py.admin.missing_groups import GroupsMissing
-from dledger_py.admin.requester import (
+from dledger_py.admin.messages import lookups
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX, resent_copies
+from dledger_py.admin.requests.missing_groups import GroupsMissing
+from dledger_py.admin.requests.requester import (
     decode_response,
     map_concurrently,
     preferred_address,

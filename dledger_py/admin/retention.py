@@ -12,12 +12,12 @@ from typing import Final
 
 from attrs import evolve, frozen
 
-from dledger_py.admin import definitions, stored_settings
 from dledger_py.admin.admin import Admin
-from dledger_py.admin.definition_files import TOPIC
+from dledger_py.admin.definitions import definitions, stored_settings
+from dledger_py.admin.definitions.definition_files import TOPIC
+from dledger_py.admin.definitions.units import format_retention, parse_retention
 from dledger_py.admin.groups import attribute_changes
-from dledger_py.admin.requester import decode_response, map_concurrently
-from dledger_py.admin.units import format_retention, parse_retention
+from dledger_py.admin.requests.requester import decode_response, map_concurrently
 from dledger_py.client.errors import NoRoute, Refused, ResponseError
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule

@@ -22,7 +22,7 @@ from dledger_py.values.quantities import ROCKETMQ_SETTINGS
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.key_moves import KeyMove
+    from dledger_py.admin.queues.key_moves import KeyMove
 
 
 @admin.command("getBrokerConfig")
@@ -36,7 +36,7 @@ def broker_config(
     The command queries one broker, or all leaders in a cluster. Settings are shown under their
     RocketMQ names.
     """
-    from dledger_py.admin import settings
+    from dledger_py.admin.broker_groups import settings
     from dledger_py.client.errors import ConnectionLost
 
     check_single_target(broker, cluster)
@@ -83,7 +83,7 @@ def update_broker_config(
             "the key must not contain '=', and neither the key nor the value may contain a newline"
         )
 
-    from dledger_py.admin import settings
+    from dledger_py.admin.broker_groups import settings
 
     value, description = _plain_setting(key, value)
     addresses = run_admin(
@@ -138,7 +138,7 @@ def update_topic_perm(
 
     If keys would move to other broker groups, the command asks for confirmation.
     """
-    from dledger_py.admin import resizing
+    from dledger_py.admin.queues import resizing
 
     async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
         targets = await admin.masters(cluster, broker, topic=topic)
@@ -183,7 +183,7 @@ def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
 
 async def _explain_closure(admin: "Admin", broker: str) -> None:
     """Tell the operator what happens to the keys of a broker group after `wipeWritePerm`."""
-    from dledger_py.admin import resizing
+    from dledger_py.admin.queues import resizing
     from dledger_py.admin.wording import listing
     from dledger_py.client.errors import ClientError
 
@@ -231,7 +231,7 @@ def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> Non
     The broker asks the producer for the state of the transaction. Running the command twice creates
     two half messages, and the producer may commit both.
     """
-    from dledger_py.admin import settings
+    from dledger_py.admin.broker_groups import settings
 
     address = run_admin(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
     if as_json:

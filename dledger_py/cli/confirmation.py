@@ -10,7 +10,7 @@ from dledger_py.cli.exits import fail
 from dledger_py.cli.output import hint
 
 if TYPE_CHECKING:
-    from dledger_py.admin.key_moves import KeyMove
+    from dledger_py.admin.queues.key_moves import KeyMove
     from dledger_py.admin.retention import Shortening
 
 FORCE: Final = click.option(

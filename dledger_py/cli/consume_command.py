@@ -85,8 +85,8 @@ def consume(
     """
     import trio
 
-    from dledger_py.admin.missing_groups import describe_missing, missing_so_far
-    from dledger_py.admin.topic_reader import open_tail
+    from dledger_py.admin.messages.topic_reader import open_tail
+    from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
     from dledger_py.client import Sql, connect
 
     if tag is not None and sql is not None:

@@ -25,7 +25,7 @@ from dledger_py.cli.quantities import Integer
 from dledger_py.cli.timestamps import format_timestamp
 
 if TYPE_CHECKING:
-    from dledger_py.admin.dead_letters import Resend
+    from dledger_py.admin.messages.dead_letters import Resend
     from dledger_py.client import Client, Message
     from dledger_py.remoting.commands.job_ids import JobId
 
@@ -38,8 +38,8 @@ REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start
 @click.option("--body", is_flag=True, help="Print complete message bodies and reasons.")
 def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
     """List a group's dead letters, oldest first."""
-    from dledger_py.admin import dead_letters as letters
-    from dledger_py.admin.missing_groups import qualified
+    from dledger_py.admin.messages import dead_letters as letters
+    from dledger_py.admin.requests.missing_groups import qualified
     from dledger_py.client.job_requests import dead_letter_marks
     from dledger_py.remoting.commands.offset_ranges import contains
 
@@ -132,7 +132,7 @@ def resend_dead_letters(
 
     The originals remain in the dead-letter topic, and are not resent again without --again.
     """
-    from dledger_py.admin import dead_letters as letters
+    from dledger_py.admin.messages import dead_letters as letters
 
     if resend_all == bool(offsets or jobs):
         raise click.UsageError("specify either --offset, --id or --all")
@@ -188,7 +188,7 @@ def _check_selection(
     group: str, found: "list[Message]", offsets: tuple[int, ...], jobs: "tuple[JobId, ...]"
 ) -> None:
     """Exit unless each offset and each id names exactly one of the dead letters."""
-    from dledger_py.admin.missing_groups import qualified
+    from dledger_py.admin.requests.missing_groups import qualified
 
     ids = [_job_id(letter) for letter in found] if offsets or jobs else []
     matches = {
@@ -221,7 +221,7 @@ def warn_if_unknown(name_servers: str, group: str) -> None:
     This is only a warning, because the group may simply not have had any consumers yet.
     """
     from dledger_py.admin import groups
-    from dledger_py.admin.missing_groups import qualified
+    from dledger_py.admin.requests.missing_groups import qualified
 
     if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
         hint(qualified(f"consumer group {group!r} does not exist"))

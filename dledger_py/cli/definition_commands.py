@@ -16,7 +16,7 @@ from dledger_py.cli.progress import progress_reporter
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.definitions import Change, Plan
+    from dledger_py.admin.definitions.definitions import Change, Plan
     from dledger_py.admin.retention import Shortening
 
 STDIO_PATH: Final = Path("-")
@@ -51,7 +51,7 @@ def export_definitions(
     export is written to standard output. `dledger import` accepts both the exported file and the
     output of `mqadmin exportMetadata`.
     """
-    from dledger_py.admin import definitions
+    from dledger_py.admin.definitions import definitions
 
     with progress_reporter(as_json=as_json) as progress:
         cluster_definitions = run_admin(
@@ -95,7 +95,9 @@ def import_definitions(
     If a retention rule in FILE would delete messages, or if keys would move to other queues, the
     command asks for confirmation.
     """
-    from dledger_py.admin import definition_files, definitions, resizing, retention
+    from dledger_py.admin import retention
+    from dledger_py.admin.definitions import definition_files, definitions
+    from dledger_py.admin.queues import resizing
     from dledger_py.client import AccessDenied
     from dledger_py.readers.text_files import NotText, decode_text, read_file
 
@@ -212,7 +214,7 @@ def _warn(plan: "Plan") -> None:
 
 
 def _format_value(key: str, value: object) -> str:
-    from dledger_py.admin.attribute_values import format_attribute
+    from dledger_py.admin.definitions.attribute_values import format_attribute
 
     if value is None:
         return "(not set)"

@@ -46,7 +46,7 @@ class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only fr
     name = "policy"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        from dledger_py.admin.retry_policies import parse_policy
+        from dledger_py.admin.definitions.retry_policies import parse_policy
 
         try:
             return value if isinstance(value, dict) else parse_policy(value.strip())
@@ -181,7 +181,7 @@ def update_group(
 
 
 async def _similar_group(admin: "Admin", address: str, group: str) -> str | None:
-    from dledger_py.admin.config_tables import read_groups
+    from dledger_py.admin.requests.config_tables import read_groups
     from dledger_py.client.errors import ClientError
 
     try:
@@ -192,8 +192,8 @@ async def _similar_group(admin: "Admin", address: str, group: str) -> str | None
 
 def _describe(changes: dict[str, Any], attributes: str) -> list[str]:
     """Describe the given settings as they were understood, under the names of their options."""
-    from dledger_py.admin.retry_policies import format_policy
-    from dledger_py.admin.units import describe_attributes
+    from dledger_py.admin.definitions.retry_policies import format_policy
+    from dledger_py.admin.definitions.units import describe_attributes
 
     labels = {option.name: option.opts[-1].lstrip("-") for option in update_group.params}
     parts = []
@@ -359,7 +359,7 @@ def consumer_progress(
 
     async def request(admin: "Admin") -> "list[tuple[GroupProgress, MessageCounts | None]]":
         from dledger_py.admin import UnknownName, message_states
-        from dledger_py.admin.topics import unread_lagging_queues
+        from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
 
         try:
             groups = await fetch_progress(admin)

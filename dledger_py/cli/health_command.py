@@ -88,7 +88,7 @@ def health(
     from attrs import evolve
 
     from dledger_py.admin import Admin
-    from dledger_py.admin.machine_health import survey_processes
+    from dledger_py.admin.health.machine_health import survey_processes
 
     if serving and site is not None:
         raise click.UsageError("use either --serving or --voters-at")

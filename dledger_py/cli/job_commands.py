@@ -40,7 +40,7 @@ def list_jobs(
     Waiting jobs are listed soonest first, and dead letters newest first.
     """
     from dledger_py.admin import groups, jobs
-    from dledger_py.admin.missing_groups import qualified
+    from dledger_py.admin.requests.missing_groups import qualified
 
     async def query(admin: "Admin") -> "JobPage":
         try:

@@ -81,7 +81,7 @@ def _change_options(command: Callable[..., None]) -> Callable[..., None]:
 def list_machines(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Show which members and leaders are on which machine."""
     from dledger_py.admin.machines.survey import survey
-    from dledger_py.admin.missing_groups import NO_LEADER, report_missing
+    from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
 
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
     print_records(layout.machines, MACHINE, as_json=as_json)
@@ -141,7 +141,7 @@ def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool)
     """Abandon the moves in progress, and delete their partial copies. Finished moves remain."""
     from dledger_py.admin.machines.planning import plan_cancellation
     from dledger_py.admin.machines.survey import survey
-    from dledger_py.admin.missing_groups import NO_LEADER, report_missing
+    from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
 
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
     report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))

@@ -319,7 +319,7 @@ def _exit_if_unavailable(members: "Sequence[MemberState]", name_servers: str) ->
     **Raises** Exit if a broker group is unavailable, or if clients are routed to a member that does
     not respond.
     """
-    from dledger_py.admin.health import Severity, evaluate_health
+    from dledger_py.admin.health.health import Severity, evaluate_health
 
     if not members:
         fail(f"no broker is registered with {name_servers}")

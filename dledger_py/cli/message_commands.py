@@ -27,8 +27,8 @@ from dledger_py.cli.timestamps import TIMESTAMP, TIMESTAMP_MS_MAX, format_timest
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.messages import Track
-    from dledger_py.admin.traces import Trace
+    from dledger_py.admin.messages.lookups import Track
+    from dledger_py.admin.messages.traces import Trace
     from dledger_py.client import Client, Message, Receipt
 
 BODY_SHOWN_CHARACTERS = 40
@@ -78,11 +78,11 @@ def query_by_key(
 
     The exit code is 1 if no message is found.
     """
-    from dledger_py.admin import messages
+    from dledger_py.admin.messages import lookups
 
     result = run_admin(
         name_servers,
-        lambda admin: messages.search(
+        lambda admin: lookups.search(
             admin, topic, key, begin_ms=begin_ms, end_ms=end_ms, most=limit
         ),
     )
@@ -108,13 +108,13 @@ def _query_by_id(
     async def request(
         admin: "Admin",
     ) -> "tuple[tuple[Message, ...], tuple[Track, ...]]":
-        from dledger_py.admin import messages
+        from dledger_py.admin.messages import lookups
 
         if unique:
-            matches = (await messages.search(admin, topic, message_id, unique=True)).messages
+            matches = (await lookups.search(admin, topic, message_id, unique=True)).messages
         else:
-            matches = await messages.by_id(admin, topic, message_id)
-        return matches, await messages.tracks(admin, matches[0]) if matches else ()
+            matches = await lookups.by_id(admin, topic, message_id)
+        return matches, await lookups.tracks(admin, matches[0]) if matches else ()
 
     matches, tracks = run_admin(name_servers, request)
     if as_json:
@@ -264,7 +264,7 @@ def print_messages(
 
     The messages of the topic are listed queue by queue.
     """
-    from dledger_py.admin.topic_reader import stored_between
+    from dledger_py.admin.messages.topic_reader import stored_between
 
     matches: list[Message] = []
 
@@ -313,11 +313,11 @@ def query_trace(
 
     This command is also available as queryMsgTraceById, as in mqadmin.
     """
-    from dledger_py.admin import messages
+    from dledger_py.admin.messages import lookups
 
     trace = run_admin(
         name_servers,
-        lambda admin: messages.trace(
+        lambda admin: lookups.trace(
             admin, message_id, topic=topic, begin_ms=begin_ms, end_ms=end_ms
         ),
     )

@@ -150,7 +150,7 @@ class _Arguments:
 
     def _user_options(self) -> "UserOptions":
         from dledger_py.access.cluster_keys import ClusterKeys
-        from dledger_py.admin import plain_acl
+        from dledger_py.admin.access import plain_acl
         from dledger_py.migration.live.cluster_view import UserOptions
 
         try:

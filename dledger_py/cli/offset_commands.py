@@ -22,7 +22,7 @@ from dledger_py.values.times import MARKER_MAX, format_time
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.reset_preview import OffsetMove
+    from dledger_py.admin.consumers.reset_preview import OffsetMove
 
 DRY_RUN: Final = click.option(
     "--dry-run", is_flag=True, help="Show how the offsets would move, and change nothing."
@@ -114,7 +114,8 @@ def _reset(
     dry_run: bool,
 ) -> None:
     """Reset the offsets. `target` holds the keyword arguments of `groups.reset`."""
-    from dledger_py.admin import groups, reset_preview
+    from dledger_py.admin import groups
+    from dledger_py.admin.consumers import reset_preview
 
     target = {"at_ms": groups.END_OF_QUEUE_MS} | target
     change = f"{group} in {topic} to {_describe(target)}{_describe_scope(target)}"
@@ -237,7 +238,8 @@ def clone_offsets(
     """Copy a topic's offsets to another consumer group."""
 
     async def request(admin: "Admin") -> "tuple[OffsetMove, ...]":
-        from dledger_py.admin import UnknownName, groups, reset_preview
+        from dledger_py.admin import UnknownName, groups
+        from dledger_py.admin.consumers import reset_preview
         from dledger_py.remoting.commands.gaps import Gaps
 
         progress = await admin.consumer_progress(source, topic=topic)

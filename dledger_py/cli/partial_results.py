@@ -9,11 +9,12 @@ from dledger_py.cli.output import hint
 
 
 def naming_missing_groups(command: Callable[..., None]) -> Callable[..., None]:
-    """Decorate a command that connects to a cluster. See `dledger_py.admin.missing_groups`."""
+    """Decorate a command that connects to a cluster. See `admin.requests.missing_groups`."""
 
     @wraps(command)
     def run(*arguments: Any, **options: Any) -> None:
-        from dledger_py.admin import GroupsMissing, UnknownName, missing_groups
+        from dledger_py.admin import GroupsMissing, UnknownName
+        from dledger_py.admin.requests import missing_groups
         from dledger_py.client.errors import NoRoute
 
         with missing_groups.partial_results() as missing:

@@ -157,7 +157,7 @@ def import_accounts(
     target: AccessTarget, file: Path, dry_run: bool, replace: bool, as_json: bool
 ) -> None:
     """Import users and policies from RocketMQ's plain_acl.yml."""
-    from dledger_py.admin import plain_acl
+    from dledger_py.admin.access import plain_acl
     from dledger_py.client.errors import ClientError
 
     try:
@@ -217,7 +217,7 @@ def _set_entries(
     as_json: bool,
 ) -> None:
     from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
-    from dledger_py.admin.access import as_acls, entries_for
+    from dledger_py.admin.access.users import as_acls, entries_for
 
     resources = [parse_resource(text) for text in resources]
     actions = [parse_word("action", word, ACTIONS) for word in _words(actions)]

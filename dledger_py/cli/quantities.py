@@ -38,7 +38,7 @@ class Attributes(click.ParamType):  # type: ignore[type-arg]  # generic only fro
     name = "text"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        from dledger_py.admin.units import plain_attribute_changes
+        from dledger_py.admin.definitions.units import plain_attribute_changes
 
         try:
             return plain_attribute_changes(value)

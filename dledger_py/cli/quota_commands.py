@@ -129,7 +129,7 @@ def _change(
     direction: str | None,
     rates: tuple[int | None, int | None],
 ) -> None:
-    from dledger_py.admin.quotas import quota_request, store_quota
+    from dledger_py.admin.access.quotas import quota_request, store_quota
 
     given = [(kind, name) for kind, name in subjects.items() if name is not None]
     if len(given) != 1:

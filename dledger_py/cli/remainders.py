@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from dledger_py.cli.output import columns, print_table
 
 if TYPE_CHECKING:
-    from dledger_py.admin.backlog import Remainder
+    from dledger_py.admin.broker_groups.backlog import Remainder
 
 TIME_S_MAX: Final = 250_000_000_000  # `datetime` ends with the year 9999, but a rule need not.
 

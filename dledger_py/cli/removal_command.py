@@ -28,7 +28,7 @@ def remove_broker_group(
     If the group is started again, it rejoins the cluster, and the keys move back. An empty group
     may take over its name.
     """
-    from dledger_py.admin import removal
+    from dledger_py.admin.broker_groups import removal
     from dledger_py.admin.wording import listing
 
     names = frozenset(brokers)

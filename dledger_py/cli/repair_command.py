@@ -14,7 +14,7 @@ from dledger_py.cli.output import Field, hint, print_records, say
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.definition_repair import Repair, RepairPlan
+    from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
     from dledger_py.admin.retention import Shortening
 
 
@@ -62,7 +62,8 @@ def repair_definitions(
     The newest change of each definition wins, including a deletion. Every broker group must be
     running. The exit code is 1 if a difference cannot be repaired.
     """
-    from dledger_py.admin import definition_repair, retention
+    from dledger_py.admin import retention
+    from dledger_py.admin.definitions import definition_repair
 
     async def prepare(client: "Admin") -> "tuple[RepairPlan, Sequence[Shortening]]":
         plan = await definition_repair.plan(client, cluster, source)

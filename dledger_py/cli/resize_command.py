@@ -17,7 +17,7 @@ from dledger_py.cli.durations import Duration
 from dledger_py.cli.output import hint, print_json, say
 
 if TYPE_CHECKING:
-    from dledger_py.admin.ordered_resize import Resizer
+    from dledger_py.admin.queues.ordered_resize import Resizer
     from dledger_py.remoting.commands.resizes import Phase
 
 REPORT_INTERVAL_S: Final = 5.0
@@ -93,7 +93,7 @@ def resize_topic(
     """
     import trio
 
-    from dledger_py.admin import ordered_resize
+    from dledger_py.admin.queues import ordered_resize
 
     if abort == bool(queues or add or remove) or {*add} & {*remove}:
         raise click.UsageError(

@@ -19,7 +19,7 @@ def topic_retention(name_servers: str, as_json: bool, topic: str) -> None:
     To change the rule, use updateTopic --retention.
     """
     from dledger_py.admin import retention
-    from dledger_py.admin.units import format_retention
+    from dledger_py.admin.definitions.units import format_retention
 
     def rule_text(row: "TopicRetention") -> str:
         keeps = row.rule is None and row.storage is not None and row.storage.keeps_unfinished

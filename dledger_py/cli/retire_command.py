@@ -14,8 +14,8 @@ from dledger_py.cli.remainders import print_remainders
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.backlog import Remainder
-    from dledger_py.admin.retirement import Group
+    from dledger_py.admin.broker_groups.backlog import Remainder
+    from dledger_py.admin.broker_groups.retirement import Group
 
 NEXT_STEPS: Final = {
     "open": "Topics that were created in the meantime may need spreadTopics.",
@@ -75,7 +75,7 @@ def retire_broker_group(
     """
     from attrs import asdict
 
-    from dledger_py.admin import retirement
+    from dledger_py.admin.broker_groups import retirement
     from dledger_py.remoting.commands.peers import Stage
 
     if remove and reopen:
@@ -128,7 +128,7 @@ async def _close(group: "Group", route_wait_s: float, *, dry_run: bool, force: b
     """Move the group's keys, and make it reject sends once producers have had time to notice."""
     import trio
 
-    from dledger_py.admin import removal, retirement
+    from dledger_py.admin.broker_groups import removal, retirement
     from dledger_py.admin.wording import listing
     from dledger_py.remoting.commands.peers import Stage
 

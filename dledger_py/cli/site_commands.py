@@ -91,7 +91,7 @@ def status(name_servers: str, as_json: bool, broker_name: str | None) -> None:
 
     The exit code is 1 if the old site still serves clients after a promotion (a split brain).
     """
-    from dledger_py.admin.missing_groups import NOT_RESPONDING, report_missing
+    from dledger_py.admin.requests.missing_groups import NOT_RESPONDING, report_missing
 
     groups = run_admin(name_servers, lambda admin: admin.site_status(broker_name=broker_name))
     print_records([row for group in groups for row in _rows(group)], MEMBER, as_json=as_json)
@@ -197,7 +197,7 @@ def rejoin(
 
 
 def _promotion_outcome(group: "GroupSites", chosen: "Promotion", *, dry_run: bool) -> _Outcome:
-    from dledger_py.admin.sites import describe_loss
+    from dledger_py.admin.sites.sites import describe_loss
     from dledger_py.terms import epoch_of
 
     verb, is_needed = "would be" if dry_run else "was", chosen.state != "active"
@@ -234,7 +234,7 @@ def _change_groups(
     as_json: bool,
 ) -> None:
     """Change all broker groups concurrently, so that one group's failure delays no other."""
-    from dledger_py.admin.requester import map_concurrently
+    from dledger_py.admin.requests.requester import map_concurrently
     from dledger_py.client.errors import ClientError
 
     async def change_one(admin: "Admin", group: "GroupSites") -> tuple[str, _Outcome]:
@@ -292,7 +292,7 @@ def _explanations(group: "GroupSites") -> Iterator[str]:
 
 
 def _summary(group: "GroupSites") -> str:
-    from dledger_py.admin.sites import describe_loss
+    from dledger_py.admin.sites.sites import describe_loss
 
     states = {reported.state for reported in group.statuses.values()}
     if group.leader is None and (

@@ -15,9 +15,9 @@ from dledger_py.cli.site_commands import BROKER_GROUP
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.resend_plan import TopicSummary
-    from dledger_py.admin.site_export import GroupExport
-    from dledger_py.admin.site_resend import Resender
+    from dledger_py.admin.sites.resend_plan import TopicSummary
+    from dledger_py.admin.sites.site_export import GroupExport
+    from dledger_py.admin.sites.site_resend import Resender
 
 EXPORTED = (
     Field("brokerName", "Broker Name", "broker_name"),
@@ -55,7 +55,7 @@ def export_messages(
     Run this after a promotion and before SITE rejoins. Both sites must be running, and FILE must
     not exist.
     """
-    from dledger_py.admin.site_export import export_site
+    from dledger_py.admin.sites.site_export import export_site
 
     async def export(admin: "Admin") -> "list[GroupExport]":
         groups = await admin.site_status(broker_name=broker_name)
@@ -107,7 +107,7 @@ def resend_messages(
     The messages keep their order, ids and delivery times. The command skips and lists those that
     are transient, or that contradict what the promoted site has decided. It is safe to repeat.
     """
-    from dledger_py.admin.site_resend import Resender
+    from dledger_py.admin.sites.site_resend import Resender
 
     if not path.is_file():
         raise click.UsageError(f"{path} must be a regular file, because it is read several times")
@@ -140,7 +140,7 @@ def _print_summary(topics: "list[TopicSummary]", *, as_json: bool) -> None:
 
 
 def _report(resender: "Resender", *, as_json: bool) -> None:
-    from dledger_py.admin.resend_plan import ALREADY_STORED
+    from dledger_py.admin.sites.resend_plan import ALREADY_STORED
 
     sent, line, topics = resender.sent, resender.next_line, resender.topics or ()
     if as_json:

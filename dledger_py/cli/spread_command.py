@@ -10,8 +10,8 @@ from dledger_py.cli.output import columns, hint, print_json, print_table, say
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin
-    from dledger_py.admin.key_moves import KeyMove
-    from dledger_py.admin.spreading import Spread
+    from dledger_py.admin.queues.key_moves import KeyMove
+    from dledger_py.admin.queues.spreading import Spread
 
 
 @admin.command("spreadTopics")
@@ -45,7 +45,8 @@ def spread_topics(
     groups. Nothing that a broker group already has is overwritten. If keys would move to other
     queues, the command asks for confirmation.
     """
-    from dledger_py.admin import definitions, resizing, spreading
+    from dledger_py.admin.definitions import definitions
+    from dledger_py.admin.queues import resizing, spreading
     from dledger_py.admin.wording import listing
 
     async def prepare(admin: "Admin") -> "tuple[Spread, tuple[KeyMove, ...]]":

@@ -33,9 +33,9 @@ from dledger_py.cli.timestamps import format_timestamp
 
 if TYPE_CHECKING:
     from dledger_py.admin import Admin, QueueState
-    from dledger_py.admin.key_moves import KeyMove
+    from dledger_py.admin.consumers.unread_queues import UnreadQueues
+    from dledger_py.admin.queues.key_moves import KeyMove
     from dledger_py.admin.retention import TopicUpdate
-    from dledger_py.admin.topics import UnreadQueues
     from dledger_py.remoting.commands.message_states import MessageCounts
 
 QUEUES: Final = Integer(0, 65_536)
@@ -134,7 +134,7 @@ def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
 
     async def request(admin: "Admin") -> "tuple[tuple[QueueState, ...], MessageCounts | None]":
         from dledger_py.admin import message_states
-        from dledger_py.admin.topics import unread_queues
+        from dledger_py.admin.consumers.unread_queues import unread_queues
 
         queues = await admin.topic_status(topic)
         warn_about_unread(await unread_queues(admin, topic))
@@ -211,9 +211,11 @@ def update_topic(
     retention rule would delete messages, or if keys would move to other queues, the command asks
     for confirmation.
     """
-    from dledger_py.admin import definitions, placement, resizing, retention
-    from dledger_py.admin.missing_groups import missing_so_far
-    from dledger_py.admin.requester import map_concurrently
+    from dledger_py.admin import retention
+    from dledger_py.admin.definitions import definitions
+    from dledger_py.admin.queues import placement, resizing
+    from dledger_py.admin.requests.missing_groups import missing_so_far
+    from dledger_py.admin.requests.requester import map_concurrently
 
     check_single_target(broker, cluster)
     perm = None if settings["perm"] is None else int(settings["perm"])
@@ -306,7 +308,7 @@ def _report_update(topic: str, update: "TopicUpdate", changes: list[str], *, dry
 
 async def warn_if_missing(admin: "Admin", topic: str) -> None:
     """Tell the user if a topic does not exist, and name a similar one."""
-    from dledger_py.admin.missing_groups import qualified
+    from dledger_py.admin.requests.missing_groups import qualified
     from dledger_py.client.errors import ClientError, NoRoute
 
     try:
@@ -321,7 +323,7 @@ async def warn_if_missing(admin: "Admin", topic: str) -> None:
 
 async def _similar_topic(admin: "Admin", topic: str) -> str | None:
     """Return the existing topic whose name is most like this one, if any is close."""
-    from dledger_py.admin.missing_groups import missing_so_far, partial_results
+    from dledger_py.admin.requests.missing_groups import missing_so_far, partial_results
     from dledger_py.client.errors import ClientError
 
     if missing_so_far():  # The name may be right, and the topic in a missing broker group.
@@ -343,7 +345,11 @@ def similar_name(name: str, existing: Iterable[str]) -> str | None:
 
 def _describe(settings: dict[str, Any]) -> list[str]:
     """Describe the given settings as they were understood."""
-    from dledger_py.admin.units import describe_attributes, format_retention, parse_retention
+    from dledger_py.admin.definitions.units import (
+        describe_attributes,
+        format_retention,
+        parse_retention,
+    )
 
     labels = {"read": "readQueueNums", "write": "writeQueueNums", "perm": "perm", "order": "order"}
     parts = [
@@ -357,7 +363,7 @@ def _describe(settings: dict[str, Any]) -> list[str]:
 
 
 def _check_rule(rule: str | None, attributes: str) -> None:
-    from dledger_py.admin.units import parse_retention
+    from dledger_py.admin.definitions.units import parse_retention
 
     if rule is None:
         return
@@ -392,8 +398,8 @@ def delete_topic(
     If the topic remains in another cluster, so that keys move there, the command asks for
     confirmation.
     """
-    from dledger_py.admin import resizing
-    from dledger_py.admin.missing_groups import missing_so_far
+    from dledger_py.admin.queues import resizing
+    from dledger_py.admin.requests.missing_groups import missing_so_far
 
     async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
         return await resizing.preview_removal(admin, cluster or await admin.only_cluster(), topic)
@@ -437,7 +443,7 @@ async def _unread_after_update(
 ) -> "tuple[UnreadQueues, ...]":
     """Return the queues that no consumer reads, or () if the update changed no queue count."""
     from dledger_py.admin import partial_results
-    from dledger_py.admin.topics import unread_queues
+    from dledger_py.admin.consumers.unread_queues import unread_queues
     from dledger_py.client.errors import ClientError
 
     if settings["read"] is None and settings["write"] is None:

@@ -218,7 +218,7 @@ def _set_secret(
 
     The credentials file is written first, so that an invalid path leaves the cluster unchanged.
     """
-    from dledger_py.admin.access import SECRET_BYTES
+    from dledger_py.admin.access.users import SECRET_BYTES
     from dledger_py.client.credentials import Credentials
     from dledger_py.client.errors import Refused
 

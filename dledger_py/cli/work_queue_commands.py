@@ -24,7 +24,7 @@ IGNORED_PARENT = click.option(
 @click.option("-c", "--cluster", help="Query only the brokers of this cluster.")
 def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Count the lite topics of each broker group."""
-    from dledger_py.admin import work_queues
+    from dledger_py.admin.consumers import work_queues
 
     infos = run_admin(name_servers, lambda admin: work_queues.broker_lite_info(admin, cluster))
     if as_json:
@@ -50,7 +50,7 @@ def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> N
 @PARENT
 def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
     """Count a parent's lite topics, and list its lite groups."""
-    from dledger_py.admin import work_queues
+    from dledger_py.admin.consumers import work_queues
 
     infos = run_admin(name_servers, lambda admin: work_queues.parent_info(admin, parent))
     if as_json:
@@ -80,7 +80,7 @@ def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) ->
 
     The exit code is 1 if the lite topic has neither messages nor subscribers.
     """
-    from dledger_py.admin import work_queues
+    from dledger_py.admin.consumers import work_queues
 
     infos = run_admin(name_servers, lambda admin: work_queues.lite_topic_info(admin, parent, name))
     offsets = {
@@ -113,7 +113,7 @@ def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: st
 
     The exit code is 1 if the client has no subscription.
     """
-    from dledger_py.admin import work_queues
+    from dledger_py.admin.consumers import work_queues
     from dledger_py.remoting.commands.lite_admin import LIST_MAX
 
     infos = run_admin(
@@ -158,7 +158,7 @@ def lite_group_info(
     name_servers: str, as_json: bool, group: str, name: str | None, top: int
 ) -> None:
     """Show where a lite group is furthest behind."""
-    from dledger_py.admin import work_queues
+    from dledger_py.admin.consumers import work_queues
 
     infos = run_admin(
         name_servers,
@@ -217,7 +217,7 @@ def blocked_message_groups(
     This applies to consumer groups that keep order per message group. The message groups with the
     most failed attempts are listed first.
     """
-    from dledger_py.admin import work_queues
+    from dledger_py.admin.consumers import work_queues
     from dledger_py.remoting.commands.json_bodies import plain
 
     blocked = run_admin(

@@ -41,7 +41,7 @@ import trio
 from attrs import define, field, frozen
 
 from dledger_py.admin import Admin
-from dledger_py.admin.requester import TIMEOUT_S
+from dledger_py.admin.requests.requester import TIMEOUT_S
 from dledger_py.cluster.errors import AlreadyRunning, ClusterError, NoLeader
 from dledger_py.cluster.layout import (
     BROKER_BASE_PORT,

@@ -14,7 +14,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
-from dledger_py.admin.missing_groups import partial_results
+from dledger_py.admin.requests.missing_groups import partial_results
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.client.transport.tls import Tls, find_context
 from dledger_py.console import assets

@@ -10,9 +10,10 @@ from typing import Final
 import trio
 from attrs import define, field, frozen
 
-from dledger_py.admin import Admin, messages
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin import Admin
+from dledger_py.admin.messages import lookups
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.client import Message
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console.formats import reason
@@ -40,7 +41,7 @@ class Lifecycle:
     """A message's steps in chronological order, and the reasons why some steps may be missing."""
 
     steps: list[Step] = field(factory=list)
-    tracks: tuple[messages.Track, ...] = ()
+    tracks: tuple[lookups.Track, ...] = ()
     gaps: set[str] = field(factory=set)
     is_traced: bool = False
 
@@ -78,7 +79,7 @@ class _Search:
         original = (*await self._copies(message.topic), message)[0] if is_copy else message
         self._add_copy(original, "Stored", "good")
         with self._recording_gaps():
-            lifecycle.tracks = (await messages.tracks(self.admin, original))[: GROUPS_MAX + 1]
+            lifecycle.tracks = (await lookups.tracks(self.admin, original))[: GROUPS_MAX + 1]
         if len(lifecycle.tracks) > GROUPS_MAX:
             lifecycle.tracks = lifecycle.tracks[:GROUPS_MAX]
             lifecycle.gaps.add(f"Only the first {GROUPS_MAX} consumer groups were searched.")
@@ -104,7 +105,7 @@ class _Search:
             self._add_copy(copy, "Dead letter", "bad", group)
 
     async def _add_traces(self) -> None:
-        trace = await messages.trace(self.admin, self.message.message_id)
+        trace = await lookups.trace(self.admin, self.message.message_id)
         self.lifecycle.is_traced = bool(trace.consumed)
         for delivery in trace.consumed:
             outcome = "Handled in" if delivery.success else "Failed after"
@@ -134,7 +135,7 @@ class _Search:
     async def _copies(self, topic: str) -> tuple[Message, ...]:
         copies: tuple[Message, ...] = ()
         with self._recording_gaps():
-            result = await messages.search(self.admin, topic, self.message.message_id, unique=True)
+            result = await lookups.search(self.admin, topic, self.message.message_id, unique=True)
             copies = result.messages
         return copies
 

@@ -12,7 +12,7 @@ from starlette.datastructures import QueryParams
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 
-from dledger_py.admin.missing_groups import describe_missing, missing_so_far
+from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.client import Queue
 from dledger_py.client.errors import Refused
 from dledger_py.console.checks import Rejected

@@ -10,8 +10,9 @@ from typing import Any, Final
 
 from attrs import Factory, frozen
 
-from dledger_py.admin import retention, retry_policies, units
-from dledger_py.admin.definition_files import Settings
+from dledger_py.admin import retention
+from dledger_py.admin.definitions import retry_policies, units
+from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.console.checks import Rejected
 from dledger_py.console.storage import DefaultRetention
 from dledger_py.remoting.commands.attribute_names import (

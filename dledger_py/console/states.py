@@ -12,7 +12,7 @@ from attrs import evolve, frozen
 
 from dledger_py.admin import Admin, message_states
 from dledger_py.admin.message_states import Locations
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.client.errors import ClientError
 from dledger_py.console import summaries
 from dledger_py.console.viewer import Viewer

@@ -8,9 +8,9 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.admin import Admin, retention
-from dledger_py.admin.requester import map_concurrently, preferred_address
-from dledger_py.admin.settings import read_settings
-from dledger_py.admin.units import NO_RULE, format_retention
+from dledger_py.admin.broker_groups.settings import read_settings
+from dledger_py.admin.definitions.units import NO_RULE, format_retention
+from dledger_py.admin.requests.requester import map_concurrently, preferred_address
 from dledger_py.client.errors import ClientError
 from dledger_py.console import states
 from dledger_py.console.page_request import PageRequest

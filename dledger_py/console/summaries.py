@@ -6,19 +6,12 @@ from typing import Final
 
 from attrs import frozen
 
-from dledger_py.admin import (
-    Admin,
-    GroupProgress,
-    QueueState,
-    UnknownName,
-    groups,
-    message_states,
-    work_queues,
-)
-from dledger_py.admin.config_tables import read_groups
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX
-from dledger_py.admin.missing_groups import GroupsMissing, partial_results
-from dledger_py.admin.requester import map_concurrently, preferred_address
+from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, groups, message_states
+from dledger_py.admin.consumers import work_queues
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
+from dledger_py.admin.requests.config_tables import read_groups
+from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
+from dledger_py.admin.requests.requester import map_concurrently, preferred_address
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute, ResponseError
 from dledger_py.console.formats import reason
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT

@@ -18,8 +18,8 @@ import trio
 from attrs import evolve
 
 from dledger_py.admin import Admin, NameServerState
-from dledger_py.admin.health import evaluate_health
-from dledger_py.admin.missing_groups import partial_results, report_missing
+from dledger_py.admin.health.health import evaluate_health
+from dledger_py.admin.requests.missing_groups import partial_results, report_missing
 from dledger_py.client import Client, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import AccessDenied, ClientError

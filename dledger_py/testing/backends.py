@@ -10,7 +10,7 @@ import trio
 from attrs import field, frozen
 
 from dledger_py.admin import Admin, groups
-from dledger_py.admin.topic_reader import read_range
+from dledger_py.admin.messages.topic_reader import read_range
 from dledger_py.broker.state import names
 from dledger_py.client import Client, Message, Queue, Receipt, connect
 from dledger_py.client.errors import NoRoute

@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from dledger_py.access import guard, permissions
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, groups
-from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter, resent_copies
+from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter, resent_copies
 from dledger_py.cli.main import cli
 from dledger_py.client import AccessDenied, ResponseError, connect
 from dledger_py.embedded import Options

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from dledger_py.admin.dead_letters import resend_dead_letter
+from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import Queue, job_requests
 
 

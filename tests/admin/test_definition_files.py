@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dledger_py.admin.definition_files import PROBLEMS_MAX, DefinitionsError, from_text
+from dledger_py.admin.definitions.definition_files import PROBLEMS_MAX, DefinitionsError, from_text
 
 
 def topic(members):

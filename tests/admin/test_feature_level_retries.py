@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.admin import Admin
-from dledger_py.admin.requester import FEATURE_LEVEL_RETRIES, Requester
+from dledger_py.admin.requests.requester import FEATURE_LEVEL_RETRIES, Requester
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.commands.groups import CreateGroup
 from dledger_py.remoting.wire.codes import ResponseCode

@@ -4,9 +4,13 @@ from typing import Any
 
 import pytest
 
-from dledger_py.admin.health import Health, Severity, evaluate_health
-from dledger_py.admin.membership import identify_members, merge_cluster_info, unregistered_members
+from dledger_py.admin.health.health import Health, Severity, evaluate_health
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, NameServerState
+from dledger_py.admin.requests.membership import (
+    identify_members,
+    merge_cluster_info,
+    unregistered_members,
+)
 from dledger_py.client.errors import Unreachable
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from tests.admin.member_reports import DOWN, VOTERS, down, member, name_server

@@ -9,17 +9,10 @@ import pytest
 import trio
 from attrs import evolve, frozen
 
-from dledger_py.admin import (
-    Admin,
-    UnknownName,
-    dead_letters,
-    groups,
-    job_actions,
-    jobs,
-    message_states,
-    requester,
-)
+from dledger_py.admin import Admin, UnknownName, groups, job_actions, jobs, message_states
 from dledger_py.admin.job_actions import JobGone
+from dledger_py.admin.messages import dead_letters
+from dledger_py.admin.requests import requester
 from dledger_py.broker.jobs import waiting_jobs
 from dledger_py.broker.leadership import feature_levels
 from dledger_py.broker.state import pops

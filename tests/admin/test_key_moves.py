@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from dledger_py.admin.key_moves import Backlog, KeyMove, MovedShare, moved_share
+from dledger_py.admin.queues.key_moves import Backlog, KeyMove, MovedShare, moved_share
 from dledger_py.client.produce.queue_choice import by_key
 from dledger_py.proxy.produce.send_handler import _queue_number
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from dledger_py.admin import UnknownName, groups, spreading
+from dledger_py.admin import UnknownName, groups
+from dledger_py.admin.queues import spreading
 from dledger_py.remoting.commands.groups import DeleteGroup, UnsubscribeGroup
 from dledger_py.remoting.commands.topics import DeleteTopic
 from tests.admin.broker_groups import open_groups

@@ -4,8 +4,8 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin import Admin, GroupsMissing, groups, partial_results
-from dledger_py.admin.all_groups import GroupEndpoint
-from dledger_py.admin.health import evaluate_health
+from dledger_py.admin.health.health import evaluate_health
+from dledger_py.admin.requests.all_groups import GroupEndpoint
 from dledger_py.client.errors import NoRoute
 from dledger_py.remoting.commands.operations import GetFeatureLevel
 from dledger_py.remoting.commands.routes import BrokerData

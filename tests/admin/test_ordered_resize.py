@@ -9,8 +9,9 @@ import pytest
 import trio
 from attrs import evolve
 
-from dledger_py.admin import GroupsMissing, ordered_resize
-from dledger_py.admin.ordered_resize import Resizer, plan, prepare, survey
+from dledger_py.admin import GroupsMissing
+from dledger_py.admin.queues import ordered_resize
+from dledger_py.admin.queues.ordered_resize import Resizer, plan, prepare, survey
 from dledger_py.client import connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
 from dledger_py.remoting.commands.json_bodies import encode_body

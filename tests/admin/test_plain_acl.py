@@ -6,8 +6,8 @@ from itertools import product
 import pytest
 
 from dledger_py.access.policies import Policies, parse_acl
-from dledger_py.admin import plain_acl
-from dledger_py.admin.access import as_acls
+from dledger_py.admin.access import plain_acl
+from dledger_py.admin.access.users import as_acls
 
 ACCOUNT = "accounts:\n- accessKey: app\n  secretKey: hunter2\n"
 

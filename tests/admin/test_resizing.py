@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from dledger_py.admin import Admin, groups, ordering, resizing
-from dledger_py.admin.key_moves import Backlog
+from dledger_py.admin import Admin, groups
+from dledger_py.admin.queues import ordering, resizing
+from dledger_py.admin.queues.key_moves import Backlog
 from dledger_py.cli import confirmation
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections, GroupList

@@ -5,8 +5,8 @@ import json
 import pytest
 from attrs import evolve
 
-from dledger_py.admin.health import Severity, evaluate_health
-from dledger_py.admin.membership import identify_members
+from dledger_py.admin.health.health import Severity, evaluate_health
+from dledger_py.admin.requests.membership import identify_members
 from dledger_py.terms import first_term_of
 from tests.admin.member_reports import member, name_server
 

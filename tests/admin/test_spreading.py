@@ -6,8 +6,9 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from dledger_py.admin import groups, spreading
-from dledger_py.admin.settings import update as update_settings
+from dledger_py.admin import groups
+from dledger_py.admin.broker_groups.settings import update as update_settings
+from dledger_py.admin.queues import spreading
 from dledger_py.client import connect
 from dledger_py.remoting.commands.assignments import RequestMode, SetRequestMode
 from dledger_py.remoting.commands.json_bodies import encode_body

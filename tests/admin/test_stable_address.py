@@ -7,8 +7,10 @@ import pytest
 import trio
 from attrs import define, frozen
 
-from dledger_py.admin import Admin, MembersOutOfReach, Severity, groups, messages, settings
-from dledger_py.admin.requester import decode_response
+from dledger_py.admin import Admin, MembersOutOfReach, Severity, groups
+from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.messages import lookups
+from dledger_py.admin.requests.requester import decode_response
 from dledger_py.broker.statistics.histories import HISTORY_UPDATE_S
 from dledger_py.client import connect
 from dledger_py.client.errors import Unreachable
@@ -153,7 +155,7 @@ async def test_a_client_that_reaches_only_a_follower_gets_up_to_date_results(tmp
         assert balancer.port == port
         older_id = offset_message_id(pack_host(*leader.address), position)
         for message_id in (receipt.offset_message_id, older_id, receipt.message_id):
-            (message,) = await messages.by_id(admin, "Orders", message_id)
+            (message,) = await lookups.by_id(admin, "Orders", message_id)
             assert b"first" == message.body
 
         health = await admin.health()

@@ -3,10 +3,14 @@
 import pytest
 from attrs import evolve
 
-from dledger_py.admin.health import Severity, evaluate_health
-from dledger_py.admin.membership import identify_members, merge_cluster_info
+from dledger_py.admin.health.health import Severity, evaluate_health
+from dledger_py.admin.health.stable_addresses import (
+    addresses_of,
+    describe_failure,
+    describe_wrong_broker,
+)
 from dledger_py.admin.records import StableAddressState
-from dledger_py.admin.stable_addresses import addresses_of, describe_failure, describe_wrong_broker
+from dledger_py.admin.requests.membership import identify_members, merge_cluster_info
 from dledger_py.client.errors import TlsFailed
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from tests.admin.member_reports import down, member, name_server

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 import pytest
 import trio.testing
 
-from dledger_py.admin.topic_reader import open_tail
+from dledger_py.admin.messages.topic_reader import open_tail
 from dledger_py.client import ClientError, PullStatus, Queue, ResponseError
 from dledger_py.remoting.wire.codes import ResponseCode
 

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from dledger_py.admin.traces import (
+from dledger_py.admin.messages.traces import (
     Consumed,
     DeliveryFinished,
     DeliveryStarted,

@@ -2,8 +2,12 @@
 
 import pytest
 
-from dledger_py.admin.definitions import may_keep_less
-from dledger_py.admin.units import format_retention, parse_retention, plain_attribute_changes
+from dledger_py.admin.definitions.definitions import may_keep_less
+from dledger_py.admin.definitions.units import (
+    format_retention,
+    parse_retention,
+    plain_attribute_changes,
+)
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 
 

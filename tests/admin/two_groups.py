@@ -8,7 +8,8 @@ import trio
 from attrs import define
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import Admin, groups, requester
+from dledger_py.admin import Admin, groups
+from dledger_py.admin.requests import requester
 from dledger_py.client import connect
 from dledger_py.client.errors import ClientError, NoRoute, Unreachable
 from dledger_py.client.transport.pool import Pool

@@ -13,7 +13,7 @@ import trustme
 from anyio.from_thread import start_blocking_portal
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin.all_groups import GroupEndpoint
+from dledger_py.admin.requests.all_groups import GroupEndpoint
 from dledger_py.client import Unreachable, connect
 from dledger_py.client.shared import SharedClient
 from dledger_py.cluster.local import LocalCluster

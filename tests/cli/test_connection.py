@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.admin.definitions import BUILT_IN_GROUPS
+from dledger_py.admin.definitions.definitions import BUILT_IN_GROUPS
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
 from dledger_py.cli.admin_group import admin
 from dledger_py.cli.connection import saved_address

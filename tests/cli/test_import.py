@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from dledger_py.admin import definitions
+from dledger_py.admin.definitions import definitions
 from dledger_py.broker.admin import dry_run
 
 INVOICES = {"readQueueNums": 8, "writeQueueNums": 8, "attributes": {"message.type": "FIFO"}}

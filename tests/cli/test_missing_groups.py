@@ -7,7 +7,8 @@ import click
 import pytest
 import structlog
 
-from dledger_py.admin import all_groups, settings
+from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.requests import all_groups
 from dledger_py.cli.main import cli
 from dledger_py.client.errors import ConnectionLost
 from tests.admin.two_groups import OUTAGES, SECRET, USER, without_broker_b

@@ -5,7 +5,7 @@ import signal
 import pytest
 import trio
 
-from dledger_py.admin import ordered_resize
+from dledger_py.admin.queues import ordered_resize
 from dledger_py.remoting.commands.resizes import Resize
 
 

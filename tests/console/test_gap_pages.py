@@ -2,7 +2,8 @@
 
 from contextlib import asynccontextmanager
 
-from dledger_py.admin import Admin, groups, queue_browser
+from dledger_py.admin import Admin, groups
+from dledger_py.admin.messages import queue_browser
 from dledger_py.client import connect
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.ledger.machine import LOSS_COMMAND

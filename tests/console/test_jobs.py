@@ -6,7 +6,8 @@ import re
 import pytest
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import dead_letters, job_actions, jobs
+from dledger_py.admin import job_actions, jobs
+from dledger_py.admin.messages import dead_letters
 from dledger_py.client import connect
 from dledger_py.console.formats import link
 from dledger_py.console.pages import dead_letters as dead_letter_pages

@@ -12,8 +12,9 @@ import structlog
 import trio
 from click.testing import CliRunner
 
-from dledger_py.admin import Admin, queue_browser, retention
-from dledger_py.admin.units import format_retention
+from dledger_py.admin import Admin, retention
+from dledger_py.admin.definitions.units import format_retention
+from dledger_py.admin.messages import queue_browser
 from dledger_py.broker.retention import retention as trimming
 from dledger_py.cli import confirmation
 from dledger_py.cli.consume_command import consume

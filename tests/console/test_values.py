@@ -4,8 +4,9 @@ import math
 
 import pytest
 
-from dledger_py.admin import MemberState, retention, retry_policies
-from dledger_py.admin import settings as broker_settings
+from dledger_py.admin import MemberState, retention
+from dledger_py.admin.broker_groups import settings as broker_settings
+from dledger_py.admin.definitions import retry_policies
 from dledger_py.broker.store import disk_monitor
 from dledger_py.client import connect
 from dledger_py.console import storage

@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dledger_py.admin import definition_files, definitions, groups
-from dledger_py.admin.dead_letters import dead_letters
+from dledger_py.admin import groups
+from dledger_py.admin.definitions import definition_files, definitions
+from dledger_py.admin.messages.dead_letters import dead_letters
 from dledger_py.client import connect
 from dledger_py.remoting.commands import lite
 from dledger_py.remoting.commands.json_bodies import encode_body

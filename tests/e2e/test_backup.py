@@ -11,9 +11,9 @@ import trio
 from attrs import evolve
 
 from dledger_py.admin import Admin
+from dledger_py.admin.broker_groups.settings import read_settings
+from dledger_py.admin.broker_groups.settings import update as update_settings
 from dledger_py.admin.groups import update as update_group
-from dledger_py.admin.settings import read_settings
-from dledger_py.admin.settings import update as update_settings
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import Client, connect
 from dledger_py.cluster.layout import MemberPorts, node_names

@@ -3,7 +3,7 @@
 import pytest
 import trio
 
-from dledger_py.admin.dead_letters import resend_dead_letter
+from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import ClientError, connect
 from dledger_py.testing import AsyncRocketMQ
 

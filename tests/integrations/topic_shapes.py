@@ -2,7 +2,8 @@
 
 import anyio
 
-from dledger_py.admin import Admin, stored_settings
+from dledger_py.admin import Admin
+from dledger_py.admin.definitions import stored_settings
 
 
 def shapes(address, topic):

@@ -20,7 +20,7 @@ from scenario import END_TIMEOUT_S, Result, Running, ScenarioFailed
 from security import OPEN, Access
 
 from dledger_py.admin import groups
-from dledger_py.admin.messages import Trace, trace
+from dledger_py.admin.messages.lookups import Trace, trace
 from dledger_py.client.errors import ClientError
 from dledger_py.cluster.errors import ClusterError
 

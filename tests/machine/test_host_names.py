@@ -8,7 +8,7 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.admin.addresses import resolves_to
+from dledger_py.admin.requests.addresses import resolves_to
 from dledger_py.broker import node
 from dledger_py.broker.registration import name_server_addresses
 from dledger_py.broker.settings.apache import broker_conf

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from attrs import define, evolve, field
 
 from dledger_py.access.policies import parse_acl, to_acl_info
-from dledger_py.admin.broker_group import BrokerGroup
+from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.client.errors import ResponseError, Unreachable
 from dledger_py.migration.live.cluster_view import ClusterView, Migration, UserOptions
 from dledger_py.migration.live.users import PROXY_GROUP

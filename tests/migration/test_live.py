@@ -12,7 +12,7 @@ from attrs import define, evolve
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
-from dledger_py.admin.backlog import read_backlog, read_pending
+from dledger_py.admin.broker_groups.backlog import read_backlog, read_pending
 from dledger_py.cli.main import main
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live import rules, steps

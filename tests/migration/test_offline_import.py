@@ -16,7 +16,7 @@ from rocksdict import Options, Rdict
 
 from bench.apache_store import BROKER_NAME, SyntheticStore
 from dledger_py import native
-from dledger_py.admin.units import format_retention
+from dledger_py.admin.definitions.units import format_retention
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.codec import decode_command
 from dledger_py.broker.state.machine import ReplicatedState

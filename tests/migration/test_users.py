@@ -4,7 +4,7 @@ from copy import deepcopy
 
 import pytest
 
-from dledger_py.admin import plain_acl
+from dledger_py.admin.access import plain_acl
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live import users
 from dledger_py.migration.live.accounts import Server

@@ -5,7 +5,7 @@ import json
 import pytest
 import trio
 
-from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter
+from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter
 from dledger_py.client import connect
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.remoting.commands.operations import GetConsumerConnections

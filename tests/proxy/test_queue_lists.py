@@ -3,7 +3,7 @@
 import pytest
 
 from dledger_py.access.settings import AccessSettings
-from dledger_py.admin.ordered_resize import Resizer, plan, survey
+from dledger_py.admin.queues.ordered_resize import Resizer, plan, survey
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc
 from dledger_py.proxy.service import open_service

@@ -7,7 +7,8 @@ from pathlib import Path
 from attrs import frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import definition_files, plain_acl
+from dledger_py.admin.access import plain_acl
+from dledger_py.admin.definitions import definition_files
 from dledger_py.archive.settings import ArchiveSettings, read_credentials
 from dledger_py.broker.settings.apache import broker_conf
 from dledger_py.broker.settings.config import BrokerConfig

@@ -6,7 +6,7 @@ import trio
 
 from dledger_py.admin import retention
 from dledger_py.admin.groups import update as update_group
-from dledger_py.admin.messages import search
+from dledger_py.admin.messages.lookups import search
 from tests.polling import wait_next_poll
 from tests.released.ordered_pops import pop_one
 

@@ -8,9 +8,9 @@ import pytest
 import trio
 
 from dledger_py.admin import PolicyEntry, User
-from dledger_py.admin.export_files import read_export
 from dledger_py.admin.groups import settings as group_settings
-from dledger_py.admin.site_export import export_site
+from dledger_py.admin.sites.export_files import read_export
+from dledger_py.admin.sites.site_export import export_site
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import AccessDenied, SendRefused, TransactionState, connect
 from dledger_py.cluster.local import LocalCluster

@@ -4,7 +4,7 @@ import json
 import time
 from contextlib import asynccontextmanager
 
-from dledger_py.admin.export_files import read_export
+from dledger_py.admin.sites.export_files import read_export
 from dledger_py.remoting.commands.transactions import EndTransaction
 from dledger_py.remoting.wire import message as records
 from dledger_py.remoting.wire import properties as props

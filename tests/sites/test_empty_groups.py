@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from dledger_py.admin import removal
+from dledger_py.admin.broker_groups import removal
 from dledger_py.client.errors import ResponseError
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.name_owners import NameOwners

@@ -5,7 +5,7 @@ import pytest
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin, Severity
-from dledger_py.admin.all_groups import all_groups
+from dledger_py.admin.requests.all_groups import all_groups
 from dledger_py.client.errors import ClientError
 from dledger_py.namesrv.app import NameServer
 from dledger_py.namesrv.config import NamesrvConfig

@@ -10,9 +10,10 @@ from attrs import evolve
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
-from dledger_py.admin import Admin, groups, site_resend
-from dledger_py.admin.export_files import lock_export
-from dledger_py.admin.site_resend import Resender
+from dledger_py.admin import Admin, groups
+from dledger_py.admin.sites import site_resend
+from dledger_py.admin.sites.export_files import lock_export
+from dledger_py.admin.sites.site_resend import Resender
 from dledger_py.broker.sites import fingerprints
 from dledger_py.client.errors import ResponseError
 from dledger_py.integrations.kombu import formats

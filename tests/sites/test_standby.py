@@ -5,7 +5,8 @@ import shutil
 import pytest
 import trio
 
-from dledger_py.admin import Admin, settings
+from dledger_py.admin import Admin
+from dledger_py.admin.broker_groups import settings
 from dledger_py.broker.leadership import feature_levels
 from dledger_py.client.errors import ResponseError
 from dledger_py.ledger.repair.fetch_client import FetchConnection

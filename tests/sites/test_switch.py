@@ -5,7 +5,8 @@ from unittest.mock import Mock
 import pytest
 import trio
 
-from dledger_py.admin import UnknownName, messages
+from dledger_py.admin import UnknownName
+from dledger_py.admin.messages import lookups
 from dledger_py.client.errors import Refused, ResponseError
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
@@ -63,11 +64,11 @@ async def test_an_offset_message_id_from_the_other_site_finds_its_message(tmp_pa
         await sites.admin.switch_site(await sites.status(), "west")
         await wait_until(lambda: sites.routed("main") == sites.routed("west") == {0: "n1"})
 
-        assert [b"old"] == [m.body for m in await messages.by_id(sites.admin, TOPIC, message_id)]
+        assert [b"old"] == [m.body for m in await lookups.by_id(sites.admin, TOPIC, message_id)]
         other_port = f"{message_id[:8]}00000001{message_id[16:]}"
-        assert () == await messages.by_id(sites.admin, TOPIC, other_port)
+        assert () == await lookups.by_id(sites.admin, TOPIC, other_port)
 
 
 async def test_a_producers_id_is_recognised_without_a_request():
     admin = Mock(spec=[])  # Any request raises AttributeError.
-    assert await messages.locate_message(admin, "7F00000136805C134C3D680DCEDE2DDC") == (None, 0)
+    assert await lookups.locate_message(admin, "7F00000136805C134C3D680DCEDE2DDC") == (None, 0)

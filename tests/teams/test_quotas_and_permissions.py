@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from dledger_py.admin import groups
-from dledger_py.admin.dead_letters import dead_letters, resend_dead_letter, resent_copies
+from dledger_py.admin.messages.dead_letters import dead_letters, resend_dead_letter, resent_copies
 from dledger_py.client import AccessDenied
 from dledger_py.proxy.proto import definition_pb2 as pb
 from dledger_py.proxy.proto import service_pb2 as rpc

@@ -3,7 +3,7 @@
 The lost offsets become gaps, which pulls, pops, redelivery and delayed delivery already pass. Only
 open transactions must be ended here.
 
-See also: `admin.lost_chunks` proposes the command.
+See also: `admin.broker_groups.lost_chunks` proposes the command.
 """
 
 from attrs import frozen

@@ -22,7 +22,7 @@ from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.site_machines import SiteMachines
 from chaos.sim.nodes.site_outages import Effect, Outage, Role, Sequel, Trouble
 from chaos.sim.nodes.world import World
-from dledger_py.admin.sites import MOVE_TIMEOUT_S
+from dledger_py.admin.sites.sites import MOVE_TIMEOUT_S
 from dledger_py.terms import epoch_of
 
 POLL_INTERVAL_S = 0.1

@@ -12,7 +12,7 @@ from chaos.sim.nodes.mix import Feature, Mix, Workload
 from chaos.sim.nodes.mutants import Mutant
 from chaos.sim.nodes.plan import LEADER, Fault
 from chaos.sim.nodes.site_outages import EXAMPLES, SITE_LINKS, Effect, Outage, Role, Trouble
-from dledger_py.admin.sites import SiteAdmin
+from dledger_py.admin.sites.sites import SiteAdmin
 from dledger_py.broker.registration.registrar import Registrar
 from dledger_py.broker.sites import promotion
 from dledger_py.broker.sites.lag import LagMeter

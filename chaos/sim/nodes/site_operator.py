@@ -18,7 +18,7 @@ from chaos.sim.nodes.host import Process, client_environment
 from chaos.sim.nodes.members import FIRST_GROUP, Member, newest_leader
 from chaos.sim.nodes.scheduling import TASKS
 from dledger_py.admin import Admin
-from dledger_py.admin.sites import GroupSites
+from dledger_py.admin.sites.sites import GroupSites
 from dledger_py.client import ClientError
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.transport.addresses import parse_address

@@ -15,8 +15,8 @@ from dledger_py.admin.admin import Admin
 from dledger_py.admin.machines.layout import Group, Layout, has_data
 from dledger_py.admin.machines.steps import Discard, Drop, Lead, Move, Plan, Step
 from dledger_py.admin.machines.survey import query, query_all
-from dledger_py.admin.membership import leader_among
 from dledger_py.admin.records import MemberState
+from dledger_py.admin.requests.membership import leader_among
 from dledger_py.client.errors import ClientError, Indefinite, Refused, ResponseError, Unreachable
 from dledger_py.remoting.commands.operations import ChangeMembers, DiscardMember
 from dledger_py.remoting.wire.codes import OUTCOME_UNKNOWN, ResponseCode

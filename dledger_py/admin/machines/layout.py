@@ -9,8 +9,8 @@ from functools import cached_property
 
 from attrs import frozen
 
-from dledger_py.admin.membership import parse_pairs
 from dledger_py.admin.records import MemberState, RaftState, raft_states
+from dledger_py.admin.requests.membership import parse_pairs
 
 VOTING = ("voter", "joining", "leaving")
 

@@ -9,9 +9,9 @@ from attrs import evolve
 
 from dledger_py.admin.admin import Admin
 from dledger_py.admin.machines.layout import Group, Layout, machines_of
-from dledger_py.admin.membership import by_group, leader_among, parse_pairs
 from dledger_py.admin.records import NOT_REGISTERED_ID, MemberState, UnknownName
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.requests.membership import by_group, leader_among, parse_pairs
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.client.errors import ClientError, Indefinite
 
 ELECTION_WAIT_S: Final = 5.0

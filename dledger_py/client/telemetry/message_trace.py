@@ -10,7 +10,7 @@ Invariants:
 * A send is recorded when it succeeds or fails. A delivery is recorded when it starts and again when
   it ends.
 
-Source: docs/internals/protocol/messages.md. `dledger_py.admin.traces` reads the records.
+Source: docs/internals/protocol/messages.md. `dledger_py.admin.messages.traces` reads the records.
 """
 
 import logging

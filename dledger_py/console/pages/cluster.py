@@ -7,7 +7,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import Event
-from dledger_py.admin.health import LAG_ENTRIES_MAX
+from dledger_py.admin.health.health import LAG_ENTRIES_MAX
 from dledger_py.admin.records import raft_states
 from dledger_py.client.errors import ClientError
 from dledger_py.console import charts, states

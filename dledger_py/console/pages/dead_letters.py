@@ -10,8 +10,9 @@ from typing import Final
 from attrs import frozen
 from starlette.responses import Response
 
-from dledger_py.admin import job_actions, jobs, queue_browser
-from dledger_py.admin.dead_letters import (
+from dledger_py.admin import job_actions, jobs
+from dledger_py.admin.messages import queue_browser
+from dledger_py.admin.messages.dead_letters import (
     BLOCK_OFFSETS,
     DEAD_LETTER_PREFIX,
     Resend,

@@ -6,7 +6,7 @@ import trio
 from starlette.responses import Response
 
 from dledger_py.admin import UnknownName
-from dledger_py.admin.missing_groups import missing_so_far
+from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.client.errors import (
     AccessDenied,
     Indefinite,

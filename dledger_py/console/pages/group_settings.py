@@ -2,8 +2,8 @@
 
 from starlette.responses import Response
 
-from dledger_py.admin import stored_settings
-from dledger_py.admin.definition_files import Settings
+from dledger_py.admin.definitions import stored_settings
+from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import link

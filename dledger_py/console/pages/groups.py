@@ -3,8 +3,9 @@
 import trio
 from starlette.responses import Response
 
-from dledger_py.admin import UnknownName, groups, stored_settings
-from dledger_py.admin.missing_groups import missing_so_far
+from dledger_py.admin import UnknownName, groups
+from dledger_py.admin.definitions import stored_settings
+from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.console import summaries
 from dledger_py.console.history import largest_first
 from dledger_py.console.page_request import PageRequest

@@ -5,7 +5,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import job_actions, jobs
-from dledger_py.admin.missing_groups import missing_so_far
+from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import counted, link
 from dledger_py.console.page_request import PageRequest

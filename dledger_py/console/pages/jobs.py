@@ -6,7 +6,7 @@ from typing import Final
 from starlette.responses import Response
 
 from dledger_py.admin import Admin, groups, jobs
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, find_copies
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, find_copies
 from dledger_py.client import Queue
 from dledger_py.client.errors import AccessDenied, ResponseError
 from dledger_py.console import bodies, summaries

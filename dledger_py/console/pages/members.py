@@ -8,7 +8,7 @@ import trio
 from starlette.responses import Response
 
 from dledger_py.admin import RaftState, Severity
-from dledger_py.admin.health import LAG_ENTRIES_MAX
+from dledger_py.admin.health.health import LAG_ENTRIES_MAX
 from dledger_py.client.errors import ClientError
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.console.cluster_status import BrokerGroupStatus

@@ -6,9 +6,10 @@ import trio
 from attrs import evolve
 from starlette.responses import Response
 
-from dledger_py.admin import Admin, jobs, messages, queue_browser
-from dledger_py.admin.dead_letters import find_copies, find_marks
-from dledger_py.admin.missing_groups import missing_so_far
+from dledger_py.admin import Admin, jobs
+from dledger_py.admin.messages import lookups, queue_browser
+from dledger_py.admin.messages.dead_letters import find_copies, find_marks
+from dledger_py.admin.requests.missing_groups import missing_so_far
 from dledger_py.client import Message
 from dledger_py.client.errors import NoRoute, UnsupportedCompression
 from dledger_py.console import bodies, lifecycle, states
@@ -79,12 +80,12 @@ async def download(ctx: PageRequest) -> Response:
     )
 
 
-async def _by_key_or_id(admin: Admin, topic: str, query: str) -> messages.KeyedMessages:
+async def _by_key_or_id(admin: Admin, topic: str, query: str) -> lookups.KeyedMessages:
     """Search one topic, or all topics if *topic* is empty."""
     # Ids come first, because traces use the id of the traced message as their key.
-    result = await messages.search(admin, topic, query, unique=True, most=RESULTS_MAX)
+    result = await lookups.search(admin, topic, query, unique=True, most=RESULTS_MAX)
     if not result.messages:
-        result = await messages.search(admin, topic, query, most=RESULTS_MAX)
+        result = await lookups.search(admin, topic, query, most=RESULTS_MAX)
     # A system topic stores a message only until it is due or committed.
     delivered = tuple(match for match in result.messages if not is_system_topic(match.queue.topic))
     return evolve(result, messages=delivered or result.messages)

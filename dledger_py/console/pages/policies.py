@@ -10,7 +10,7 @@ from starlette.responses import Response
 
 from dledger_py.access.policies import ACTIONS, Policies, PolicyRule, parse_acl, parse_resource
 from dledger_py.admin import PolicyEntry, UnknownName
-from dledger_py.admin.access import as_acls, policy_type
+from dledger_py.admin.access.users import as_acls, policy_type
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.page_request import PageRequest

@@ -7,7 +7,7 @@ from attrs import frozen
 from starlette.responses import Response
 
 from dledger_py.admin import groups
-from dledger_py.admin.reset_preview import OffsetMove, preview_reset
+from dledger_py.admin.consumers.reset_preview import OffsetMove, preview_reset
 from dledger_py.client.errors import AccessDenied, ClientError
 from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected

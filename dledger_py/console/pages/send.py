@@ -4,7 +4,7 @@ from typing import Final
 
 from starlette.responses import Response
 
-from dledger_py.admin import queue_browser
+from dledger_py.admin.messages import queue_browser
 from dledger_py.client import Queue
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected

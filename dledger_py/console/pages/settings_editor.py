@@ -9,9 +9,10 @@ from collections.abc import Mapping, Sequence
 from attrs import frozen
 from starlette.responses import Response
 
-from dledger_py.admin import PartlyChanged, definitions
-from dledger_py.admin.definition_files import Settings
-from dledger_py.admin.stored_settings import StoredSettings
+from dledger_py.admin import PartlyChanged
+from dledger_py.admin.definitions import definitions
+from dledger_py.admin.definitions.definition_files import Settings
+from dledger_py.admin.definitions.stored_settings import StoredSettings
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import reason

@@ -7,11 +7,14 @@ from typing import Final
 import trio
 from starlette.responses import Response
 
-from dledger_py.admin import definitions, resizing, retention, stored_settings, topics
-from dledger_py.admin.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
-from dledger_py.admin.definition_files import Settings
-from dledger_py.admin.missing_groups import describe_missing, missing_so_far
-from dledger_py.admin.stored_settings import StoredSettings
+from dledger_py.admin import retention
+from dledger_py.admin.consumers import unread_queues
+from dledger_py.admin.definitions import definitions, stored_settings
+from dledger_py.admin.definitions.definition_files import Settings
+from dledger_py.admin.definitions.stored_settings import StoredSettings
+from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX, RETRY_PREFIX
+from dledger_py.admin.queues import resizing
+from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
 from dledger_py.client.errors import AccessDenied, ClientError, NoRoute
 from dledger_py.console import states, storage, summaries
 from dledger_py.console.checks import Rejected
@@ -233,7 +236,9 @@ async def _stranded_messages(ctx: PageRequest, topic: str, read_queues: int) -> 
     """Describe the unconsumed messages in the queues that would no longer be read, if any."""
     consequence = "unreachable for consumers until you raise the number of read queues again."
     try:
-        unread = await topics.unread_queues(ctx.viewer.reader, topic, read_queues=read_queues)
+        unread = await unread_queues.unread_queues(
+            ctx.viewer.reader, topic, read_queues=read_queues
+        )
     except AccessDenied:
         return f"You are not permitted to count the messages that become {consequence}"
     waiting = sum(queues.waiting for queues in unread)

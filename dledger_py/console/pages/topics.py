@@ -5,9 +5,11 @@ from typing import Final
 
 from starlette.responses import Response
 
-from dledger_py.admin import Admin, QueueState, UnknownName, queue_browser, stored_settings
-from dledger_py.admin.dead_letters import find_copies, find_marks
-from dledger_py.admin.queue_browser import ListedMessage
+from dledger_py.admin import Admin, QueueState, UnknownName
+from dledger_py.admin.definitions import stored_settings
+from dledger_py.admin.messages import queue_browser
+from dledger_py.admin.messages.dead_letters import find_copies, find_marks
+from dledger_py.admin.messages.queue_browser import ListedMessage
 from dledger_py.console import states, storage, summaries
 from dledger_py.console.page_request import PageRequest
 from dledger_py.console.pages.dead_letters import BATCH_MAX

@@ -6,7 +6,7 @@ from typing import Final
 from attrs import evolve
 from starlette.responses import Response
 
-from dledger_py.admin.definition_files import Settings
+from dledger_py.admin.definitions.definition_files import Settings
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.page_request import PageRequest

@@ -16,7 +16,7 @@ from starlette.responses import Response
 
 from dledger_py.access.users import check_name
 from dledger_py.admin import UnknownName, User
-from dledger_py.admin.access import SECRET_BYTES
+from dledger_py.admin.access.users import SECRET_BYTES
 from dledger_py.client.errors import ClientError, Indefinite
 from dledger_py.console import summaries
 from dledger_py.console.checks import Rejected

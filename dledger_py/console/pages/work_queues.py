@@ -4,7 +4,8 @@ from typing import Final
 
 from starlette.responses import Response
 
-from dledger_py.admin import groups, work_queues
+from dledger_py.admin import groups
+from dledger_py.admin.consumers import work_queues
 from dledger_py.client.errors import ClientError
 from dledger_py.console.checks import Rejected
 from dledger_py.console.formats import link

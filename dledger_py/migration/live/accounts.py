@@ -14,11 +14,11 @@ from attrs import evolve, field, frozen
 from dledger_py.access.cluster_keys import SERVER_USER
 from dledger_py.access.policies import Policies, PolicyRule, parse_acl
 from dledger_py.access.users import User
-from dledger_py.admin.access import as_acls
-from dledger_py.admin.broker_group import BrokerGroup
-from dledger_py.admin.plain_acl import PlainAccount
-from dledger_py.admin.requester import decode_response
-from dledger_py.admin.settings import read_settings
+from dledger_py.admin.access.plain_acl import PlainAccount
+from dledger_py.admin.access.users import as_acls
+from dledger_py.admin.broker_groups.settings import read_settings
+from dledger_py.admin.definitions.broker_group import BrokerGroup
+from dledger_py.admin.requests.requester import decode_response
 from dledger_py.client.credentials import Credentials
 from dledger_py.client.errors import Indefinite, ResponseError, Unreachable
 from dledger_py.client.transport.addresses import parse_address

@@ -8,10 +8,10 @@ from attrs import evolve, frozen
 
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.admin import Admin
-from dledger_py.admin.addresses import expand_names
-from dledger_py.admin.broker_group import BrokerGroup, read_broker_group
-from dledger_py.admin.plain_acl import PlainAcl
-from dledger_py.admin.requester import decode_response, leader_of, map_concurrently
+from dledger_py.admin.access.plain_acl import PlainAcl
+from dledger_py.admin.definitions.broker_group import BrokerGroup, read_broker_group
+from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.requester import decode_response, leader_of, map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused

@@ -8,8 +8,8 @@ from collections.abc import Collection
 
 from attrs import frozen
 
-from dledger_py.admin.ordering import declared_reason, reports_order
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.queues.ordering import declared_reason, reports_order
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.migration.live.cluster_view import ClusterView
 
 

@@ -11,10 +11,10 @@ from typing import Final
 
 from attrs import evolve
 
-from dledger_py.admin import definitions
-from dledger_py.admin.broker_group import RETRY_PREFIX, BrokerGroup
-from dledger_py.admin.requester import map_concurrently
-from dledger_py.admin.units import format_retention
+from dledger_py.admin.definitions import definitions
+from dledger_py.admin.definitions.broker_group import RETRY_PREFIX, BrokerGroup
+from dledger_py.admin.definitions.units import format_retention
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from dledger_py.admin.broker_group import BrokerGroup
+from dledger_py.admin.definitions.broker_group import BrokerGroup
 from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS, short_rule_note
 from dledger_py.remoting.commands import attribute_names as keys
 from dledger_py.remoting.commands.topics import TopicConfig

@@ -6,7 +6,7 @@ from typing import Final
 import anyio
 from attrs import frozen
 
-from dledger_py.admin.backlog import (
+from dledger_py.admin.broker_groups.backlog import (
     Backlog,
     Remainder,
     consumed_topics,
@@ -14,7 +14,7 @@ from dledger_py.admin.backlog import (
     read_history,
     read_pending,
 )
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.migration.live.cluster_view import (
     ClusterView,
     Migration,

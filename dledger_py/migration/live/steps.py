@@ -17,9 +17,9 @@ from typing import Final
 import anyio
 from attrs import evolve
 
-from dledger_py.admin.backlog import Backlog, Remainder, read_backlog, read_pending
-from dledger_py.admin.broker_group import BrokerGroup
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.broker_groups.backlog import Backlog, Remainder, read_backlog, read_pending
+from dledger_py.admin.definitions.broker_group import BrokerGroup
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.migration.errors import MigrationRefused
 from dledger_py.migration.live.cluster_view import (

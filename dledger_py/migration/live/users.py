@@ -17,8 +17,8 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.access.policies import PolicyRule, to_acl_info
 from dledger_py.access.users import check_name, check_secret
-from dledger_py.admin.backlog import Remainder
-from dledger_py.admin.requester import map_concurrently
+from dledger_py.admin.broker_groups.backlog import Remainder
+from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import NAMES_MAX, listing
 from dledger_py.client.errors import ResponseError
 from dledger_py.migration.errors import MigrationRefused, without_java_names

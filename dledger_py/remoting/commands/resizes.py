@@ -1,6 +1,6 @@
 """The requests that change a topic's queues without reordering. They are extensions to RocketMQ.
 
-See also: `admin.ordered_resize` decides the steps.
+See also: `admin.queues.ordered_resize` decides the steps.
 """
 
 from collections.abc import Mapping

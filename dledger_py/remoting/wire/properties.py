@@ -28,7 +28,7 @@ UNIQ_KEY: Final = "UNIQ_KEY"
 IDEMPOTENCY_KEY: Final = "IDEMPOTENCY_KEY"  # An extension, which only SEND_ONCE interprets.
 RETRY_TOPIC: Final = "RETRY_TOPIC"
 ORIGIN_MESSAGE_ID: Final = "ORIGIN_MESSAGE_ID"
-RESEND_PROOF: Final = "RESEND_PROOF"  # An extension; see `admin.dead_letters`.
+RESEND_PROOF: Final = "RESEND_PROOF"  # An extension; see `admin.messages.dead_letters`.
 RESEND_KEYS: Final = "RESEND_KEYS"
 """The keys that link a resent copy to its dead letter. This property is an extension.
 

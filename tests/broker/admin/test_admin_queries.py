@@ -5,9 +5,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from dledger_py.admin import UnknownName, groups, messages, settings
-from dledger_py.admin.messages import ConsumeStatus
-from dledger_py.admin.topic_reader import stored_between
+from dledger_py.admin import UnknownName, groups
+from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.messages import lookups
+from dledger_py.admin.messages.lookups import ConsumeStatus
+from dledger_py.admin.messages.topic_reader import stored_between
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.wire.message import offset_message_id, pack_host
 from tests.broker.admin.admin_harness import admin_harness
@@ -18,9 +20,9 @@ async def test_a_message_is_found_by_every_kind_of_lookup(tmp_path: Path) -> Non
     async with admin_harness(tmp_path) as at:
         first = await at.client.send("orders", b"one", keys=["k1"], tag="paid", queue=0)
         await at.client.send("orders", b"two", keys=["k1"], queue=1)
-        by_key = (await messages.search(at.admin, "orders", "k1")).messages
-        (by_unique,) = await messages.by_id(at.admin, "orders", first.message_id)
-        (by_offset,) = await messages.by_id(at.admin, "orders", first.offset_message_id)
+        by_key = (await lookups.search(at.admin, "orders", "k1")).messages
+        (by_unique,) = await lookups.by_id(at.admin, "orders", first.message_id)
+        (by_offset,) = await lookups.by_id(at.admin, "orders", first.offset_message_id)
         stored_ms = round(by_offset.stored_at.timestamp() * 1000)
         all_bodies = [
             stored.body async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
@@ -61,7 +63,7 @@ async def test_consumer_groups_can_be_created_reset_and_deleted(tmp_path: Path) 
         (message, *_) = [
             stored async for stored in stored_between(at.client, "orders", 0, 2**63 - 1)
         ]
-        tracks = {track.group: track.status for track in await messages.tracks(admin, message)}
+        tracks = {track.group: track.status for track in await lookups.tracks(admin, message)}
         with pytest.raises(UnknownName, match="group 'shop' has no connected consumers"):
             await groups.consumers(admin, "shop")
         with pytest.raises(UnknownName, match="'nobody' is not connected to group 'shop'"):

@@ -14,8 +14,9 @@ import trio
 from attrs import define, evolve
 
 from chaos.doubles.memory_store import Fault, MemoryStore
-from dledger_py.admin import Admin, queue_browser
-from dledger_py.admin.requester import Requester
+from dledger_py.admin import Admin
+from dledger_py.admin.messages import queue_browser
+from dledger_py.admin.requests.requester import Requester
 from dledger_py.archive.chunk_format import BLOCK_BYTES
 from dledger_py.broker.archive import archive, bucket, copying, membership, repair
 from dledger_py.broker.archive.bucket import object_name

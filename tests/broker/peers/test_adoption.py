@@ -4,8 +4,9 @@ import pytest
 import trio
 from structlog.testing import capture_logs
 
-from dledger_py.admin import partial_results, settings
-from dledger_py.admin.missing_groups import NO_USERS
+from dledger_py.admin import partial_results
+from dledger_py.admin.broker_groups import settings
+from dledger_py.admin.requests.missing_groups import NO_USERS
 from dledger_py.broker.peers import adoption, catalogue, sources
 from dledger_py.broker.state.peers import Peer
 from dledger_py.client.errors import AccessDenied, ResponseError

@@ -7,7 +7,10 @@ import msgspec
 import pytest
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import Admin, all_groups, definition_health, definition_repair
+from dledger_py.admin import Admin
+from dledger_py.admin.definitions import definition_repair
+from dledger_py.admin.health import definition_health
+from dledger_py.admin.requests import all_groups
 from dledger_py.client.errors import AccessDenied, Refused
 from dledger_py.remoting import definition_tables
 from dledger_py.remoting.commands.access import CreateAcl, DeleteUser, UpdateUser, UserInfo

@@ -5,7 +5,8 @@ import shutil
 import pytest
 from attrs import evolve
 
-from dledger_py.admin import GroupsMissing, removal
+from dledger_py.admin import GroupsMissing
+from dledger_py.admin.broker_groups import removal
 from dledger_py.broker.peers import reporter, reports
 from dledger_py.broker.state.commands.peers import RemovePeer
 from dledger_py.client import Queue, SendRefused

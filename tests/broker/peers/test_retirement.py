@@ -7,8 +7,9 @@ import pytest
 import structlog
 from attrs import evolve
 
-from dledger_py.admin import groups, removal, retention, retirement
-from dledger_py.admin.topics import unread_queues
+from dledger_py.admin import groups, retention
+from dledger_py.admin.broker_groups import removal, retirement
+from dledger_py.admin.consumers.unread_queues import unread_queues
 from dledger_py.client import Queue
 from dledger_py.client.errors import Refused, ResponseError
 from dledger_py.client.transport.route_tables import parse_route

@@ -10,8 +10,9 @@ import trio
 from click.testing import CliRunner
 
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.admin import Admin, UnknownName, definitions, groups
-from dledger_py.admin.definition_files import DefinitionsError, from_text
+from dledger_py.admin import Admin, UnknownName, groups
+from dledger_py.admin.definitions import definitions
+from dledger_py.admin.definitions.definition_files import DefinitionsError, from_text
 from dledger_py.cli.commands import admin as admin_command
 from dledger_py.cli.definition_commands import import_definitions
 from dledger_py.client import AccessDenied, QuotaExceeded, ResponseError, connect

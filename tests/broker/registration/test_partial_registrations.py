@@ -8,7 +8,7 @@ import json
 import pytest
 
 from dledger_py.admin import Admin
-from dledger_py.admin.config_tables import read_groups, read_topics
+from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.broker import wire_records
 from dledger_py.broker.admin import groups as group_handler
 from dledger_py.broker.registration import registrar, topic_updates

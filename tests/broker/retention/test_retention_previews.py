@@ -13,8 +13,9 @@ import trio
 from attrs import define, evolve
 from click.testing import CliRunner
 
-from dledger_py.admin import Admin, definition_files, definitions, groups, retention
-from dledger_py.admin.units import format_retention, parse_retention
+from dledger_py.admin import Admin, groups, retention
+from dledger_py.admin.definitions import definition_files, definitions
+from dledger_py.admin.definitions.units import format_retention, parse_retention
 from dledger_py.broker.app import Broker
 from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.retention import preview, sizes

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from attrs import evolve
 
+from dledger_py.admin.health.settings_health import settings_findings
 from dledger_py.admin.records import MemberState
-from dledger_py.admin.settings_health import settings_findings
 from dledger_py.broker.leadership import feature_levels, settings_survey
 from dledger_py.broker.retention import retention
 from dledger_py.broker.state.feature_level import HIGHEST, SETTINGS

@@ -5,7 +5,7 @@ import trio
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from dledger_py.admin.dead_letters import resend_dead_letter
+from dledger_py.admin.messages.dead_letters import resend_dead_letter
 from dledger_py.client import connect, sync
 from dledger_py.client.messages import as_reason
 from dledger_py.remoting.wire import properties as props

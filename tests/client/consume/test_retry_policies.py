@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from dledger_py.admin import Admin, groups
-from dledger_py.admin.retry_policies import parse_policy
+from dledger_py.admin.definitions.retry_policies import parse_policy
 from dledger_py.client import Message, connect
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body

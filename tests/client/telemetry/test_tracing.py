@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.admin.traces import Trace, trace_of
+from dledger_py.admin.messages.traces import Trace, trace_of
 from dledger_py.client import Client, Outgoing, SendRefused, connect
 from dledger_py.client.consume import assignment
 from dledger_py.client.telemetry import message_trace

@@ -9,7 +9,7 @@ from attrs import evolve, frozen
 
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.policies import PolicyRule, to_acl_info
-from dledger_py.admin.requester import Requester
+from dledger_py.admin.requests.requester import Requester
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.client.errors import ClientError

@@ -13,7 +13,8 @@ import trustme
 from attrs import define
 
 from chaos.nemesis.disks import SmallDisk
-from dledger_py.admin import groups, settings
+from dledger_py.admin import groups
+from dledger_py.admin.broker_groups import settings
 from dledger_py.client import Client, ClientError
 from dledger_py.cluster.local import LocalCluster
 from tests.monitoring.live.prometheus import (

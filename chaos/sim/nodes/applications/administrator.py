@@ -29,7 +29,7 @@ from chaos.sim.nodes.applications.model import (
 from chaos.sim.nodes.clients import Clients, wait_for_level
 from chaos.sim.nodes.members import FIRST_GROUP, SECOND_GROUP, SECOND_GROUP_MEMBER
 from chaos.sim.nodes.mix import Feature
-from dledger_py.admin.access import as_acls, entries_for
+from dledger_py.admin.access.users import as_acls, entries_for
 from dledger_py.admin.groups import END_OF_QUEUE_MS
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.client import ClientError, Refused, ResponseError

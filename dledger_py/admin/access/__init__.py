@@ -1,0 +1,1 @@
+"""Manages users, their policies and quotas."""

@@ -1,0 +1,1 @@
+"""Shows and changes broker groups: their members and settings, and their retirement."""

@@ -1,0 +1,106 @@
+"""Removes a broker group that will not return from the other groups' and name servers' records."""
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import compress
+from typing import Final
+
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.definitions.definitions import INTERNAL_TOPIC_PREFIXES
+from dledger_py.admin.queues import resizing
+from dledger_py.admin.queues.key_moves import KeyMove
+from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.all_groups import GroupEndpoint, change_all
+from dledger_py.admin.requests.missing_groups import partial_results
+from dledger_py.admin.requests.requester import map_concurrently
+from dledger_py.client.errors import ClientError, Refused
+from dledger_py.client.transport.route_tables import DEFAULT_TOPIC
+from dledger_py.remoting.commands.peers import RemoveBrokerGroup
+from dledger_py.remoting.commands.queue_lists import queue_counts
+from dledger_py.remoting.wire.codes import ResponseCode
+
+PREVIEWED_TOPICS_MAX: Final = 20  # Each preview takes several requests. Ordered topics come first.
+
+
+async def preview(
+    admin: Admin, names: frozenset[str], *, is_repeated: bool
+) -> tuple[tuple[KeyMove, ...], Sequence[str]]:
+    """Return how a removal moves the keys of some topics, and the other topics whose keys move.
+
+    **Raises** Refused if one of them is running, or if another group is down. Unless the removal
+    *is_repeated*, a name that is not listed as absent raises UnknownName.
+    """
+    info = await admin.cluster_routes()
+    absent = set(info.lost_groups or ())
+    absent |= names & {conflict.broker_name for conflict in info.name_conflicts or ()}
+    if running := sorted(names & info.broker_addr_table.keys()):
+        raise Refused(f"broker group {running[0]!r} is running; stop all its members first")
+    if (unknown := sorted(names - absent)) and not is_repeated:
+        raise UnknownName(
+            f"broker group {unknown[0]!r} is not listed as absent; to finish an interrupted "
+            "removal, add --force"
+        )
+    if others := sorted(absent - names):
+        raise Refused(
+            f"{', '.join(others)} would miss the removal; start it first, or remove it too"
+        )
+
+    with partial_results():  # The only missing groups are those that are being removed.
+        topics = sorted(set(await admin.topic_list()) - {DEFAULT_TOPIC})
+    topics = [topic for topic in topics if not topic.startswith(INTERNAL_TOPIC_PREFIXES)]
+    routes = dict(zip(topics, await map_concurrently(topics, admin.topic_route), strict=True))
+    moved = [topic for topic in topics if names & queue_counts(routes[topic]).keys()]
+    moved.sort(key=lambda topic: not routes[topic].order_topic_conf)
+    return await preview_topics(admin, names, moved)
+
+
+async def preview_topics(
+    admin: Admin, names: frozenset[str], moved: Sequence[str]
+) -> tuple[tuple[KeyMove, ...], Sequence[str]]:
+    """Return how the first of these topics change without the groups, and the other topics."""
+
+    async def effect(topic: str) -> KeyMove | None:
+        return await resizing.preview(admin, topic, dict.fromkeys(names))
+
+    moves = await map_concurrently(moved[:PREVIEWED_TOPICS_MAX], effect)
+    return tuple(filter(None, moves)), moved[PREVIEWED_TOPICS_MAX:]
+
+
+async def remove(
+    admin: Admin, names: frozenset[str], *, is_retired: bool = False
+) -> tuple[str, ...]:
+    """Remove these broker groups, and return the groups and name servers that have recorded it.
+
+    **Raises** PartlyChanged if only some groups have confirmed it.
+    """
+    registered = (await admin.cluster_routes()).broker_addr_table
+    groups = [
+        GroupEndpoint(
+            admin, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
+        )
+        for name, group in sorted(registered.items())
+        if not (is_retired and name in names)
+    ]
+
+    async def record(group: GroupEndpoint) -> bool:
+        code = ResponseCode.REQUEST_CODE_NOT_SUPPORTED  # Apache's brokers keep no such record.
+        requests = [
+            RemoveBrokerGroup(broker_name=name, is_retired=is_retired) for name in sorted(names)
+        ]
+        results = [await group.try_request(code, request) for request in requests]
+        return all(results)
+
+    async def release(name_server: str) -> bool:
+        with suppress(ClientError):  # Running groups pass the removal on to it.
+            for name in sorted(names):
+                await admin.ask(name_server, RemoveBrokerGroup(broker_name=name))
+            return True
+        return False
+
+    recorded = [name for name, done in (await change_all(groups, record)).items() if done]
+    servers = await expand_names(admin.name_servers)
+    released = list(compress(servers, await map_concurrently(servers, release)))
+    if not (recorded or (released and not groups)):
+        raise Refused("no running broker group can record the removal")
+    return tuple(recorded or released)

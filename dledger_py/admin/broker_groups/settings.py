@@ -1,0 +1,86 @@
+"""Reads and changes the settings of running brokers, and resumes expired transactions."""
+
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.messages.lookups import locate_message
+from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.requester import (
+    leader_of,
+    map_concurrently,
+    preferred_address,
+    writable,
+)
+from dledger_py.client.errors import MalformedAnswer
+from dledger_py.remoting.commands.json_bodies import MalformedBody
+from dledger_py.remoting.commands.operations import GetBrokerConfig, UpdateBrokerConfig
+from dledger_py.remoting.commands.settings_text import decode_settings, encode_settings
+from dledger_py.remoting.commands.transactions import ResumeCheck
+
+
+async def read_settings(
+    admin: Admin, *, cluster: str | None = None, broker_address: str | None = None
+) -> tuple[tuple[str, Mapping[str, str]], ...]:
+    """Return (address, settings) pairs for one broker, or for all leaders in a cluster."""
+
+    async def query(address: str) -> tuple[str, Mapping[str, str]]:
+        reply = await admin.ask(address, GetBrokerConfig())
+        try:
+            return address, decode_settings(reply.body)
+        except MalformedBody as error:
+            raise MalformedAnswer(address, str(error)) from error
+
+    async with _leaders(admin, cluster, broker_address) as addresses:
+        return await map_concurrently(addresses, query)
+
+
+async def update(
+    admin: Admin,
+    changes: Mapping[str, str],
+    *,
+    cluster: str | None = None,
+    broker_address: str | None = None,
+) -> tuple[str, ...]:
+    """Change settings on all members of one or more broker groups.
+
+    The change applies to the group of the broker at *broker_address*, or else to every group in
+    *cluster*. Return the addresses of the brokers to which the change was sent.
+
+    **Raises** ResponseError if the change was not committed, or if a member failed to save it.
+    """
+    request, body = UpdateBrokerConfig(), encode_settings(changes)
+    async with _leaders(admin, cluster, broker_address) as addresses:
+        await map_concurrently(addresses, lambda address: admin.ask(address, request, body))
+        return tuple(addresses)
+
+
+@asynccontextmanager
+async def _leaders(
+    admin: Admin, cluster: str | None, broker_address: str | None
+) -> AsyncIterator[Sequence[str]]:
+    """Yield *broker_address*, or one address per broker group, preferring the leader."""
+    if broker_address is not None:
+        yield [broker_address]
+        return
+    async with admin.reaching_members() as info:
+        groups = writable(await admin.broker_groups(cluster or await admin.only_cluster()))
+        members = info.broker_addr_table
+        yield [preferred_address(members.get(group.broker_name, group)) for group in groups]
+
+
+async def resume_transaction(admin: Admin, message_id: str) -> str:
+    """Resume transaction checks for an expired transaction, and return the broker's address.
+
+    An expired half message is copied to TRANS_CHECK_MAX_TIME_TOPIC. *message_id* is the offset
+    message id of that copy.
+
+    **Raises** UnknownName if *message_id* is any other kind of id.
+    """
+    group, _position = await locate_message(admin, message_id)
+    if group is None:
+        await admin.broker_groups()  # The id may belong to a missing group.
+        raise UnknownName(f"{message_id!r} is not an offset message id from any registered broker")
+    address = leader_of(group)
+    await admin.ask(address, ResumeCheck(msg_id=message_id))
+    return address

@@ -1,0 +1,184 @@
+"""Computes the effect of `groups.reset` and `groups.clone` without changing any offsets."""
+
+from attrs import frozen
+
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.groups import NO_OFFSET
+from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.client.errors import Refused
+from dledger_py.remoting.commands import lite_admin
+from dledger_py.remoting.commands.gaps import NO_END, NO_GAPS, Gaps, Range
+from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
+from dledger_py.remoting.commands.offsets import GetMinOffset, SearchOffset
+from dledger_py.remoting.commands.operations import GetConsumeStats
+from dledger_py.remoting.commands.statistics import ConsumeStats, QueueProgress
+from dledger_py.values.times import MARKER_MAX
+
+
+@frozen(kw_only=True)
+class OffsetMove:
+    """The offset of a consumer group in one queue, before and after a reset."""
+
+    broker_name: str
+    queue_id: int
+    """For a lite group, this is `ALL_LITE_TOPICS`, and the offsets are sums over lite topics."""
+    before: int
+    after: int
+    gaps: Gaps = NO_GAPS
+    finished: tuple[Range, ...] = ()
+    """The offsets beyond `before` that pop consumers have already finished."""
+    is_known: bool = True
+    """False if `after` only repeats `before`. Brokers cannot look up a time in lite topics."""
+    priority: int | None = None
+
+    @property
+    def is_empty_level(self) -> bool:
+        """Whether the queue is a priority level in which no message is repeated or skipped."""
+        return self.priority is not None and not self.repeated and not self.skipped
+
+    @property
+    def repeated(self) -> int:
+        """The number of messages that will be redelivered to the group."""
+        return self.gaps.count(self.after, self.before) + self._count_finished(self.after, NO_END)
+
+    @property
+    def skipped(self) -> int:
+        """The number of messages that the group will skip."""
+        return self.gaps.count(self.before, self.after) - self._count_finished(0, self.after)
+
+    def _count_finished(self, first: int, end: int) -> int:
+        return sum(self.gaps.count(max(first, low), min(end, high)) for low, high in self.finished)
+
+
+async def preview_reset(
+    admin: Admin,
+    group: str,
+    topic: str,
+    at_ms: int,
+    *,
+    queue_id: int = -1,
+    offset: int = NO_OFFSET,
+    broker_name: str | None = None,
+    lite_topic: str | None = None,
+) -> tuple[OffsetMove, ...]:
+    """Preview a call of `groups.reset` with the same arguments.
+
+    **Raises** NoRoute if the topic does not exist, UnknownName if the queue or the lite topic does
+    not exist, and Refused if the offset is outside the queue.
+    """
+    addresses, progress = await _progress(admin, group, topic, broker_name)
+    if lite_topic is not None:
+        moves = await map_concurrently(
+            addresses.items(),
+            lambda broker: _lite_move(admin, *broker, group, topic, lite_topic, at_ms, offset),
+        )
+        if not any(moves):
+            raise UnknownName(f"lite topic {lite_topic!r} does not exist")
+        return tuple(filter(None, moves))
+
+    async def move(queue: tuple[str, int]) -> OffsetMove:
+        (broker, number), end = queue, progress[queue].broker_offset
+        after: int | None = end
+        if offset != NO_OFFSET and queue_id >= 0:
+            reply = await admin.ask(addresses[broker], GetMinOffset(topic=topic, queue_id=number))
+            after = _checked(offset, reply.header.offset, end + 1)  # These are RocketMQ's bounds.
+        elif at_ms >= 0 and number == ALL_LITE_TOPICS:
+            after = None
+        elif at_ms >= 0:
+            search = SearchOffset(topic=topic, queue_id=number, timestamp=at_ms)
+            after = (await admin.ask(addresses[broker], search)).header.offset
+        return _move(*queue, progress[queue], after)
+
+    queues = [queue for queue in sorted(progress) if queue_id < 0 or queue[1] == queue_id]
+    if queue_id >= 0 and not queues:
+        raise UnknownName(f"consumer group {group!r} has no queue {queue_id} in topic {topic!r}")
+    return await map_concurrently(queues, move)
+
+
+async def preview_clone(
+    admin: Admin, source: str, destination: str, topic: str
+) -> tuple[OffsetMove, ...]:
+    """Preview a copy of the offsets of *source* to *destination*.
+
+    **Raises** NoRoute if the topic does not exist, and Refused if either group is a lite group.
+    """
+    _, new = await _progress(admin, source, topic)
+    _, old = await _progress(admin, destination, topic)
+    if any(number == ALL_LITE_TOPICS for _, number in (*new, *old)):
+        raise Refused("the offsets of a lite group cannot be copied")
+    return tuple(
+        _move(*queue, old[queue], new[queue].consumer_offset)
+        for queue in sorted(old.keys() & new.keys())
+    )
+
+
+async def _progress(
+    admin: Admin, group: str, topic: str, broker_name: str | None = None
+) -> tuple[dict[str, str], dict[tuple[str, int], QueueProgress]]:
+    """Return the address of each broker group, and the progress in each readable queue."""
+    hosts = await admin.topic_hosts(topic, broker_name)
+    addresses = {broker.broker_name: preferred_address(broker) for broker in hosts}
+    route = await admin.topic_route(topic)
+    read_queue_counts = {queues.broker_name: queues.read_queue_nums for queues in route.queue_datas}
+    # Without `topic_list`, Apache's and older brokers omit a topic that the consumers have left.
+    request = GetConsumeStats(
+        consumer_group=group, topic=topic, topic_list=topic, with_finished=True
+    )
+    progress = {}
+    for address in addresses.values():
+        reply = await admin.ask(address, request)
+        for queue, row in decode_response(ConsumeStats, reply.body, address).offset_table.items():
+            if queue.queue_id < read_queue_counts.get(queue.broker_name, 0):
+                progress[queue.broker_name, queue.queue_id] = row
+    return addresses, progress
+
+
+async def _lite_move(
+    admin: Admin,
+    broker: str,
+    address: str,
+    group: str,
+    parent: str,
+    name: str,
+    at_ms: int,
+    offset: int,
+) -> OffsetMove | None:
+    """Preview the reset in one lite topic, or return None if this broker group does not have it."""
+    reply = await admin.ask(address, lite_admin.GetLiteGroupInfo(group=group, lite_topic=name))
+    info = decode_response(lite_admin.LiteGroupInfo, reply.body, address)
+    if info.parent_topic != parent:
+        raise Refused(f"consumer group {group!r} is not bound to topic {parent!r}")
+    if (progress := info.lite_topic_offset_wrapper) is None:
+        return None
+    reply = await admin.ask(
+        address, lite_admin.GetLiteTopicInfo(parent_topic=parent, lite_topic=name)
+    )
+    stored = decode_response(lite_admin.LiteTopicInfo, reply.body, address).topic_offset
+    after = None
+    if offset != NO_OFFSET:
+        after = _checked(offset, stored.min_offset, stored.max_offset)
+    elif not 0 <= at_ms <= stored.last_update_timestamp:
+        after = stored.max_offset
+    elif at_ms <= MARKER_MAX:
+        after = stored.min_offset
+    return _move(broker, ALL_LITE_TOPICS, progress, after)
+
+
+def _checked(offset: int, least: int, most: int) -> int:
+    if not least <= offset <= most:
+        raise Refused(f"invalid offset {offset} (expected {least} to {most})")
+    return offset
+
+
+def _move(broker: str, queue_id: int, progress: QueueProgress, after: int | None) -> OffsetMove:
+    return OffsetMove(
+        broker_name=broker,
+        queue_id=queue_id,
+        before=progress.consumer_offset,
+        after=progress.consumer_offset if after is None else after,
+        gaps=Gaps(progress.gaps or ()),
+        finished=progress.finished or (),
+        is_known=after is not None,
+        priority=progress.priority,
+    )

@@ -1,0 +1,54 @@
+"""Lists the consumer groups that read a topic, and unsubscribes them from it."""
+
+from attrs import evolve, frozen
+
+from dledger_py.admin.requests.requester import (
+    Requester,
+    decode_response,
+    map_concurrently,
+    preferred_address,
+)
+from dledger_py.remoting.commands.groups import UnsubscribeGroup
+from dledger_py.remoting.commands.operations import QueryTopicGroups
+from dledger_py.remoting.commands.statistics import GroupList
+
+
+@frozen
+class SubscriptionAdmin(Requester):
+    """Shows and ends the subscriptions of consumer groups."""
+
+    async def topic_readers(self, topic: str, *, cluster: str | None = None) -> tuple[str, ...]:
+        """Return the consumer groups that read a topic or are consuming it, sorted by name.
+
+        **Raises** NoRoute if the topic does not exist.
+        """
+
+        async def query(address: str) -> tuple[str, ...]:
+            reply = await self.ask(address, QueryTopicGroups(topic=topic))
+            return decode_response(GroupList, reply.body, address).group_list
+
+        hosts = [host for host in await self.topic_hosts(topic) if cluster in (None, host.cluster)]
+        lists = await map_concurrently(map(preferred_address, hosts), query)
+        return tuple(sorted(set().union(*lists)))
+
+    async def unsubscribe(
+        self, group: str, topic: str, *, cluster: str | None = None, dry_run: bool = False
+    ) -> int | None:
+        """Unsubscribe a consumer group from one topic, in every broker group of the cluster.
+
+        The group loses its offsets and pop retries in the topic. The result is the number of
+        messages that it had not consumed, or None if it had not subscribed. With *dry_run*, nothing
+        is changed. The call can safely be repeated after an error.
+
+        **Raises** ResponseError if running consumers of the group still subscribe to the topic.
+        """
+        addresses = await self.masters(cluster, None)
+        request = UnsubscribeGroup(consumer_group=group, topic=topic)
+        check = evolve(request, check_only=True)  # If any broker group refuses, none is changed.
+        replies = await map_concurrently(addresses, lambda address: self.ask(address, check))
+        if not dry_run:
+            await map_concurrently(addresses, lambda address: self.ask(address, request))
+        counts = [
+            reply.header.unconsumed_messages for reply in replies if reply.header.is_subscribed
+        ]
+        return sum(counts) if counts else None

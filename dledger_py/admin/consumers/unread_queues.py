@@ -1,0 +1,131 @@
+"""Finds the queues of a topic that no consumer reads.
+
+When a topic's read queue count is reduced, the queues beyond the new count keep their messages.
+Consumers do not pull from those queues, so the messages remain unread until they expire or the
+count is increased again.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from attrs import evolve, frozen
+
+from dledger_py.admin.admin import Admin
+from dledger_py.admin.records import QueueLag
+from dledger_py.admin.requests.requester import decode_response, map_concurrently, preferred_address
+from dledger_py.remoting.commands.operations import (
+    GetConsumeStats,
+    GetTopicStats,
+    QueryTopicGroups,
+)
+from dledger_py.remoting.commands.routes import BrokerData
+from dledger_py.remoting.commands.statistics import ConsumeStats, GroupList, TopicStats
+from dledger_py.remoting.commands.topics import GetTopic, TopicConfig
+
+
+@frozen(kw_only=True)
+class UnreadQueues:
+    """The queues of one topic in one broker group that no consumer reads."""
+
+    topic: str
+    broker_name: str
+    read_queues: int
+    write_queues: int
+    messages: Mapping[int, int]
+    """The number of waiting messages, keyed by queue id. Empty queues are omitted."""
+
+    @property
+    def waiting(self) -> int:
+        return sum(self.messages.values())
+
+    @property
+    def has_unread_write_queues(self) -> bool:
+        """Whether producers still send to queues that no consumer reads."""
+        return self.write_queues > self.read_queues
+
+
+async def unread_queues(
+    admin: Admin, topic: str, *, read_queues: int | None = None
+) -> tuple[UnreadQueues, ...]:
+    """Return each broker group's unread queues that contain or still receive messages.
+
+    A message is counted if at least one of the topic's consumer groups has not consumed it, or if
+    the topic has no consumer group. With *read_queues*, the result predicts the effect of changing
+    the number of read queues to that value.
+
+    **Raises** NoRoute if the topic does not exist.
+    """
+    brokers = await admin.topic_hosts(topic)
+
+    async def query(broker: BrokerData) -> UnreadQueues:
+        address = preferred_address(broker)
+        config = await _config(admin, address, topic)
+        if read_queues is not None:
+            config = evolve(config, read_queue_nums=read_queues)
+        reply = await admin.ask(address, GetTopicStats(topic=topic))
+        offsets_by_queue = {
+            queue.queue_id: offsets
+            for queue, offsets in decode_response(
+                TopicStats, reply.body, address
+            ).offset_table.items()
+            if queue.queue_id >= config.read_queue_nums and offsets.max_offset > offsets.min_offset
+        }
+        reply = await admin.ask(address, QueryTopicGroups(topic=topic))
+        groups = (
+            decode_response(GroupList, reply.body, address).group_list if offsets_by_queue else ()
+        )
+        waiting = {
+            queue_id: 0 if groups else offsets.count_from(0)
+            for queue_id, offsets in offsets_by_queue.items()
+        }
+        for group in groups:
+            reply = await admin.ask(address, GetConsumeStats(consumer_group=group, topic=topic))
+            for queue, progress in decode_response(
+                ConsumeStats, reply.body, address
+            ).offset_table.items():
+                if queue.queue_id in offsets_by_queue:
+                    first = offsets_by_queue[queue.queue_id].min_offset
+                    expired = max(0, progress.distance_to(first))
+                    remaining = progress.distance_to(progress.broker_offset) - expired
+                    waiting[queue.queue_id] = max(remaining, waiting[queue.queue_id])
+        return _unread(broker.broker_name, config, waiting)
+
+    results = await map_concurrently(brokers, query)
+    return tuple(unread for unread in results if unread.messages or unread.has_unread_write_queues)
+
+
+async def unread_lagging_queues(
+    admin: Admin, queues: Iterable[QueueLag]
+) -> tuple[UnreadQueues, ...]:
+    """Return the unread queues that contribute to a consumer group's lag."""
+    lags: dict[tuple[str, str], dict[int, int]] = {}
+    for queue in queues:
+        if queue.lag > 0:
+            lags.setdefault((queue.topic, queue.broker_name), {})[queue.queue_id] = queue.lag
+    brokers = (await admin.cluster_routes()).broker_addr_table if lags else {}
+
+    async def query(key: tuple[str, str]) -> UnreadQueues:
+        topic, broker = key
+        config = await _config(admin, preferred_address(brokers[broker]), topic)
+        return _unread(broker, config, lags[key])
+
+    results = await map_concurrently([key for key in lags if key[1] in brokers], query)
+    return tuple(unread for unread in results if unread.messages)
+
+
+async def _config(admin: Admin, address: str, topic: str) -> TopicConfig:
+    reply = await admin.ask(address, GetTopic(topic=topic))
+    return decode_response(TopicConfig, reply.body, address)
+
+
+def _unread(broker: str, config: TopicConfig, waiting: Mapping[int, int]) -> UnreadQueues:
+    return UnreadQueues(
+        topic=config.topic_name,
+        broker_name=broker,
+        read_queues=config.read_queue_nums,
+        write_queues=config.write_queue_nums,
+        messages={
+            queue_id: count
+            for queue_id, count in sorted(waiting.items())
+            if count > 0 and queue_id >= config.read_queue_nums
+        },
+    )

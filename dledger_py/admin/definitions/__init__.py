@@ -1,0 +1,1 @@
+"""Reads, exports, imports and repairs the definitions of topics and consumer groups."""

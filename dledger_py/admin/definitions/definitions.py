@@ -1,0 +1,461 @@
+"""Exports and imports the topics, consumer groups and users' quotas of a cluster.
+
+The file format is the JSON that `mqadmin exportMetadata` writes, so definitions can be moved
+between RocketMQ and this broker. System topics, system consumer groups and retry topics are
+omitted, because each broker creates them. So are dead-letter topics, unless they have attributes
+such as a retention rule. Users' quotas are in an additional table.
+
+An import has three steps. First, `plan` compares the file with each broker group. Then `check` asks
+every broker group to validate its changes. Finally, `apply` makes the changes.
+
+See also: `definition_files` parses the file.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from attrs import field, frozen
+
+from dledger_py.admin.admin import Admin, new_topic_config
+from dledger_py.admin.definitions import quota_definitions
+from dledger_py.admin.definitions.definition_files import (
+    GROUP,
+    TOPIC,
+    USER,
+    DefinitionKind,
+    Definitions,
+    DefinitionsError,
+    Settings,
+)
+from dledger_py.admin.requests.config_tables import read_groups, read_topics
+from dledger_py.admin.requests.missing_groups import missing_so_far
+from dledger_py.admin.requests.requester import decode_response, map_concurrently
+from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.remoting.commands.groups import (
+    CreateGroup,
+    CreateGroups,
+    GroupConfig,
+    GroupConfigs,
+)
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body, plain
+from dledger_py.remoting.commands.operations import GetSystemTopics
+from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
+from dledger_py.remoting.commands.routes import TopicList
+from dledger_py.remoting.commands.topics import (
+    CreateTopic,
+    CreateTopics,
+    TopicConfig,
+    TopicConfigs,
+)
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.runtime.progress import SILENT, ProgressReporter
+
+BUILT_IN_GROUPS: Final = frozenset(
+    {
+        *("DEFAULT_PRODUCER", "DEFAULT_CONSUMER", "TOOLS_CONSUMER", "SCHEDULE_CONSUMER"),
+        *("FILTERSRV_CONSUMER", "__MONITOR_CONSUMER", "CLIENT_INNER_PRODUCER"),
+        *("SELF_TEST_P_GROUP", "SELF_TEST_C_GROUP", "CID_ONS-HTTP-PROXY", "CID_ONSAPI_PERMISSION"),
+        *("CID_ONSAPI_OWNER", "CID_ONSAPI_PULL", "CID_RMQ_SYS_TRANS"),
+    }
+)
+"""The consumer groups that every broker creates automatically. Exports omit them."""
+
+SYSTEM_TOPICS: Final = frozenset(
+    {"TBW102", "RMQ_SYS_TRACE_TOPIC", "CHECKPOINT_TOPIC", "TRANS_CHECK_MAX_TIME_TOPIC"}
+)
+"""System topics that are created on demand, so a broker may not list them yet."""
+
+_DEAD_LETTER_PREFIX: Final = "%DLQ%"
+INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", _DEAD_LETTER_PREFIX, "rmq_sys_")
+
+MAIN_SETTINGS: Final = ("readQueueNums", "writeQueueNums", "perm", "consumeEnable", "retryMaxTimes")
+"""The settings that are shown for a new topic or consumer group even if they have the default."""
+
+BATCH_SIZE: Final = 100
+"""The number of topics or consumer groups per request. A broker processes a batch as a unit."""
+
+
+@frozen(kw_only=True)
+class Change:
+    """A topic, consumer group or user's quotas that an import changes in one broker group."""
+
+    kind: DefinitionKind
+    name: str
+    old: Settings | None
+    new: Settings
+
+    def differences(self) -> Iterator[tuple[str, Any, Any]]:
+        """Yield the key, old value and new value of each changed setting. None means unset."""
+        if self.old is not None:
+            old, new = _flatten(self.old), _flatten(self.new)
+            yield from ((key, old.get(key), new[key]) for key in new if old.get(key) != new[key])
+            yield from ((key, old[key], None) for key in old if key not in new)
+
+    def initial_settings(self) -> dict[str, Any]:
+        """Return the main settings of a new topic or group, and any with a custom value."""
+        defaults = _flatten(_merge_settings(self.kind, {}, {self.kind.name_key: self.name}))
+        return {
+            key: value
+            for key, value in _flatten(self.new).items()
+            if key in MAIN_SETTINGS or value != defaults.get(key)
+        }
+
+    def rules(self) -> tuple[RetentionRule | None, RetentionRule | None]:
+        """Return the old and the new retention rule. Only a topic can have them."""
+        if self.kind is not TOPIC:
+            return None, None
+        return parse_rule((self.old or {}).get("attributes", {})), parse_rule(
+            self.new["attributes"]
+        )
+
+    @property
+    def may_delete(self) -> bool:
+        """Whether the topic exists, and may keep fewer messages after the change."""
+        return self.old is not None and may_keep_less(*self.rules())
+
+
+@frozen(kw_only=True)
+class Plan:
+    """The changes that an import would make."""
+
+    changes: Mapping[str, Sequence[Change]]
+    """The changes for each broker group, keyed by the address of one member."""
+    left_out: tuple[str, ...]
+    """The topics and consumer groups that are skipped because the brokers manage them."""
+    missing_users: tuple[str, ...] = ()
+    """The users whose quotas are skipped in a broker group, because they do not exist there."""
+
+
+@frozen(kw_only=True)
+class _Tables:
+    """The topics and consumer groups of one broker group."""
+
+    topics: Mapping[str, Settings]
+    groups: Mapping[str, Settings]
+    system_topics: frozenset[str]
+    users: Mapping[str, Settings] = field(factory=dict)
+    """The users that have a quota."""
+
+    def table_for(self, kind: DefinitionKind) -> Mapping[str, Settings]:
+        return self.topics if kind is TOPIC else self.groups
+
+    def is_internal(self, kind: DefinitionKind, name: str, settings: Settings) -> bool:
+        if kind is GROUP:
+            return name in BUILT_IN_GROUPS
+        if name.startswith(_DEAD_LETTER_PREFIX) and settings.get("attributes"):
+            return False
+        return name in self.system_topics or name.startswith(INTERNAL_TOPIC_PREFIXES)
+
+
+async def read_cluster(
+    admin: Admin, cluster: str | None = None, progress: ProgressReporter = SILENT
+) -> Definitions:
+    """Return the topics and consumer groups that users have created, and the users' quotas.
+
+    If a topic has different queue counts in different broker groups, the largest count is used.
+    If it has different retention rules, a rule that keeps more is preferred to the others.
+    """
+    topics: dict[str, Settings] = {}
+    groups: dict[str, Settings] = {}
+    users: dict[str, Settings] = {}
+    for tables in (await _read_tables(admin, cluster, progress)).values():
+        users |= tables.users
+        groups |= {
+            group_name: group
+            for group_name, group in tables.groups.items()
+            if not tables.is_internal(GROUP, group_name, group)
+        }
+        for name, topic in tables.topics.items():
+            if not tables.is_internal(TOPIC, name, topic):
+                previous = topics.get(name, topic)
+                queues = {
+                    key: max(topic[key], previous[key]) for key in topic if "QueueNums" in key
+                }
+                old, new = parse_rule(previous["attributes"]), parse_rule(topic["attributes"])
+                keeps_less = old is not None and may_keep_less(old, new)
+                topics[name] = {**(previous if keeps_less else topic), **queues}
+    missing = tuple(sorted(missing_so_far()))
+    return Definitions(topics=topics, groups=groups, users=users, missing_groups=missing)
+
+
+async def plan(
+    admin: Admin,
+    definitions: Definitions,
+    cluster: str | None = None,
+    progress: ProgressReporter = SILENT,
+) -> Plan:
+    """Compare the definitions with each broker group, and return the necessary changes.
+
+    Settings that are omitted from the definitions keep their current values. For a new topic or
+    consumer group, the value is copied from another broker group if possible. Otherwise RocketMQ's
+    default is used.
+
+    **Raises** DefinitionsError if a setting has an invalid value.
+    """
+    tables_by_address = await _read_tables(admin, cluster, progress)
+    changes: dict[str, list[Change]] = {address: [] for address in tables_by_address}
+    left_out = []
+    for kind, table in ((TOPIC, definitions.topics), (GROUP, definitions.groups)):
+        for name, file_settings in sorted(table.items()):
+            if any(
+                tables.is_internal(kind, name, file_settings)
+                for tables in tables_by_address.values()
+            ):
+                left_out.append(name)
+                continue
+            existing = {
+                address: tables.table_for(kind).get(name)
+                for address, tables in tables_by_address.items()
+            }
+            fallback_settings: Settings = next(filter(None, existing.values()), {})
+            for address, old in existing.items():
+                new = _merge_settings(kind, old or fallback_settings, file_settings)
+                if new != old:
+                    changes[address].append(Change(kind=kind, name=name, old=old, new=new))
+    missing_users = set()
+    for address, tables in tables_by_address.items() if definitions.users else ():
+        users = {**await quota_definitions.read_users(admin, address), **tables.users}
+        for name, file_settings in sorted(definitions.users.items()):
+            quota_definitions.check_rates(file_settings)
+            if (old := users.get(name)) is None:
+                missing_users.add(name)
+            elif (new := {**old, **file_settings}) != old:
+                changes[address].append(Change(kind=USER, name=name, old=old, new=new))
+    return Plan(
+        changes=changes, left_out=tuple(left_out), missing_users=tuple(sorted(missing_users))
+    )
+
+
+async def check(admin: Admin, import_plan: Plan) -> None:
+    """Ask each broker group to validate its changes without applying them.
+
+    Brokers from earlier releases ignore the request.
+
+    **Raises** ResponseError if a broker rejects a change.
+    """
+    try:
+        for address, changes in import_plan.changes.items():
+            for request, body in _validation_requests(changes):
+                await _try_batch(admin, address, request, body)
+    except ResponseError as error:
+        error.hint = "nothing was changed"
+        raise
+
+
+async def check_topic_update(
+    admin: Admin,
+    topic: str,
+    attributes_by_address: Mapping[str, str],
+    *,
+    read_queues: int | None,
+    write_queues: int | None,
+) -> None:
+    """Ask brokers to validate the name, queues and attributes of an `Admin.update_topic` call.
+
+    Nothing is stored. Brokers that cannot validate a change, such as RocketMQ's, report no error.
+
+    **Raises** ResponseError if a broker rejects the change.
+    """
+    for address, changes in attributes_by_address.items():
+        pairs = (change.partition("=") for change in changes.split(",") if change)
+        with suppress(AccessDenied):  # A preview does not need the permission to make the change.
+            old = await admin.topic_config(address, topic) or new_topic_config(topic)
+            config = TopicConfig(
+                topic_name=topic,
+                read_queue_nums=old.read_queue_nums if read_queues is None else read_queues,
+                write_queue_nums=old.write_queue_nums if write_queues is None else write_queues,
+                attributes={key: value for key, _, value in pairs},
+            )
+            await _try_batch(admin, address, CreateTopics(), TopicConfigs(check_only=(config,)))
+
+
+async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SILENT) -> None:
+    """Apply the planned changes.
+
+    **Raises** ClientError if a request fails. Some changes may have been applied in that case.
+    """
+    progress.begin("importing", sum(map(len, import_plan.changes.values())), "definitions")
+    try:
+        for address, changes in import_plan.changes.items():
+            # `check` cannot validate these, so a missing permission must be found first.
+            for change in changes:
+                if change.kind is USER and change.old:
+                    for request in quota_definitions.quota_requests(change.old, change.new):
+                        await admin.ask(address, request)
+                    progress.advance(1)
+            # Rules are shortened last, so that retries never depend on a rule that is yet to come.
+            ordered = sorted(changes, key=lambda item: item.may_delete and bool(item.rules()[0]))
+            for batch in _batches(ordered, TOPIC):
+                await _put_topics(admin, address, _topics(batch))
+                progress.advance(len(batch))
+            for batch in _batches(changes, GROUP):
+                await _put_groups(admin, address, _groups(batch))
+                progress.advance(len(batch))
+    except ResponseError as error:
+        error.hint = "other changes may have been applied; use --dry-run to list the remaining ones"
+        raise
+
+
+async def _put_topics(admin: Admin, address: str, configs: tuple[TopicConfig, ...]) -> None:
+    if await _try_batch(admin, address, CreateTopics(), TopicConfigs(topic_config_list=configs)):
+        return
+    for config in configs:
+        request = CreateTopic(
+            topic=config.topic_name,
+            default_topic="TBW102",
+            read_queue_nums=config.read_queue_nums,
+            write_queue_nums=config.write_queue_nums,
+            perm=config.perm,
+            topic_filter_type=config.topic_filter_type,
+            topic_sys_flag=config.topic_sys_flag,
+            order=config.order,
+            attributes=format_attributes(config.attributes),
+        )
+        await admin.ask(address, request)
+
+
+async def _put_groups(admin: Admin, address: str, configs: tuple[GroupConfig, ...]) -> None:
+    if await _try_batch(admin, address, CreateGroups(), GroupConfigs(group_config_list=configs)):
+        return
+    for config in configs:
+        await admin.ask(address, CreateGroup(), encode_body(config))
+
+
+async def _try_batch(
+    admin: Admin, address: str, request: CreateTopics | CreateGroups, body: object
+) -> bool:
+    """Send a batch. Return False if the broker does not support batches, as in RocketMQ 4."""
+    try:
+        await admin.ask(address, request, encode_body(body))
+    except ResponseError as error:
+        # Our brokers use the same code to reject an unsupported setting within the batch.
+        is_unknown_request = (error.remark or "").strip().startswith("request type ")
+        if error.code != ResponseCode.REQUEST_CODE_NOT_SUPPORTED or not is_unknown_request:
+            raise
+        return False
+    return True
+
+
+async def _read_tables(
+    admin: Admin, cluster: str | None, progress: ProgressReporter
+) -> dict[str, _Tables]:
+    addresses = await admin.masters(cluster, None)
+    progress.begin("reading", 2 * len(addresses), "tables")
+
+    async def read(address: str) -> _Tables:
+        topics = await read_topics(admin, address)
+        progress.advance(1)
+        groups = await read_groups(admin, address)
+        progress.advance(1)
+        system_topics = decode_response(
+            TopicList, (await admin.ask(address, GetSystemTopics())).body, address
+        )
+        return _Tables(
+            topics=plain(topics),
+            groups=plain(groups),
+            system_topics=SYSTEM_TOPICS.union(system_topics.topic_list),
+            users=await quota_definitions.read_user_quotas(admin, address),
+        )
+
+    return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
+
+
+def _validation_requests(
+    changes: Sequence[Change],
+) -> Iterator[tuple[CreateTopics | CreateGroups, object]]:
+    for kind in (TOPIC, GROUP):
+        created_count = 0
+        for batch in _batches(changes, kind):
+            if kind is TOPIC:
+                yield (
+                    CreateTopics(),
+                    TopicConfigs(check_only=_topics(batch), created_before=created_count),
+                )
+            else:
+                yield (
+                    CreateGroups(),
+                    GroupConfigs(check_only=_groups(batch), created_before=created_count),
+                )
+            created_count += sum(change.old is None for change in batch)
+
+
+def _merge_settings(kind: DefinitionKind, old: Settings, updates: Settings) -> Settings:
+    """Return the complete settings after the import.
+
+    **Raises** DefinitionsError if a setting has an invalid value.
+    """
+    attributes = {key.lstrip("+"): value for key, value in updates.get("attributes", {}).items()}
+    if kind is TOPIC and old and parse_rule(attributes):  # A rule is replaced as a whole.
+        rule_keys = RetentionRule().attributes()
+        others = {key: value for key, value in old["attributes"].items() if key not in rule_keys}
+        old = {**old, "attributes": others}
+    merged = _deep_merge(old, {**updates, "attributes": attributes})
+    record = TopicConfig if kind is TOPIC else GroupConfig
+    try:
+        full_settings: Settings = plain(decode_body(record, json.dumps(merged).encode()))
+    except MalformedBody as error:
+        problem = str(error).removeprefix(f"{record.__name__}.")
+        raise DefinitionsError(f"{kind.noun} {updates[kind.name_key]!r}: {problem}") from error
+    return full_settings
+
+
+def _deep_merge(old: Settings, updates: Settings) -> Settings:
+    """Return the result of applying *updates* to *old*. Nested objects are merged."""
+    merged = dict(old)
+    for key, value in updates.items():
+        is_nested = isinstance(value, Mapping) and isinstance(old.get(key), Mapping)
+        merged[key] = _deep_merge(old[key], value) if is_nested else value
+    return merged
+
+
+def _flatten(settings: Settings) -> dict[str, Any]:
+    flat = dict(settings)
+    flat.update(flat.pop("attributes", {}))
+    return flat
+
+
+def _batches(changes: Sequence[Change], kind: DefinitionKind) -> Iterator[Sequence[Change]]:
+    matching_changes = [change for change in changes if change.kind is kind]
+    return (
+        matching_changes[start : start + BATCH_SIZE]
+        for start in range(0, len(matching_changes), BATCH_SIZE)
+    )
+
+
+def _topics(changes: Sequence[Change]) -> tuple[TopicConfig, ...]:
+    return tuple(decode_body(TopicConfig, _request_body(change)) for change in changes)
+
+
+def _groups(changes: Sequence[Change]) -> tuple[GroupConfig, ...]:
+    return tuple(decode_body(GroupConfig, _request_body(change)) for change in changes)
+
+
+def _request_body(change: Change) -> bytes:
+    old = change.old["attributes"] if change.old else {}
+    attributes = signed_attributes(old, change.new["attributes"])
+    return json.dumps({**change.new, "attributes": attributes}).encode()
+
+
+def may_keep_less(old: RetentionRule | None, new: RetentionRule | None) -> bool:
+    """Check whether the new rule can delete a message that the old one keeps."""
+    if old == new or (new is not None and (new.forever or new.compacted)):
+        return False
+    if old is None or new is None:
+        return True
+    limits = ((old.age_hours, new.age_hours), (old.size_bytes, new.size_bytes))
+    return (new.until_consumed and not old.until_consumed) or any(
+        after is not None and (before is None or after < before) for before, after in limits
+    )
+
+
+def format_attributes(signed: Mapping[str, str]) -> str:
+    """Format the result of `signed_attributes` as `+key=value,-key`."""
+    return ",".join(key if key[0] == "-" else f"{key}={value}" for key, value in signed.items())
+
+
+def signed_attributes(old: Mapping[str, str], new: Mapping[str, str]) -> dict[str, str]:
+    """Return the changed attributes as `+key`, and the removed ones as `-key`."""
+    updates = {f"+{key}": value for key, value in new.items() if old.get(key) != value}
+    return updates | {f"-{key}": "" for key in old if key not in new}

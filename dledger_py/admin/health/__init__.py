@@ -1,0 +1,1 @@
+"""Evaluates the health of a cluster. `health` combines the checks of the other modules."""

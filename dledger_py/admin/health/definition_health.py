@@ -1,0 +1,157 @@
+"""Finds the definitions that differ between the broker groups of a cluster, for `Admin.health`.
+
+Invariants: Every finding is a note, because an operator may have chosen a difference. A cluster
+with one broker group costs no request. Other clusters cost one request per group unless their
+digests differ. Only Get on the cluster is needed.
+
+See also: `definition_repair` removes the differences.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+
+import anyio
+
+from dledger_py.admin.health.settings_health import Runtimes, differing_settings
+from dledger_py.admin.records import MemberState
+from dledger_py.admin.requests.membership import by_group, leader_among
+from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
+from dledger_py.admin.wording import listing
+from dledger_py.client.errors import ClientError, MalformedAnswer
+from dledger_py.monitoring.health import Finding, Severity
+from dledger_py.remoting.commands.definitions import (
+    NOUNS,
+    SUPPORT_KEY,
+    TOPIC,
+    DefinitionSummary,
+    GetDefinitions,
+    GetDefinitionSummary,
+)
+from dledger_py.remoting.commands.json_bodies import MalformedBody
+from dledger_py.remoting.definition_tables import (
+    Table,
+    Tables,
+    describe_difference,
+    differences,
+    missed_deletions,
+    read_table,
+)
+
+Ask = Callable[[GetDefinitions], Awaitable[bytes]]
+"""Sends a request to one broker group, and returns the body of the response."""
+
+
+async def definition_findings(
+    requester: Requester, members: Sequence[MemberState]
+) -> list[Finding]:
+    """Compare the broker groups that have a leader. Other findings cover the remaining groups."""
+    findings: list[Finding] = []
+    for cluster in sorted({member.cluster for member in members}):
+        groups = by_group(member for member in members if member.cluster == cluster)
+        if len(groups) > 1:
+            findings += await _compare(requester, groups)
+    return findings
+
+
+async def _compare(
+    requester: Requester, groups: Mapping[str, Sequence[MemberState]]
+) -> list[Finding]:
+    leaders = {name: leader for name, group in groups.items() if (leader := leader_among(group))}
+    rejecting = [n for n in groups if n not in leaders and any(m.rejection for m in groups[n])]
+    leaderless = [name for name in groups if name not in (*leaders, *rejecting)]
+    findings = [_rejection_note(name, leaderless) for name in rejecting]
+    summaries: dict[str, DefinitionSummary] = {}
+
+    async def ask(name: str, request: GetDefinitions | GetDefinitionSummary) -> bytes:
+        return (await requester.ask(leaders[name].address, request)).body
+
+    async def summarise(name: str) -> None:
+        try:
+            body = await ask(name, GetDefinitionSummary(with_digests=True))
+            summary = decode_response(DefinitionSummary, body, name)
+        except ClientError as error:
+            findings.append(_note(f"{name}: its definitions were not compared: {error}", name))
+            return
+        if summary.waits_for:
+            text = "has yet to obtain the cluster's users and consumer groups; it waits for"
+            findings.append(_note(f"{name} {text} {summary.waits_for}", name))
+        else:
+            summaries[name] = summary
+
+    await map_concurrently([n for n in leaders if SUPPORT_KEY in leaders[n].runtime], summarise)
+    for name in leaders if summaries else ():
+        if SUPPORT_KEY not in leaders[name].runtime:
+            text = "its definitions were not compared, because it runs an earlier release"
+            findings.append(_note(f"{name}: {text}", name))
+    if any(summary.has_topics for summary in summaries.values()):
+        text = "has no topics, so it gets no traffic; run `dledger admin spreadTopics`"
+        findings += [_note(f"{n} {text}", n) for n, s in summaries.items() if not s.has_topics]
+    findings += _unheard_groups({name: leaders[name].runtime for name in summaries})
+    findings.sort(key=lambda finding: finding.broker_name)
+    findings += differing_settings({name: leaders[name].runtime for name in summaries})
+    for kind in NOUNS:
+        if len({summary.digests.get(kind) for summary in summaries.values()}) > 1:
+            findings += await _differences(kind, {name: partial(ask, name) for name in summaries})
+    return findings
+
+
+def _unheard_groups(runtimes: Runtimes) -> list[Finding]:
+    """Name the running groups that have not recorded each other, and so cannot keep keys."""
+    return [
+        _note(
+            f"{name} has had no report from {', '.join(unheard)}, so keys can move in an outage; "
+            "check that the leaders can reach each other's client addresses",
+            name,
+        )
+        for name, runtime in runtimes.items()
+        if (unheard := sorted(runtimes.keys() - {name, *runtime.get("peerGroups", "").split(",")}))
+    ]
+
+
+async def _differences(kind: str, groups: Mapping[str, Ask]) -> list[Finding]:
+    try:
+        tables = await read_tables(groups, GetDefinitions(kind=kind, with_deletions=True))
+    except ClientError as error:
+        return [_note(f"{NOUNS[kind]}s may differ between broker groups, but: {error}")]
+    notes = []
+    if different := differences(kind, tables):
+        names = listing(f"{name} ({describe_difference(name, t)})" for name, t in different.items())
+        advice = "run `dledger admin repairDefinitions --dry-run`"
+        notes.append(_note(f"{NOUNS[kind]}s differ between broker groups: {names}; {advice}"))
+    if kind == TOPIC and (deleted := missed_deletions(tables)):
+        notes.append(_note(describe_deleted_topics(deleted)))
+    return notes
+
+
+def describe_deleted_topics(holders: Mapping[str, Sequence[str]]) -> str:
+    """Describe a result of `missed_deletions`, and say how to resolve it."""
+    names = listing(f"{topic} (in {', '.join(groups)})" for topic, groups in holders.items())
+    return (
+        f"topics remain although another broker group has deleted them: {names}; run "
+        "`dledger admin deleteTopic` again, or `updateTopic -b` to keep a topic where it is"
+    )
+
+
+async def read_tables(groups: Mapping[str, Ask], request: GetDefinitions) -> Tables:
+    """Read one kind of definitions from each broker group. **Raises** ClientError on failure."""
+
+    async def read(name: str) -> Table:
+        try:
+            return await read_table(groups[name], request, lambda: int(anyio.current_time() * 1000))
+        except MalformedBody as error:
+            raise MalformedAnswer(name, str(error)) from error
+
+    return dict(zip(groups, await map_concurrently(groups, read), strict=True))
+
+
+def _rejection_note(name: str, leaderless: Sequence[str]) -> Finding:
+    """Explain a rejection. A group without users cannot tell this user what it waits for."""
+    if others := " and ".join(leaderless):
+        text = f"if {name} is new, it has no users until {others} can respond"
+        return _note(f"{text}, or is removed with `dledger admin removeBrokerGroup`", name)
+    advice = "run `dledger admin repairDefinitions --key-file FILE`"
+    return _note(f"if {name} still lacks this user in a few seconds, {advice}", name)
+
+
+def _note(text: str, broker_name: str = "") -> Finding:
+    return Finding(severity=Severity.NOTE, about="definitions", text=text, broker_name=broker_name)

@@ -1,0 +1,405 @@
+"""Evaluates the health of a cluster from the responses of its name servers and members.
+
+This module does no I/O.
+
+See also: `dledger_py.monitoring.health` contains the rules for a single broker group. The /readyz
+endpoint uses the same rules.
+"""
+
+from collections.abc import Mapping, Sequence
+
+from attrs import evolve, frozen
+
+from dledger_py.admin.health.machine_health import differing_group_counts
+from dledger_py.admin.health.settings_health import settings_findings
+from dledger_py.admin.health.site_health import StandbyHealth, evaluate_standby, site_problem
+from dledger_py.admin.health.stable_addresses import (
+    evaluate_stable_address,
+    members_unreachable_error,
+)
+from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
+from dledger_py.admin.requests.membership import at_active_site, by_group, leader_among
+from dledger_py.admin.requests.missing_groups import NO_USERS, awaits_users
+from dledger_py.monitoring.health import (
+    LAG_ENTRIES_MAX,
+    Finding,
+    MemberReport,
+    Severity,
+    evaluate_group,
+    voting_members,
+)
+from dledger_py.remoting.commands.resizes import PAUSED_KEY
+
+__all__ = ["LAG_ENTRIES_MAX", "Finding", "GroupHealth", "Health", "Severity", "evaluate_health"]
+
+
+@frozen(kw_only=True)
+class GroupHealth:
+    """The health of one broker group."""
+
+    cluster: str
+    """The name of the cluster that the broker group belongs to."""
+    broker_name: str
+    """The name of the broker group."""
+    leader: str
+    """The name of the leader, or empty if there is no leader."""
+    term: int | None
+    """The leader's Raft term, or None if it is unknown or there is no leader."""
+    voters: int
+    """The number of voting members. For a group without Raft, all registered members count."""
+    voters_ready: int
+    """The number of voters that are ready.
+
+    This counts the leader and the followers that have caught up. If there is no leader, every voter
+    that responds is counted.
+    """
+    findings: tuple[Finding, ...] = ()
+    """The problems that were found in this broker group."""
+    stable_address: str = ""
+    """The address given to clients in place of the member addresses, or empty if none is set."""
+    reached_node: str = ""
+    """The member that responded at the stable address.
+
+    This is empty if no member responded or the address was not checked.
+    """
+    standby: StandbyHealth | None = None
+    """The state of the standby site, or None if the broker group has none."""
+    active_members: tuple[str, ...] = ()
+    """The members that are not standby, superseded or waiting to be added."""
+    active_site: str = ""
+    """The site of the active members, or empty if it is unknown."""
+    closed: bool = False
+    """Whether an operator has closed the broker group to producers."""
+    rejects_user: bool = False
+    """Whether the broker group does not accept this user, so its leader and voters are unknown."""
+
+    @property
+    def is_seen_from_outside(self) -> bool:
+        """Whether only the stable address was reachable. If so, the voters' state is unknown."""
+        return bool(self.reached_node) and not self.voters_ready
+
+
+@frozen(kw_only=True)
+class Health:
+    """The health of a cluster, as returned by `Admin.health`."""
+
+    name_servers: tuple[NameServerState, ...]
+    """The state of each name server."""
+    groups: tuple[GroupHealth, ...]
+    """The health of each broker group."""
+    findings: tuple[Finding, ...]
+    """All problems that were found, with the most severe first."""
+
+    @property
+    def severity(self) -> Severity:
+        """The highest severity among the findings, or NOTE if there are no findings."""
+        return self.findings[0].severity if self.findings else Severity.NOTE
+
+    @property
+    def healthy(self) -> bool:
+        """Whether the cluster is neither degraded nor unavailable."""
+        return self.severity is Severity.NOTE
+
+    @property
+    def serves(self) -> bool:
+        """Whether every broker group is serving requests, even if some members are down."""
+        return self.severity is not Severity.UNAVAILABLE
+
+    def has_healthy_voters_at(self, site: str) -> bool:
+        """Like `healthy`, but ignore inactive members, and groups that are not active at *site*."""
+        groups = {group.broker_name: group for group in self.groups}
+        return not any(
+            _concerns_voters_at(site, finding, groups.get(finding.broker_name))
+            for finding in self.findings
+            if finding.severity is not Severity.NOTE
+        )
+
+
+def _concerns_voters_at(site: str, finding: Finding, group: GroupHealth | None) -> bool:
+    if group is None or (group.active_members and not group.active_site):
+        return True
+    if site == group.active_site:
+        return not finding.node or finding.node in group.active_members
+    # A misspelt site must not hide every problem.
+    return bool(group.active_site and group.standby and site != group.standby.site)
+
+
+def evaluate_health(
+    name_servers: Sequence[NameServerState],
+    members: Sequence[MemberState],
+    *,
+    expected: Sequence[str] = (),
+    stable: Sequence[StableAddressState] = (),
+) -> Health:
+    """Evaluate the health of a cluster.
+
+    *members* is the result of `Admin.cluster_list`, and *stable* is the result of
+    `Admin.stable_address_states`. *expected* names the broker groups that must exist, even if no
+    name server lists them.
+    """
+    responsive_servers = [server for server in name_servers if server.info is not None]
+    findings = [
+        _name_server_finding(server, bool(responsive_servers))
+        for server in name_servers
+        if server.info is None
+    ]
+    members_by_group = by_group(members)
+    groups = [
+        _with_stable_address(
+            _evaluate_group(name, group, responsive_servers),
+            at_active_site(group),
+            responsive_servers,
+            stable,
+        )
+        for name, group in sorted(members_by_group.items())
+    ]
+    if responsive_servers:
+        findings += [
+            Finding(
+                severity=Severity.UNAVAILABLE,
+                about="group",
+                text=f"{name}: no member of this group is registered with a name server",
+                broker_name=name,
+            )
+            for name in dict.fromkeys(expected)
+            if name not in members_by_group
+        ]
+        if not members_by_group and not expected:
+            findings.append(
+                Finding(
+                    severity=Severity.UNAVAILABLE,
+                    about="group",
+                    text="no broker is registered with "
+                    + ", ".join(server.address for server in responsive_servers),
+                )
+            )
+    findings += [finding for group in groups for finding in group.findings]
+    findings += _name_conflicts(responsive_servers)
+    findings += differing_group_counts(members)
+    findings += [_closed_note(group.broker_name) for group in groups if group.closed]
+    findings += _removed_notes(responsive_servers)
+    findings += _paused_topics(members)
+    worst_first = list(Severity)[::-1]
+    return Health(
+        name_servers=tuple(name_servers),
+        groups=tuple(groups),
+        findings=tuple(sorted(findings, key=lambda problem: worst_first.index(problem.severity))),
+    )
+
+
+def _evaluate_group(
+    name: str, members: Sequence[MemberState], name_servers: Sequence[NameServerState]
+) -> GroupHealth:
+    leader = leader_among(members) or _master_among(members)
+    reports = [_member_report(member, leader) for member in members]
+    routes = {server.address: _route(server, name) for server in name_servers}
+    voters = voting_members(reports)
+    ready_voters = [voter for voter in voters if voter.is_active and voter.lag <= LAG_ENTRIES_MAX]
+    active = [member for member in members if member.belongs_in_routes]
+    findings = (*evaluate_group(reports, routes), *settings_findings(members))
+    rejections = [member.rejection for member in members if member.rejection and leader is None]
+    if rejections:
+        reason = "rejects credentials that other broker groups accept"
+        text = f"{name} {NO_USERS if any(map(awaits_users, rejections)) else reason}"
+        text += "; its state is unknown"
+        findings = (
+            Finding(severity=Severity.UNAVAILABLE, about="group", text=text, broker_name=name),
+        )
+    return GroupHealth(
+        cluster=members[0].cluster,
+        broker_name=name,
+        leader="" if leader is None else leader.node or leader.address,
+        term=None if leader is None else leader.term,
+        voters=len(voters),
+        voters_ready=len(ready_voters),
+        findings=findings,
+        standby=evaluate_standby(members),
+        active_members=tuple(member.node for member in active),
+        active_site=next((member.site for member in active if member.site), ""),
+        closed=members[0].closed,
+        rejects_user=bool(rejections),
+    )
+
+
+def _with_stable_address(
+    group: GroupHealth,
+    members: Sequence[MemberState],
+    name_servers: Sequence[NameServerState],
+    stable: Sequence[StableAddressState],
+) -> GroupHealth:
+    name = group.broker_name
+    states = [state for state in stable if state.broker_name == name]
+    working_state = next((state for state in states if state.failure is None), None)
+    if working_state is not None and all(member.failure for member in members):
+        group = _evaluate_from_outside(group, members, working_state)
+    advertised_addresses = (name_server.stable_addresses.get(name) for name_server in name_servers)
+    return evolve(
+        group,
+        findings=(*group.findings, *evaluate_stable_address(members, name_servers, states)),
+        stable_address=next(filter(None, advertised_addresses), ""),
+        reached_node="" if working_state is None else working_state.runtime.get("raftNode", ""),
+    )
+
+
+def _evaluate_from_outside(
+    group: GroupHealth, members: Sequence[MemberState], state: StableAddressState
+) -> GroupHealth:
+    """Evaluate a broker group that is reachable only at its stable address.
+
+    The group is available if the member at that address reports a leader. The state of the other
+    voters cannot be determined.
+    """
+    name, leader = group.broker_name, state.runtime.get("raftLeader", "")
+    error = members_unreachable_error(name, state.address, (member.address for member in members))
+    unknown_voters = Finding(
+        severity=Severity.DEGRADED,
+        about="member",
+        text=f"{error.reason}. Their state is unknown",
+        broker_name=name,
+    )
+    no_leader = Finding(
+        severity=Severity.UNAVAILABLE,
+        about="leader",
+        text=f"{name} has no leader, according to the member at its stable address",
+        broker_name=name,
+    )
+    return evolve(
+        group,
+        leader=leader,
+        term=int(state.runtime["raftTerm"]) if leader else None,
+        findings=(unknown_voters,) if leader else (no_leader, unknown_voters),
+    )
+
+
+def _member_report(member: MemberState, leader: MemberState | None) -> MemberReport:
+    wrong_clock = member.runtime.get("clockIsWrong") == "true"
+    is_filling = member.runtime.get("archiveTableIsFilling") == "true"
+    lag = member.standby_lag  # It also counts the objects that the site's bucket lacks.
+    return MemberReport(
+        broker_name=member.broker_name,
+        node=member.node,
+        address=member.address,
+        membership=member.membership,
+        leads=member is leader,
+        failure=member.failure,
+        is_active=_is_connected(member, leader),
+        lag=_lag(member, leader),
+        disk_low=member.runtime.get("diskRefusesSends") == "true",
+        disk_free_bytes=member.index("diskFreeBytes") or 0,
+        disk_floor_bytes=member.index("diskFloorBytes") or 0,
+        clock_skew_ms=int(member.runtime["clockSkewMs"]) if wrong_clock else 0,
+        missing_chunks=lag.missing_chunks if lag else member.index("archiveMissingChunks") or 0,
+        damaged_chunks=member.index("archiveDamagedChunks") or 0,
+        unreadable_chunks=member.runtime.get("archiveUnreadableChunks", ""),
+        archive_failure=member.runtime.get("archiveFailure")
+        or member.runtime.get("archiveTrimmingDelay", ""),
+        archive_table_percent=int(member.runtime["archiveTableUsedPercent"]) if is_filling else 0,
+        room_warning=member.runtime.get("archiveRoomWarning", ""),
+        belongs_in_routes=member.belongs_in_routes,
+        is_new=member.index("raftLastIndex") == 0,
+        site_problem=site_problem(member, leader),
+    )
+
+
+def _route(name_server: NameServerState, broker_name: str) -> Mapping[int, str]:
+    group = name_server.info.broker_addr_table.get(broker_name) if name_server.info else None
+    return group.broker_addrs if group else {}
+
+
+def _name_server_finding(name_server: NameServerState, others_respond: bool) -> Finding:
+    reason = str(name_server.error)
+    # If the error does not start with the address, the server rejected the request. Such a server
+    # is probably a broker.
+    if not reason.startswith(name_server.address):
+        rejection = name_server.error.args[0] if name_server.error else reason
+        reason = f"{name_server.address} {rejection}; check that this is a name server"
+    return Finding(
+        severity=Severity.DEGRADED if others_respond else Severity.UNAVAILABLE,
+        about="name server",
+        text=f"name server {reason}",
+        address=name_server.address,
+    )
+
+
+def _name_conflicts(name_servers: Sequence[NameServerState]) -> list[Finding]:
+    conflicts = {
+        (conflict.broker_name, conflict.address): conflict.reason
+        for server in name_servers
+        for conflict in (server.info and server.info.name_conflicts) or ()
+    }
+    return [
+        Finding(
+            severity=Severity.DEGRADED,
+            about="group",
+            text=f"the broker at {address} is not in the routes: {reason}",
+            broker_name=name,
+            address=address,
+        )
+        for (name, address), reason in sorted(conflicts.items())
+    ]
+
+
+def _removed_notes(name_servers: Sequence[NameServerState]) -> list[Finding]:
+    tables = (server.info.removed_groups or {} for server in name_servers if server.info)
+    running = {name: addresses for t in tables for name, addresses in t.items() if addresses}
+    return [
+        Finding(
+            severity=Severity.NOTE,
+            about="group",
+            text=f"{name} was removed, but has data at {', '.join(addresses)}; to delete it, run "
+            f"dledger admin retireBrokerGroup -b {name} --remove --force",
+            broker_name=name,
+        )
+        for name, addresses in sorted(running.items())
+    ]
+
+
+def _closed_note(name: str) -> Finding:
+    return Finding(
+        severity=Severity.NOTE,
+        about="group",
+        text=f"{name} is closed to producers; to reopen it, run dledger admin addWritePerm "
+        f"-b {name}",
+        broker_name=name,
+    )
+
+
+def _paused_topics(members: Sequence[MemberState]) -> list[Finding]:
+    leaders = filter(None, map(leader_among, by_group(members).values()))
+    topics = {name for leader in leaders for name in leader.runtime.get(PAUSED_KEY, "").split(",")}
+    return [
+        Finding(
+            severity=Severity.DEGRADED,
+            about="topic",
+            text=f"topic {topic} is paused for a resize; if that command has ended, repeat it, or "
+            f"run dledger admin resizeTopic -t {topic} --abort",
+        )
+        for topic in sorted(topics - {""})
+    ]
+
+
+def _master_among(members: Sequence[MemberState]) -> MemberState | None:
+    """Return the master of a broker group that does not replicate with Raft."""
+    masters = [
+        member
+        for member in members
+        if member.broker_id == 0 and member.failure is None and "raftRole" not in member.runtime
+    ]
+    return masters[0] if masters else None
+
+
+def _is_connected(member: MemberState, leader: MemberState | None) -> bool:
+    """Check whether the member responds and, if there is a leader, follows that leader."""
+    if member.failure is not None or member.is_outdated:
+        return False
+    if leader is None or member is leader or "raftRole" not in member.runtime:
+        return True
+    return member.runtime.get("raftLeader") == leader.node and member.term == leader.term
+
+
+def _lag(member: MemberState, leader: MemberState | None) -> int:
+    """Return the number of committed entries that the member has not yet written to disk."""
+    if leader is None:
+        return 0
+    durable, committed = member.index("raftDurableIndex"), leader.index("raftCommittedIndex")
+    return 0 if durable is None or committed is None else max(0, committed - durable)

@@ -1,0 +1,73 @@
+"""Evaluates the health of a broker group's standby site. This module does no I/O.
+
+Invariants: A problem at the standby site never makes a broker group unavailable.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from attrs import frozen
+
+from dledger_py.admin.records import MemberState
+from dledger_py.admin.sites.sites import describe_loss
+from dledger_py.monitoring.health import describe_outdated, describe_span
+from dledger_py.remoting.commands.sites import StandbyLag
+from dledger_py.terms import epoch_of
+
+BEHIND_MS_MAX: Final = 10_000
+"""The greatest healthy lag, as in the alert. A limit in entries would depend on the distance."""
+
+
+@frozen(kw_only=True)
+class StandbyHealth:
+    """The state of a broker group's standby site."""
+
+    site: str
+    """The name of the standby site."""
+    members: int
+    """The number of standby members."""
+    members_ready: int
+    """The number of standby members that respond and have a usable log."""
+    lag: StandbyLag | None
+    """What a promotion would lose, according to the longest of those logs, or None if unknown."""
+
+    @property
+    def summary(self) -> str:
+        """A description of the ready members and the possible loss."""
+        text = f"{self.members_ready} of {self.members} ready"
+        return f"{text}; a failover would lose {describe_loss(self.lag)}" if self.lag else text
+
+
+def evaluate_standby(members: Sequence[MemberState]) -> StandbyHealth | None:
+    """Return the state of one broker group's standby site, or None if it has none."""
+    standbys = [member for member in members if member.membership == "standby"]
+    if not standbys:
+        return None
+    ready = [member for member in standbys if member.site_state in ("standby", "fenced")]
+    best = max(ready, key=lambda member: member.index("raftLastIndex") or 0, default=None)
+    return StandbyHealth(
+        site=standbys[0].site,
+        members=len(standbys),
+        members_ready=len(ready),
+        lag=best.standby_lag if best else None,
+    )
+
+
+def site_problem(member: MemberState, leader: MemberState | None) -> str:
+    """Describe what is wrong with a standby or outdated member, to follow its name."""
+    if member.is_outdated:
+        return describe_outdated(member.site_state)
+    if member.membership != "standby" or member.failure is not None:
+        return ""
+    if member.site_state == "joining":
+        return "is still receiving its first copy of the log"
+    leader_epoch = epoch_of(leader.term or 0) if leader else 0
+    if member.site_state == "active" and epoch_of(member.term or 0) < leader_epoch:
+        return "has not learned of the promotion and may still accept writes; repeat the promotion"
+    lag = member.standby_lag
+    if lag is None or not lag.in_contact:
+        return "has no contact with a leader"
+    if lag.behind_ms > BEHIND_MS_MAX:
+        copying = " and is copying the whole log" if lag.copying else ""
+        return f"is {describe_span(lag.behind_ms)} behind its leader{copying}"
+    return ""

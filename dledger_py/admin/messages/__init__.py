@@ -1,0 +1,1 @@
+"""Finds, reads and traces messages, including dead letters."""

@@ -1,0 +1,1 @@
+"""Decides which broker groups have a topic's queues, and changes that without losing order."""

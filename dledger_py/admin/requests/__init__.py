@@ -1,0 +1,1 @@
+"""Finds the members of a cluster, and sends administrative requests to them."""

@@ -1,0 +1,200 @@
+"""Sends requests to all broker groups in a cluster, for state that each group stores separately.
+
+Invariants:
+
+- If one broker group fails, the others still apply the change. The error lists which groups
+  succeeded and which failed.
+- Every broker group listed by a name server is contacted, even if it is down, so no group is
+  silently skipped.
+- Requests are safe to repeat. A request that fails because of an election is retried on the next
+  member.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, TypeVar
+
+import anyio
+from attrs import frozen
+
+from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.membership import merge_cluster_info
+from dledger_py.admin.requests.missing_groups import (
+    NOT_RESPONDING,
+    NOT_RUNNING,
+    GroupsMissing,
+    describe_missing,
+    report_missing,
+    unrouted_groups,
+)
+from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
+from dledger_py.client.errors import ClientError, Indefinite, ResponseError
+from dledger_py.client.transport import retry
+from dledger_py.remoting.commands.routes import ClusterInfo
+from dledger_py.remoting.commands.routing import GetClusterInfo
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
+
+ResultT = TypeVar("ResultT")
+
+RETRY_TIMEOUT_FACTOR: Final = 3
+"""How long to keep retrying a broker group, as a multiple of the request timeout.
+
+This gives the group time to elect a leader.
+"""
+
+
+class PartlyChanged(Indefinite):
+    """Raised when some broker groups applied a change but others did not confirm it.
+
+    Retry the call to complete the change.
+    """
+
+
+@frozen
+class GroupEndpoint:
+    """Sends requests to a broker group, using whichever member responds."""
+
+    requester: Requester
+    name: str
+    addresses: tuple[str, ...]
+    """The stable address if there is one, or else the member addresses with the leader first."""
+
+    async def ask(self, request: Request[None], body: bytes = b"") -> bytes:
+        """Send a request, retrying temporary failures, and return the response body.
+
+        **Raises** ClientError if the request fails.
+        """
+        if not self.addresses:
+            raise GroupsMissing({self.name: NOT_RUNNING})
+        deadline = anyio.current_time() + RETRY_TIMEOUT_FACTOR * self.requester.timeout_s
+        indefinite_error: Indefinite | None = None
+        failures = 0
+        while True:
+            address = self.addresses[failures % len(self.addresses)]
+            try:
+                return (await self.requester.ask(address, request, body)).body
+            except ClientError as error:
+                if not _is_temporary(error) or anyio.current_time() >= deadline:
+                    if indefinite_error is not None:
+                        raise indefinite_error from error
+                    raise
+                if isinstance(error, Indefinite):
+                    indefinite_error = error
+            failures += 1
+            await anyio.sleep(retry.LONGEST_PAUSE_S)
+
+    async def try_request(self, code: int, request: Request[None], body: bytes = b"") -> bool:
+        """Send a request like `ask`, and return whether it succeeded.
+
+        Return False if the response code is *code*. Other errors are raised.
+        """
+        try:
+            await self.ask(request, body)
+        except ResponseError as error:
+            if error.code != code:
+                raise
+            return False
+        return True
+
+
+def _is_temporary(error: ClientError) -> bool:
+    if isinstance(error, ResponseError):
+        return error.code in (ResponseCode.SERVICE_NOT_AVAILABLE, ResponseCode.SYSTEM_BUSY)
+    return error.retryable
+
+
+async def all_groups(requester: Requester, cluster: str | None) -> list[GroupEndpoint]:
+    """Return the broker groups of *cluster*, or of the only cluster.
+
+    **Raises** UnknownName if no broker is registered, or if *cluster* is None and there are several
+    clusters.
+    """
+    info = await _merged_registrations(requester)
+    groups_by_name = {**unrouted_groups(info), **info.broker_addr_table}
+    clusters = sorted({group.cluster for group in groups_by_name.values()})
+    if cluster is None and len(clusters) > 1:
+        raise UnknownName(f"there are several clusters; specify one of {', '.join(clusters)}")
+    groups = [
+        GroupEndpoint(
+            requester, name, tuple(address for _, address in sorted(group.broker_addrs.items()))
+        )
+        for name, group in sorted(groups_by_name.items())
+        if cluster in (None, group.cluster)
+    ]
+    if not groups:
+        suffix = "" if cluster is None else f" of cluster {cluster!r}"
+        raise UnknownName(f"no broker{suffix} has registered with the name server")
+    return groups
+
+
+async def responding(groups: Sequence[GroupEndpoint]) -> list[GroupEndpoint]:
+    """Return the groups of which a member responds, and report the others as missing."""
+
+    async def probe(group: GroupEndpoint) -> str:
+        reason = NOT_RESPONDING
+        for address in group.addresses:
+            if (reason := await group.requester.probe(address)) != NOT_RESPONDING:
+                break
+        return reason
+
+    results = await map_concurrently(groups, probe)
+    if all(results):  # The requests wait for an election, and then report their own errors.
+        return list(groups)
+    pairs = list(zip(groups, results, strict=True))
+    report_missing({group.name: reason for group, reason in pairs if reason})
+    return [group for group, reason in pairs if not reason]
+
+
+async def _merged_registrations(requester: Requester) -> ClusterInfo:
+    """Return the merged registrations of all name servers.
+
+    A name server that has just started may list only some of the broker groups.
+    """
+    failures: list[ClientError] = []
+
+    async def query(address: str) -> ClusterInfo | None:
+        try:
+            reply = await requester.ask(address, GetClusterInfo())
+            return decode_response(ClusterInfo, reply.body, address)
+        except ClientError as error:
+            failures.append(error)
+            return None
+
+    addresses = await expand_names(requester.name_servers)
+    responses = [info for info in await map_concurrently(addresses, query) if info]
+    if not responses:
+        raise min(failures, key=_is_temporary)
+    return merge_cluster_info(responses)
+
+
+async def change_all(
+    groups: Sequence[GroupEndpoint], change: Callable[[GroupEndpoint], Awaitable[ResultT]]
+) -> dict[str, ResultT]:
+    """Apply *change* to every broker group, and return the results by group name.
+
+    **Raises** PartlyChanged if only some groups failed. If all groups failed, one of their
+    errors is raised. A result of False means that the group had nothing to change.
+    """
+    results: dict[str, ResultT] = {}
+    failures: dict[str, ClientError] = {}
+
+    async def attempt(group: GroupEndpoint) -> None:
+        try:
+            results[group.name] = await change(group)
+        except ClientError as error:
+            failures[group.name] = error
+
+    await map_concurrently(groups, attempt)
+    if not failures:
+        return dict(sorted(results.items()))
+    if not results:
+        error = max(failures.values(), key=lambda error: isinstance(error, Indefinite))
+        silent = [name for name, failure in failures.items() if _is_temporary(failure)]
+        if 0 < len(silent) < len(groups):  # A refusal such as "no such user" may not apply there.
+            error.hint = describe_missing(dict.fromkeys(silent, NOT_RESPONDING))
+        raise error
+    failed = "; ".join(f"failed in {name}: {error}" for name, error in sorted(failures.items()))
+    changed = ", ".join(sorted(name for name, result in results.items() if result is not False))
+    outcome = f"the change was applied only in {changed}" if changed else "no change was confirmed"
+    raise PartlyChanged(f"{outcome}; {failed}", hint="run the command again")

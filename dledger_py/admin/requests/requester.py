@@ -1,0 +1,514 @@
+"""Sends administrative requests, and chooses which member of a broker group to contact."""
+
+import ssl
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Final, Self, TypeVar
+
+import anyio
+from attrs import evolve, field, frozen
+
+from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
+from dledger_py.admin.records import MEMBERS_HINT, UnknownName
+from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.missing_groups import (
+    NO_LEADER,
+    NO_USERS,
+    NOT_RESPONDING,
+    NOT_RUNNING,
+    GroupsMissing,
+    awaits_users,
+    missing_so_far,
+    probe_results,
+    report_missing,
+    unrouted_groups,
+)
+from dledger_py.client.credentials import Credentials, FilePath, find_credentials
+from dledger_py.client.errors import (
+    AUTH_ERRORS,
+    ClientError,
+    InvalidSetting,
+    MalformedAnswer,
+    NoRoute,
+    ResponseError,
+    Unreachable,
+)
+from dledger_py.client.transport.addresses import parse_address
+from dledger_py.client.transport.connection import Connection, HeaderT, Reply, open_connection
+from dledger_py.client.transport.name_server_queries import NameServerQueries
+from dledger_py.client.transport.routes import parse_name_servers
+from dledger_py.client.transport.tls import Tls, find_context
+from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
+from dledger_py.remoting.commands.operations import GetFeatureLevel
+from dledger_py.remoting.commands.queue_lists import listed_hosts, queue_counts
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo, TopicRoute
+from dledger_py.remoting.commands.routing import GetClusterInfo, GetRoute
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
+
+FEATURE_LEVEL_RETRIES: Final = 8
+FEATURE_LEVEL_PAUSE_S: Final = 0.25
+"""The retries cover two of the intervals at which a leader tries to raise the feature level."""
+
+PARALLEL_REQUESTS_MAX = 16
+"""The maximum number of parallel requests, so that a command cannot overload a large cluster."""
+
+TIMEOUT_S = 5.0
+"""The default request timeout, which is the same as mqadmin's."""
+
+MASTER_ID = 0
+
+BodyT = TypeVar("BodyT")
+ItemT = TypeVar("ItemT")
+ResultT = TypeVar("ResultT")
+
+
+async def map_concurrently(
+    items: Iterable[ItemT], fn: Callable[[ItemT], Awaitable[ResultT]]
+) -> tuple[ResultT, ...]:
+    """Call `fn(item)` for all items in parallel, and return the results in the same order.
+
+    **Raises** the error of the first item that failed.
+    """
+    item_list = list(items)
+    results: dict[int, ResultT] = {}
+    failures: dict[int, ClientError] = {}
+    limit = anyio.CapacityLimiter(PARALLEL_REQUESTS_MAX)
+
+    async def run_item(number: int, item: ItemT) -> None:
+        async with limit:
+            try:
+                results[number] = await fn(item)
+            except ClientError as error:
+                failures[number] = error
+
+    async with anyio.create_task_group() as tasks:
+        for number, item in enumerate(item_list):
+            tasks.start_soon(run_item, number, item)
+    if failures:
+        raise failures[min(failures)]
+    return tuple(results[number] for number in range(len(item_list)))
+
+
+def groups_of(info: ClusterInfo, cluster: str | None) -> Sequence[BrokerData]:
+    """Return the registered broker groups of a cluster, or of all clusters if *cluster* is None.
+
+    To query or change all groups, use `Requester.broker_groups`, which notices the missing ones.
+    """
+    if cluster is None:
+        return [group for _, group in sorted(info.broker_addr_table.items())]
+    if cluster not in info.cluster_addr_table:
+        cluster_names = ", ".join(sorted(info.cluster_addr_table)) or "none"
+        raise UnknownName(
+            f"cluster {cluster!r} is not registered (registered clusters: {cluster_names})"
+        )
+    names = info.cluster_addr_table[cluster]
+    return [info.broker_addr_table[name] for name in sorted(names)]
+
+
+def absent_groups(info: ClusterInfo, cluster: str | None) -> dict[str, str]:
+    """Return the broker groups that `groups_of` omits, in the form that `report_missing` needs."""
+    unrouted = unrouted_groups(info).items()
+    return {name: NOT_RUNNING for name, group in unrouted if cluster in (None, group.cluster)}
+
+
+def writable(groups: Sequence[BrokerData]) -> list[BrokerData]:
+    """Return the groups without those that have been reported to have no leader."""
+    missing = missing_so_far()
+    remaining = [group for group in groups if group.broker_name not in missing]
+    if groups and not remaining:
+        raise GroupsMissing(missing)
+    return remaining
+
+
+def _possible_hosts(route: TopicRoute, absent: Iterable[str]) -> set[str]:
+    """Return the groups that may have a topic. Only a queue list rules out an absent group."""
+    routed = {group.broker_name for group in route.broker_datas}
+    return routed.union(queue_counts(route), listed_hosts(route) or absent)
+
+
+def _reporting(groups: Sequence[BrokerData], missing: Mapping[str, str]) -> Sequence[BrokerData]:
+    report_missing(missing)
+    if missing and not groups:
+        raise GroupsMissing(missing)
+    return groups
+
+
+def with_members(info: ClusterInfo) -> ClusterInfo:
+    """Return the same broker groups, with member addresses in place of stable addresses."""
+    groups = {
+        name: evolve(group, broker_addrs=group.members, member_addrs=None)
+        for name, group in info.broker_addr_table.items()
+    }
+    return evolve(info, broker_addr_table=groups)
+
+
+def stable_addresses_in(info: ClusterInfo) -> dict[str, str]:
+    """Return the stable addresses in a name server's response, keyed by broker group."""
+    return {
+        name: preferred_address(group)
+        for name, group in info.broker_addr_table.items()
+        if group.member_addrs is not None
+    }
+
+
+def masters_of(group: BrokerData) -> list[str]:
+    """Return the leader's address in a list, or an empty list if there is no leader."""
+    return [address for id_, address in group.broker_addrs.items() if id_ == MASTER_ID]
+
+
+def leader_of(group: BrokerData) -> str:
+    """Return the leader's address. **Raises** UnknownName if the broker group has no leader."""
+    masters = masters_of(group)
+    if not masters:
+        raise UnknownName(f"broker group {group.broker_name!r} currently has no leader")
+    return masters[0]
+
+
+def preferred_address(group: BrokerData) -> str:
+    """Return the address to query for a broker group.
+
+    This is the address with the lowest broker id. The order of preference is the stable address,
+    the leader, and then any other member.
+    """
+    return group.broker_addrs[min(group.broker_addrs)]
+
+
+def decode_response(kind: type[BodyT], body: bytes, address: str) -> BodyT:
+    """Decode the body of a response. **Raises** MalformedAnswer if the body is invalid."""
+    try:
+        return decode_body(kind, body, dialect_bytes_max=len(body))
+    except MalformedBody as error:
+        raise MalformedAnswer(address, str(error)) from error
+
+
+@frozen
+class Requester:
+    """Sends requests to the name servers and brokers of a cluster.
+
+    The credential arguments and *tls* have the same meaning as in `dledger_py.client.connect`, and
+    default to the same environment variables.
+    """
+
+    name_servers: tuple[str, ...] = field(converter=parse_name_servers)
+    """The addresses of the name servers."""
+    timeout_s: float = TIMEOUT_S
+    """The timeout for each request, in seconds. A transfer that makes progress may take longer."""
+    access_key: str | None = field(default=None, kw_only=True)
+    """The access key that was passed as an argument. See `user` for the key that is in use."""
+    _secret_key: str | None = field(default=None, kw_only=True, repr=False)
+    credentials_file: FilePath | None = field(default=None, kw_only=True)
+    """The path of the credentials file, if one was passed as an argument."""
+    tls: Tls = field(default=None, kw_only=True)
+    """The TLS option, as in `dledger_py.client.connect`."""
+    _credentials: Credentials | None = field(init=False, repr=False)
+    _context: ssl.SSLContext | None = field(init=False, repr=False, eq=False)
+    _queries: NameServerQueries = field(factory=NameServerQueries, init=False, repr=False, eq=False)
+
+    @_credentials.default
+    def _find_credentials(self) -> Credentials | None:
+        return find_credentials(self.access_key, self._secret_key, self.credentials_file)
+
+    @_context.default
+    def _find_context(self) -> ssl.SSLContext | None:
+        return find_context(self.tls)
+
+    @property
+    def user(self) -> str | None:
+        """The access key that signs the requests, or None if requests are not signed."""
+        return self._credentials.access_key if self._credentials else None
+
+    @classmethod
+    def with_cluster_key(
+        cls,
+        name_servers: str | Sequence[str],
+        key_file: FilePath,
+        *,
+        timeout_s: float = TIMEOUT_S,
+        tls: Tls = None,
+    ) -> Self:
+        """Return an instance that signs requests with the cluster key, as the servers do.
+
+        No user account is needed. *key_file* is the file specified by the servers'
+        `access.key_file` setting.
+
+        **Raises** InvalidSetting if the key file is invalid.
+        """
+        try:
+            secret = ClusterKeys.read(Path(key_file)).server_secrets[0]
+        except ValueError as error:
+            raise InvalidSetting(str(error)) from None
+        return cls(name_servers, timeout_s, access_key=SERVER_USER, secret_key=secret, tls=tls)
+
+    async def cluster_info(self) -> ClusterInfo:
+        """Return the registered broker groups, each with the addresses of its members."""
+        return with_members(await self.cluster_routes())
+
+    async def cluster_routes(self) -> ClusterInfo:
+        """Return the broker groups as clients see them.
+
+        If a group has a stable address, `broker_addrs` contains only that address. Use this method
+        for requests that any member can handle.
+        """
+        reply = await self.ask_name_server(GetClusterInfo())
+        return decode_response(ClusterInfo, reply.body, self.name_servers[0])
+
+    async def topic_route(self, topic: str) -> TopicRoute:
+        """Return the route of a topic, which lists its brokers and queues as clients see them.
+
+        **Raises** NoRoute if no registered broker group has the topic.
+        """
+        try:
+            reply = await self.ask_name_server(
+                GetRoute(topic=topic, accept_standard_json_only=True)
+            )
+        except ResponseError as error:
+            if error.code == ResponseCode.TOPIC_NOT_EXIST:
+                raise NoRoute(topic, "it does not exist") from error
+            raise
+        return decode_response(TopicRoute, reply.body, self.name_servers[0])
+
+    async def broker_groups(
+        self, cluster: str | None = None, *, topic: str | None = None
+    ) -> Sequence[BrokerData]:
+        """Return the broker groups of a cluster, or of all clusters, for a call that spans them.
+
+        If the call concerns only *topic*, a group that is known not to have it may be missing.
+
+        **Raises** GroupsMissing, or UnknownName if there is no such cluster.
+        """
+        info = await self.cluster_routes()
+        absent = absent_groups(info, cluster)
+        is_down = absent and cluster not in info.cluster_addr_table and cluster is not None
+        groups, missing = await self._responding(info, () if is_down else groups_of(info, cluster))
+        missing |= absent
+        if missing and groups and topic is not None:
+            with suppress(NoRoute, *AUTH_ERRORS):
+                route = await self.topic_route(topic)
+                hosts = _possible_hosts(route, absent)
+                missing = {name: reason for name, reason in missing.items() if name in hosts}
+        return _reporting(groups, missing)
+
+    async def topic_hosts(self, topic: str, broker_name: str | None = None) -> Sequence[BrokerData]:
+        """Return the broker groups that have a topic, or only the named one, for a call to them.
+
+        **Raises** GroupsMissing, or NoRoute if there are none.
+        """
+        absent = absent_groups(info := await self.cluster_routes(), None)
+        absent = {name: reason for name, reason in absent.items() if broker_name in (None, name)}
+        try:
+            route = await self.topic_route(topic)
+        except NoRoute:
+            report_missing(absent)
+            raise
+        groups, missing = await self._responding(
+            info,
+            [group for group in route.broker_datas if broker_name in (None, group.broker_name)],
+        )
+        for name in _possible_hosts(route, absent) - {g.broker_name for g in route.broker_datas}:
+            if broker_name in (None, name):
+                missing[name] = NOT_RUNNING
+        if not groups and not missing:
+            raise NoRoute(topic, f"it does not exist on broker group {broker_name!r}")
+        return _reporting(groups, missing)
+
+    async def probe(self, address: str) -> str:
+        """Return why a broker is unavailable, or an empty string if it is available.
+
+        A broker is probed once per `partial_results` block. Outside one, it is assumed to be
+        available, and the call fails with the error of its own request.
+        """
+        if (results := probe_results()) is None:
+            return ""
+        if address not in results:
+            try:
+                await self.ask(address, GetFeatureLevel())
+                results[address] = ""
+            except ClientError as error:
+                reason = "" if isinstance(error, (ResponseError, *AUTH_ERRORS)) else NOT_RESPONDING
+                results[address] = NO_USERS if awaits_users(error) else reason
+        return results[address]
+
+    async def _responding(
+        self, info: ClusterInfo, groups: Sequence[BrokerData]
+    ) -> tuple[list[BrokerData], dict[str, str]]:
+        """Return the groups that respond, and those to report.
+
+        A group without a leader is in both, because its followers may be out of date. If only one
+        group is registered, the request's own result says more than a probe.
+        """
+        if len(info.broker_addr_table) < 2 or probe_results() is None:
+            return list(groups), {}
+        results = await map_concurrently(map(preferred_address, groups), self.probe)
+        responding, missing = [], {}
+        for group, reason in zip(groups, results, strict=True):
+            if reason:
+                missing[group.broker_name] = reason
+                continue
+            responding.append(group)
+            if MASTER_ID not in group.members:
+                missing[group.broker_name] = NO_LEADER
+        return responding, missing
+
+    @asynccontextmanager
+    async def reaching_members(self) -> AsyncIterator[ClusterInfo]:
+        """Yield the result of `cluster_info` to a `with` block that sends requests to members.
+
+        If a member is unreachable and its group has a stable address, a hint is added to the error.
+        The hint explains that the operation needs a direct connection.
+        """
+        info = await self.cluster_routes()
+        try:
+            yield with_members(info)
+        except Unreachable as error:
+            member_addresses = (
+                group.member_addrs or {} for group in info.broker_addr_table.values()
+            )
+            if not error.hint and any(
+                error.address in members.values() for members in member_addresses
+            ):
+                error.hint = MEMBERS_HINT
+            raise
+
+    async def tell_masters(
+        self,
+        request: Request[None],
+        cluster: str | None,
+        broker_address: str | None,
+        body: bytes = b"",
+    ) -> tuple[str, ...]:
+        """Send a change to one broker or to each group of a cluster, and return the addresses.
+
+        One member per broker group is sufficient, because the group replicates the change.
+        """
+        addresses = await self.masters(cluster, broker_address)
+        await map_concurrently(addresses, lambda address: self.ask(address, request, body))
+        return addresses
+
+    async def masters(
+        self, cluster: str | None, broker_address: str | None, *, topic: str | None = None
+    ) -> tuple[str, ...]:
+        """Return the addresses to which a change must be sent, one per broker group.
+
+        Each address is the group's stable address or its leader. If *broker_address* is given, only
+        that address is returned. *cluster* is required if there are several clusters. See
+        `broker_groups` for *topic*.
+
+        **Raises** GroupsMissing, or UnknownName if the cluster cannot be determined.
+        """
+        if broker_address is not None:
+            return (broker_address,)
+        groups = await self.broker_groups(cluster or await self.only_cluster(), topic=topic)
+        return tuple(preferred_address(group) for group in writable(groups))
+
+    async def only_cluster(self) -> str:
+        """Return the name of the only cluster.
+
+        **Raises** UnknownName if there is no cluster or more than one.
+        """
+        info = await self.cluster_info()
+        unrouted = unrouted_groups(info).values()
+        names = sorted({*info.cluster_addr_table, *(group.cluster for group in unrouted)})
+        if len(names) != 1:
+            raise UnknownName(
+                f"there are several clusters; specify one of {', '.join(names)}"
+                if names
+                else "no cluster is registered"
+            )
+        return names[0]
+
+    async def ask_name_server(self, request: Request[HeaderT]) -> Reply[HeaderT]:
+        """Return the first response, combined with those of other name servers if it is partial."""
+        return await self._queries.query(
+            self.name_servers, request, lambda address: self.ask(address, request)
+        )
+
+    async def ask_every_name_server(self, request: Request[HeaderT]) -> tuple[Reply[HeaderT], ...]:
+        """Send a change to all name servers, and return their responses.
+
+        Failures are ignored if one response says that a broker group has recorded the change.
+        Otherwise, the error's hint names the name servers that have applied it.
+        """
+        applied: dict[str, Reply[HeaderT]] = {}
+
+        async def change(address: str) -> Reply[HeaderT]:
+            applied[address] = await self.ask(address, request)
+            return applied[address]
+
+        try:
+            return await map_concurrently(await expand_names(self.name_servers), change)
+        except ClientError as error:
+            if any(getattr(reply.header, "ledger_recorded", None) for reply in applied.values()):
+                return tuple(applied.values())
+            if applied:
+                advice = error.hint or "repeat it"
+                servers = ", ".join(sorted(applied))
+                error.hint = f"the change took effect at {servers}; for the rest: {advice}"
+            raise
+
+    async def ask(
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes = b"",
+        *,
+        accept: Collection[int] = (ResponseCode.SUCCESS,),
+        timeout_s: float | None = None,
+    ) -> Reply[HeaderT]:
+        """Send one request to one server over a new connection, and return the response.
+
+        **Raises** ResponseError if the response code is not in *accept*.
+
+        A request that needs a higher feature level is repeated for a short time, because a new
+        broker group raises its level only after it has elected a leader.
+        """
+        timeout_s = timeout_s or self.timeout_s
+        for _ in range(FEATURE_LEVEL_RETRIES):
+            try:
+                return await self._ask_once(address, request, body, accept, timeout_s)
+            except ResponseError as error:
+                if error.code != ResponseCode.VERSION_NOT_SUPPORTED:
+                    raise
+            await anyio.sleep(FEATURE_LEVEL_PAUSE_S)
+        return await self._ask_once(address, request, body, accept, timeout_s)
+
+    def connect_to(
+        self, address: str, timeout_s: float | None = None
+    ) -> AbstractAsyncContextManager[Connection]:
+        """Open a connection to one server, for a series of requests."""
+        return open_connection(
+            *parse_address(address),
+            connect_timeout_s=timeout_s or self.timeout_s,
+            credentials=self._credentials,
+            tls=self._context,
+        )
+
+    async def _ask_once(
+        self,
+        address: str,
+        request: Request[HeaderT],
+        body: bytes,
+        accept: Collection[int],
+        timeout_s: float,
+    ) -> Reply[HeaderT]:
+        deadline = anyio.current_time() + timeout_s
+        async with self.connect_to(address, timeout_s) as connection:
+            timeout_s = deadline - anyio.current_time()
+            try:
+                return await connection.call(request, body, timeout_s=timeout_s, accept=accept)
+            except ResponseError as error:
+                if error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+                    error.hint = (
+                        "name servers and brokers handle different requests; check that "
+                        f"{address} is the right kind of server"
+                    )
+                raise

@@ -1,0 +1,1 @@
+"""Switches between sites, and recovers the messages that a promotion has lost."""

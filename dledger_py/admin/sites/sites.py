@@ -1,0 +1,280 @@
+"""The methods of `Admin` that show, switch and promote the sites of broker groups.
+
+They need only one name server and the members of one site, and never wait long for the other site.
+"""
+
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import anyio
+from attrs import frozen
+
+from dledger_py.admin.records import UnknownName
+from dledger_py.admin.requests.addresses import expand_names
+from dledger_py.admin.requests.requester import (
+    MASTER_ID,
+    BodyT,
+    Requester,
+    decode_response,
+    map_concurrently,
+)
+from dledger_py.admin.sites.group_sites import GroupSites, Promotion
+from dledger_py.client.errors import (
+    AUTH_ERRORS,
+    ClientError,
+    Indefinite,
+    Refused,
+    ResponseError,
+    Unreachable,
+)
+from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
+from dledger_py.remoting.commands.routing import GetClusterInfo
+from dledger_py.remoting.commands.sites import (
+    AnnouncePromotion,
+    GetSiteStatus,
+    PromoteSite,
+    RegisterStandby,
+    RejoinSite,
+    SiteStatus,
+    StandbyLag,
+    SwitchSite,
+)
+from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.schema import Request
+from dledger_py.terms import epoch_of, promotion_term
+
+__all__ = ["GroupSites", "SiteAdmin", "describe_loss"]
+
+PROBE_TIMEOUT_S: Final = 1.5
+"""How long to wait for a server that may be at a lost site. A promotion waits for a few of them."""
+
+MOVE_TIMEOUT_S: Final = 30.0
+"""How long a broker may take to switch or promote, and how long the new leader may then take."""
+
+POLL_INTERVAL_S: Final = 0.1
+
+
+@frozen
+class SiteAdmin(Requester):
+    """Shows, switches and promotes sites. Each change takes one result of `site_status`."""
+
+    async def site_status(self, *, broker_name: str | None = None) -> tuple[GroupSites, ...]:
+        """Return the sites of every broker group, or of the named one.
+
+        A member counts as down after any error. **Raises** Unreachable if no name server responds,
+        UnknownName if no group matches, and AccessDenied or TlsFailed if every member fails so.
+        """
+        registrations = await self._registrations()
+        listed = {group.broker_name for info in registrations for group in _listed_groups(info)}
+        names = [name for name in sorted(listed) if broker_name in (None, name)]
+        if not names:
+            wanted = f"broker group {broker_name!r} is not" if broker_name else "no broker group is"
+            raise UnknownName(f"{wanted} registered")
+        groups = await map_concurrently(names, lambda name: self._group_sites(name, registrations))
+        if not any(group.statuses for group in groups):
+            for error in (error for group in groups for error in group.failures.values()):
+                if isinstance(error, AUTH_ERRORS):
+                    raise error
+        return groups
+
+    async def switch_site(self, group: GroupSites, site: str) -> SiteStatus:
+        """Move a broker group to *site* without a loss, and return the new leader's status.
+
+        Nothing changes if the site is already active. **Raises** ResponseError if it is not ready.
+        """
+        if group.responding_at(site)[0].state != "active" and group.leader is None:
+            raise Refused(
+                f"a switch needs a leader, but none responded{group.describe_failures()}; if the "
+                f"active site is lost, use 'dledger site promote {site}'"
+            )
+        if group.outdated:
+            raise Refused(f"{group.describe_outdated()}; no switch is possible until then")
+        if group.leader is not None and group.leader.site != site:
+            address = group.address_of(group.leader.node)
+            await self.ask(address, SwitchSite(site=site), timeout_s=MOVE_TIMEOUT_S)
+        return await self._wait_for_leader(group, site)
+
+    async def promote_site(
+        self, group: GroupSites, site: str, *, accept_data_loss: bool = False
+    ) -> Promotion:
+        """Make *site* active without the other site, and wait until it has a leader.
+
+        The members of the other site that can be reached are stopped first, and the name servers
+        remove them from the routes. The call is safe to repeat, which also stops those that were
+        out of reach before. Without *accept_data_loss*, this is a dry run.
+
+        **Raises** ResponseError if *site* can reach a leader at the other site, or if most of its
+        own members are down. Nothing has then been stopped, unless the error says otherwise.
+        """
+        address = group.address_of(group.responding_at(site)[0].node)
+
+        async def coordinate(request: PromoteSite) -> SiteStatus:
+            reply = await self.ask(address, request, timeout_s=MOVE_TIMEOUT_S)
+            return decode_response(SiteStatus, reply.body, address)
+
+        chosen = await coordinate(PromoteSite(dry_run=True, highest_term=group.highest_term))
+        is_active = chosen.state == "active"
+        highest_term = max(group.highest_term, chosen.term)
+        term = chosen.term if is_active else promotion_term(site, highest_term)
+        if not accept_data_loss:
+            others = [status for status in group.statuses.values() if status.site != site]
+            down = {m.node: group.failure_of(m.node) for m in group.members if m.site != site}
+            failures = {node: reason for node, reason in down.items() if reason}
+            return Promotion.of(group, chosen, others, failures)
+        stopped, failures = await self._announce(group, chosen, term)
+        if not is_active:
+            try:
+                chosen = await coordinate(
+                    PromoteSite(highest_term=highest_term, after_dry_run=True)
+                )
+            except ClientError as error:
+                error.hint = "the other site may have been stopped, so repeat the promotion"
+                raise
+        await self._wait_for_leader(group, site)
+        for status in await self._stopped_since(group, failures):
+            stopped.append(status)
+            del failures[status.node]
+        return Promotion.of(group, chosen, stopped, failures)
+
+    async def rejoin_site(self, group: GroupSites, site: str) -> tuple[str, ...]:
+        """Make the superseded members at *site* copy the promoted site's log, and return them.
+
+        This **deletes** the messages that only they have. **Raises** Refused if there is no leader.
+        """
+        nodes = sorted(s.node for s in group.responding_at(site) if s.state == "superseded")
+        epoch = epoch_of(group.highest_term)
+        if nodes and (group.leader is None or epoch_of(group.leader.term) < epoch):
+            raise Refused("the promoted site has no leader from which to copy the log")
+        await map_concurrently(nodes, lambda node: self._rejoin(group.address_of(node)))
+        return tuple(nodes)
+
+    async def _rejoin(self, address: str) -> None:
+        """Repeat the request while the process reopens for another of its broker groups."""
+        with anyio.move_on_after(MOVE_TIMEOUT_S):
+            while True:
+                with suppress(Unreachable, Indefinite):
+                    await self.ask(address, RejoinSite())
+                    return
+                await anyio.sleep(POLL_INTERVAL_S)
+        raise Unreachable(address, "it stopped responding")
+
+    async def _wait_for_leader(self, group: GroupSites, site: str) -> SiteStatus:
+        addresses = [group.address_of(status.node) for status in group.responding_at(site)]
+        with anyio.move_on_after(MOVE_TIMEOUT_S):
+            while True:
+                for status in (await self._statuses(addresses)).values():
+                    if isinstance(status, SiteStatus) and status.leads:
+                        return status
+                await anyio.sleep(POLL_INTERVAL_S)
+        raise Indefinite(f"the site {site!r} has not elected a leader in {MOVE_TIMEOUT_S:g} s")
+
+    async def _announce(
+        self, group: GroupSites, chosen: SiteStatus, term: int
+    ) -> tuple[list[SiteStatus], dict[str, str]]:
+        """Stop the other site. Return its members' statuses, and why servers were not reached."""
+        request = AnnouncePromotion(term=term, ledger_folders=chosen.fingerprint)
+        members = {m.address: m.node for m in group.members if m.site != chosen.site and m.address}
+        # Name servers of every release learn of a promotion from a registration of its term.
+        expired_registration = RegisterStandby(
+            cluster_name="",
+            broker_name=group.broker_name,
+            broker_addr=group.address_of(chosen.node),
+            term=term,
+            heartbeat_timeout_millis=-1,
+            ledger_cluster=chosen.cluster_id,
+            ledger_folders=chosen.fingerprint,
+        )
+        addresses = (*members, *await expand_names(self.name_servers))
+        results = await map_concurrently(
+            addresses,
+            lambda at: self._probe(at, request if at in members else expired_registration),
+        )
+        stopped, failures = [], {}
+        for address, result in zip(addresses, results, strict=True):
+            if isinstance(result, ClientError):
+                failures[members.get(address, f"the name server {address}")] = _reason(result)
+            elif address in members:
+                stopped.append(decode_response(SiteStatus, result, address))
+        return stopped, failures
+
+    async def _stopped_since(self, group: GroupSites, nodes: Collection[str]) -> list[SiteStatus]:
+        """Return the statuses of the members that have learned of the promotion in another way."""
+        addresses = [group.address_of(node) for node in nodes if node in group.statuses]
+        results = (await self._statuses(addresses)).values()
+        return [s for s in results if isinstance(s, SiteStatus) and s.state == "superseded"]
+
+    async def _registrations(self) -> list[ClusterInfo]:
+        """Return the responses of the name servers. **Raises** an error only if there is none."""
+        servers = await expand_names(self.name_servers)
+        results = await map_concurrently(
+            servers, lambda at: self._query(at, GetClusterInfo(), ClusterInfo)
+        )
+        if not (responses := [result for result in results if isinstance(result, ClusterInfo)]):
+            errors = [result for result in results if isinstance(result, ClientError)]
+            raise max(errors, key=lambda error: isinstance(error, AUTH_ERRORS))
+        return responses
+
+    async def _group_sites(self, name: str, registrations: Sequence[ClusterInfo]) -> GroupSites:
+        registered = {
+            address
+            for info in registrations
+            for group in _listed_groups(info)
+            if group.broker_name == name
+            for address in group.members.values()
+        }
+        conflicts = (conflict for info in registrations for conflict in info.name_conflicts or ())
+        registered |= {conflict.address for conflict in conflicts if conflict.broker_name == name}
+        results = await self._statuses(sorted(registered))
+        statuses = [result for result in results.values() if isinstance(result, SiteStatus)]
+        listed = {member.address for status in statuses for member in status.members}
+        results |= await self._statuses(sorted(listed - registered - {""}))
+        routes = filter(None, (info.broker_addr_table.get(name) for info in registrations))
+        return GroupSites.of(name, results, {route.members.get(MASTER_ID, "") for route in routes})
+
+    async def _statuses(self, addresses: Sequence[str]) -> dict[str, SiteStatus | ClientError]:
+        results = await map_concurrently(
+            addresses, lambda at: self._query(at, GetSiteStatus(), SiteStatus)
+        )
+        return dict(zip(addresses, results, strict=True))
+
+    async def _query(
+        self, address: str, request: Request[None], kind: type[BodyT]
+    ) -> BodyT | ClientError:
+        result = await self._probe(address, request)
+        try:
+            return decode_response(kind, result, address) if isinstance(result, bytes) else result
+        except ClientError as error:
+            return error
+
+    async def _probe(self, address: str, request: Request[Any]) -> bytes | ClientError:
+        """Return the response or the error, because no server at a failing site may stop a call."""
+        try:
+            return bytes((await self.ask(address, request, timeout_s=PROBE_TIMEOUT_S)).body)
+        except ClientError as error:
+            return error
+
+
+def _reason(error: ClientError) -> str:
+    if isinstance(error, ResponseError) and error.code == ResponseCode.REQUEST_CODE_NOT_SUPPORTED:
+        return "its release cannot be stopped by a request, so stop its process"
+    return str(error)
+
+
+def _listed_groups(info: ClusterInfo) -> Iterator[BrokerData]:
+    for groups in (info.broker_addr_table, info.standby_groups, info.lost_groups):
+        yield from (groups or {}).values()
+
+
+def describe_loss(lag: StandbyLag | None) -> str:
+    """Describe in words what a promotion with this lag loses."""
+    if lag is None:
+        return "an unknown number of writes"
+    count = (
+        f"{lag.messages:,} message{'s' * (lag.messages != 1)}" if lag.messages is not None else ""
+    )
+    if not lag.in_contact:
+        unknown = "whatever the other site has stored since the last contact"
+        count = f"{count} and {unknown}" if lag.messages else unknown
+    chunks = f", and {lag.missing_chunks:,} of the archive's chunks" if lag.missing_chunks else ""
+    return f"up to {lag.behind_ms / 1000:,.1f} s of writes ({count}){chunks}"
