@@ -8,7 +8,7 @@ so that an operator can see the full extent of the damage.
 
 Memory use is bounded by one read buffer, plus one summary and a few findings per segment.
 
-See also: `dledger_py.cli.log_commands` displays the results.
+See also: `dledger_py.cli.log.inspection` displays the results.
 """
 
 from __future__ import annotations

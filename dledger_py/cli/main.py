@@ -8,10 +8,10 @@ from functools import cached_property
 import click
 
 from dledger_py import __version__
-from dledger_py.cli.dev_command import dev
-from dledger_py.cli.exits import DONE, INTERRUPTED, describe, fail
+from dledger_py.cli.processes.dev import dev
+from dledger_py.cli.processes.worker import worker
 from dledger_py.cli.sections import TopGroup
-from dledger_py.cli.worker_command import worker
+from dledger_py.cli.terminal.exits import DONE, INTERRUPTED, describe, fail
 from dledger_py.readers.text_files import write_utf8
 
 _EAGER_COMMANDS = {command.name: command for command in (dev, worker)}

@@ -2,8 +2,8 @@
 
 An operation reports to a `ProgressReporter`, and the caller decides how progress is shown.
 
-See also: `dledger_py.ledger.logged_progress` logs progress, and `dledger_py.cli.progress` shows it
-on a terminal.
+See also: `dledger_py.ledger.logged_progress` logs progress, and `dledger_py.cli.terminal.progress`
+shows it on a terminal.
 """
 
 from abc import ABC, abstractmethod

@@ -179,7 +179,7 @@ async def test_ctrl_c_restores_the_old_list(tmp_path, monkeypatch):
         if phase is Phase.PUBLISHING:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("dledger_py.cli.resize_command._Progress.show", interrupt)
+    monkeypatch.setattr("dledger_py.cli.admin.resize._Progress.show", interrupt)
     async with open_groups(tmp_path) as site:
         await site.create("T", "a")
         result = await site.run("resizeTopic -t T -w 2 --route-wait 0.5", 130)

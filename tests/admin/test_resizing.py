@@ -8,7 +8,7 @@ import pytest
 from dledger_py.admin import Admin, groups
 from dledger_py.admin.queues import ordering, resizing
 from dledger_py.admin.queues.key_moves import Backlog
-from dledger_py.cli import confirmation
+from dledger_py.cli.terminal import confirmation
 from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections, GroupList
 from dledger_py.remoting.wire.codes import RequestCode

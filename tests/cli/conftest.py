@@ -11,8 +11,8 @@ import structlog
 import trio
 from attrs import frozen
 
-from dledger_py.cli.connection import VARIABLES
 from dledger_py.cli.main import main
+from dledger_py.cli.options.connection import VARIABLES
 from tests.admin.fake_cluster import FakeCluster, fake_cluster
 
 

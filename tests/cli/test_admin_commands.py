@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.cli.exits import describe
+from dledger_py.cli.terminal.exits import describe
 from dledger_py.client import SendUncertain
 from dledger_py.remoting.commands.operations import ChangeMembers, TransferLeadership
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic

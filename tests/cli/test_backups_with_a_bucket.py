@@ -12,9 +12,9 @@ from click.testing import CliRunner
 from chaos.doubles.memory_store import Fault, MemoryStore
 from dledger_py.archive.chunk_format import chunk_name
 from dledger_py.backup.manifest import decode_manifest, encode_manifest
-from dledger_py.cli import backup_archive
-from dledger_py.cli.backup_commands import backup, restore
-from dledger_py.cli.log_commands import verify
+from dledger_py.cli.log import backup_archive
+from dledger_py.cli.log.backups import backup, restore
+from dledger_py.cli.log.inspection import verify
 from tests.broker.archive.bucket_groups import names, open_world
 
 

@@ -4,9 +4,9 @@ import pytest
 
 from dledger_py.admin.definitions.definitions import BUILT_IN_GROUPS
 from dledger_py.broker.state.names import PREDEFINED_GROUPS
-from dledger_py.cli.admin_group import admin
-from dledger_py.cli.connection import saved_address
+from dledger_py.cli.admin.command_group import admin
 from dledger_py.cli.main import cli
+from dledger_py.cli.options.connection import saved_address
 from dledger_py.cli.sections import ADMIN_SECTIONS, TOP_SECTIONS
 from dledger_py.cluster.ports import PortReservations
 

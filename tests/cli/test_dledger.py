@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from dledger_py.cli.output import columns, print_table
+from dledger_py.cli.terminal.output import columns, print_table
 
 
 def test_help_loads_neither_servers_nor_trio() -> None:

@@ -6,9 +6,9 @@ import click
 import pytest
 import trio
 
-from dledger_py.cli import send_command
-from dledger_py.cli.exits import USAGE
+from dledger_py.cli import send as send_command
 from dledger_py.cli.main import cli
+from dledger_py.cli.terminal.exits import USAGE
 
 OPTIONS = [
     "send --delay",

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dledger_py.cli import cluster_commands
+from dledger_py.cli.processes import cluster as cluster_commands
 from dledger_py.cluster.attached import AttachedCluster
 
 

@@ -6,7 +6,7 @@ from typing import Any
 import click
 import pytest
 
-from dledger_py.cli.timestamps import TIMESTAMP
+from dledger_py.cli.options.timestamps import TIMESTAMP
 from tests.admin.fake_cluster import FakeCluster
 from tests.cli.output import lines
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from dledger_py.cli.output import columns, print_table
+from dledger_py.cli.terminal.output import columns, print_table
 
 WIDE = [
     "Name      Address         Role  Term",

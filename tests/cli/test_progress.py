@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from dledger_py.admin import MemberState
-from dledger_py.cli import progress
-from dledger_py.cli.catch_up import wait_caught_up
+from dledger_py.cli.admin.catch_up import wait_caught_up
+from dledger_py.cli.terminal import progress
 from tests.cli.data_directories import made
 from tests.runtime.recorded_progress import Recorded
 

@@ -5,12 +5,12 @@ import sys
 
 import pytest
 
-from dledger_py.cli.exits import INTERRUPTED
 from dledger_py.cli.main import cli
+from dledger_py.cli.terminal.exits import INTERRUPTED
 
 ENDS_WHILE_IT_WAITS = """
 import trio
-from dledger_py.cli.send_command import input_lines
+from dledger_py.cli.send import input_lines
 
 async def main():
     lines = input_lines()

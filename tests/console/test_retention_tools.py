@@ -16,9 +16,9 @@ from dledger_py.admin import Admin, retention
 from dledger_py.admin.definitions.units import format_retention
 from dledger_py.admin.messages import queue_browser
 from dledger_py.broker.retention import retention as trimming
-from dledger_py.cli import confirmation
-from dledger_py.cli.consume_command import consume
-from dledger_py.cli.definition_commands import export_definitions, import_definitions
+from dledger_py.cli.consume import consume
+from dledger_py.cli.definitions import export_definitions, import_definitions
+from dledger_py.cli.terminal import confirmation
 from dledger_py.client import Queue, connect
 from dledger_py.embedded import Options, open_cluster
 from dledger_py.remoting.commands.gaps import NO_GAPS

@@ -14,7 +14,7 @@ from click.testing import CliRunner
 from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.admin import Admin, groups
 from dledger_py.broker.consume.long_polls import HeldPull
-from dledger_py.cli.dev_command import dev as dev_command
+from dledger_py.cli.processes.dev import dev as dev_command
 from dledger_py.client import connect
 from dledger_py.client.transport.addresses import parse_address
 from dledger_py.dev.app import serve

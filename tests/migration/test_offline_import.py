@@ -25,7 +25,7 @@ from dledger_py.broker.store.lite_index import LiteIndex
 from dledger_py.broker.store.queue_files import QueueFiles
 from dledger_py.broker.store.state_machine import BrokerStateMachine
 from dledger_py.cli.main import cli
-from dledger_py.cli.migrate_import_command import METADATA_FORMATS
+from dledger_py.cli.migrate.offline import METADATA_FORMATS
 from dledger_py.ledger.errors import FellBehind
 from dledger_py.ledger.persistence.log_commands import commands_between
 from dledger_py.ledger.persistence.snapshotter import load_latest_snapshot

@@ -11,7 +11,7 @@ from dledger_py.access.cluster_keys import ClusterKeys
 from dledger_py.access.settings import AccessSettings
 from dledger_py.admin import Admin
 from dledger_py.broker.sites import peers
-from dledger_py.cli.site_commands import site
+from dledger_py.cli.site.switching import site
 from dledger_py.client import connect
 from dledger_py.client.errors import AccessDenied, ResponseError, TlsFailed, Unreachable
 from dledger_py.client.transport import routes

@@ -33,7 +33,7 @@ BROAD_EXCEPT_ALLOWED = {
     "broker/quotas/sends.py",
     "dledger_py/actors/incarnation.py",
     "dledger_py/cli/main.py",
-    "dledger_py/cli/worker_loading.py",  # A user's settings and apps may raise anything.
+    "dledger_py/cli/processes/worker_loading.py",  # A user's settings and apps may raise anything.
     "dledger_py/client/shared.py",  # The waiting calls raise the exception.
     "dledger_py/client/transport/connection.py",
     "dledger_py/client/transport/gevent_portal.py",

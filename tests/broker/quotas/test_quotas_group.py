@@ -14,7 +14,7 @@ from dledger_py.admin import Admin, UnknownName, groups
 from dledger_py.admin.definitions import definitions
 from dledger_py.admin.definitions.definition_files import DefinitionsError, from_text
 from dledger_py.cli.commands import admin as admin_command
-from dledger_py.cli.definition_commands import import_definitions
+from dledger_py.cli.definitions import import_definitions
 from dledger_py.client import AccessDenied, QuotaExceeded, ResponseError, connect
 from dledger_py.client.credentials import Credentials
 from dledger_py.embedded import Options, open_cluster

@@ -22,8 +22,8 @@ from dledger_py.broker.retention import preview, sizes
 from dledger_py.broker.retention import retention as trimming
 from dledger_py.broker.state.commands.offsets import CommitOffsets
 from dledger_py.broker.state.names import retry_topic_name
-from dledger_py.cli.definition_commands import import_definitions
-from dledger_py.cli.topic_commands import update_topic
+from dledger_py.cli.admin.topics import update_topic
+from dledger_py.cli.definitions import import_definitions
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection, open_connection
 from dledger_py.embedded import Cluster, Options, open_cluster

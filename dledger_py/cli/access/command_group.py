@@ -1,0 +1,113 @@
+"""Options and helpers shared by the `dledger access` commands."""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial, wraps
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+from attrs import frozen
+
+from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.terminal.output import (
+    Field,
+    as_document,
+    print_json,
+    print_records,
+    printable,
+    say,
+)
+from dledger_py.cli.terminal.partial_results import naming_missing_groups
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+
+T = TypeVar("T")
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
+
+
+@click.group(context_settings={"help_option_names": ["-h", "--help"]})
+def access() -> None:
+    """Manage users and their permissions.
+
+    Changes are applied to every broker group. To set up access control, run keygen and then init.
+    """
+
+
+@frozen(kw_only=True)
+class AccessTarget:
+    """The cluster that a command operates on."""
+
+    admin: "Admin"
+    cluster: str | None
+    has_cluster_key: bool
+
+    def run(self, method: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
+        """Call a method of `admin` for this cluster, and return the result."""
+        import trio
+
+        return trio.run(partial(method, *arguments, **options, cluster=self.cluster))
+
+
+def with_target(command: Callable[..., None]) -> Callable[..., None]:
+    """Add the cluster selection options, and pass an `AccessTarget` to the command.
+
+    The target is the command's first argument. A ValueError that the command raises is reported as
+    a usage error.
+    """
+
+    @name_servers_option
+    @click.option("-c", "--cluster", help="Cluster name. Required if there are several clusters.")
+    @click.option(
+        "--key-file",
+        type=FILE,
+        help="Sign requests with the cluster key in this file instead of a user's credentials.",
+    )
+    @naming_missing_groups
+    @wraps(command)
+    def run(name_servers: str, cluster: str | None, key_file: Path | None, **options: Any) -> None:
+        from dledger_py.admin import Admin
+
+        security = security_options()
+        try:
+            if key_file is None:
+                admin = Admin(name_servers, **security)
+            else:
+                admin = Admin.with_cluster_key(name_servers, key_file, tls=security["tls"])
+            command(
+                AccessTarget(admin=admin, cluster=cluster, has_cluster_key=bool(key_file)),
+                **options,
+            )
+        except ValueError as error:
+            raise click.UsageError(str(error)) from error
+
+    return run
+
+
+def report_change(change: str, groups: Sequence[str]) -> None:
+    """Report a change and the broker groups that applied it."""
+    say(printable(f"{change} (in {', '.join(groups)})"))
+
+
+def print_with_missing_groups(
+    missing_in: Mapping[T, Sequence[str]], fields: Sequence[Field], *, as_json: bool
+) -> None:
+    """Print records, and list the broker groups that lack each record.
+
+    The "Missing In" column appears only if a broker group is missing at least one record.
+    """
+    if as_json:
+        print_json(
+            [
+                {**as_document(record, fields), "missingIn": missing_in[record]}
+                for record in missing_in
+            ]
+        )
+        return
+    missing = Field("missingIn", "Missing In", lambda record: ",".join(missing_in[record]))
+    print_records(
+        missing_in, [*fields, missing] if any(missing_in.values()) else fields, as_json=False
+    )

@@ -1,0 +1,267 @@
+"""The `dledger access` commands that manage policies and import `plain_acl.yml`."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dledger_py.cli.access.command_group import (
+    FILE,
+    AccessTarget,
+    access,
+    json_option,
+    print_with_missing_groups,
+    report_change,
+    with_target,
+)
+from dledger_py.cli.terminal.exits import UNCERTAIN, fail
+from dledger_py.cli.terminal.output import (
+    Field,
+    as_document,
+    columns,
+    hint,
+    print_json,
+    print_records,
+    print_table,
+    say,
+)
+from dledger_py.cli.terminal.partial_results import not_found
+
+if TYPE_CHECKING:
+    from dledger_py.admin import PolicyEntry
+
+ENTRY_FIELDS: Final = (
+    Field("user", "User", "user"),
+    Field("policy", "Policy", lambda entry: "Default" if entry.default else "Custom"),
+    Field("resource", "Resource", "resource"),
+    Field("decision", "Decision", lambda entry: "Allow" if entry.allows else "Deny"),
+    Field("actions", "Actions", "actions", lambda entry: ",".join(entry.actions)),
+    Field("sourceIps", "From", "source_ips", lambda entry: ",".join(entry.source_ips) or "*"),
+)
+
+_resources = click.argument("resources", metavar="RESOURCE...", nargs=-1, required=True)
+_default = click.option(
+    "--default",
+    is_flag=True,
+    help="Use the Default policy, which applies when no other entry matches.",
+)
+_actions = click.option(
+    "--actions",
+    multiple=True,
+    required=True,
+    metavar="A,B",
+    help="Comma-separated actions: Pub, Sub, Create, Update, Delete, Get, List or All.",
+)
+_sources = click.option(
+    "--source-ips",
+    multiple=True,
+    metavar="A,B",
+    help="Apply only to requests from these addresses, such as 10.0.0.0/24.",
+)
+
+
+@access.command()
+@with_target
+@click.argument("user")
+@_resources
+@_actions
+@_sources
+@_default
+@json_option
+def allow(target: AccessTarget, **options: Any) -> None:
+    """Allow USER to perform actions on resources.
+
+    This replaces the user's existing entries for these resources.
+
+    \b
+    dledger access allow shop 'Topic:orders*' --actions Pub
+    dledger access allow billing Topic:orders Group:billing --actions Sub,Get
+    """
+    _set_entries(target, allows=True, **options)
+
+
+@access.command()
+@with_target
+@click.argument("user")
+@_resources
+@_actions
+@_sources
+@_default
+@json_option
+def deny(target: AccessTarget, **options: Any) -> None:
+    """Deny USER permission to perform actions on resources.
+
+    This replaces the user's existing entries for these resources. The most specific entry takes
+    precedence, so you can use this command to make an exception to a broader entry.
+    """
+    _set_entries(target, allows=False, **options)
+
+
+@access.command()
+@with_target
+@click.argument("user")
+@_resources
+@_default
+@json_option
+def revoke(
+    target: AccessTarget, user: str, resources: Sequence[str], default: bool, as_json: bool
+) -> None:
+    """Remove USER's allow and deny entries for resources."""
+    from dledger_py.access.policies import parse_resource
+
+    resources = [parse_resource(text) for text in resources]
+    entries = _current_entries(target, user, resources, default=default)
+    for resource in sorted(set(resources) - {entry.resource for entry in entries}):
+        hint(f"{user} has no {'Default' if default else 'Custom'} entry for {resource}")
+    if not entries:
+        fail("nothing was revoked; run `dledger access policies` to list the entries")
+    groups = target.run(target.admin.revoke, user, resources, default=default)
+    if as_json:
+        print_json({"removed": _documents(entries), "brokerGroups": groups})
+        return
+    for entry in entries:
+        report_change(f"removed: {_describe_entry(entry)}", groups)
+
+
+@access.command()
+@with_target
+@click.argument("user", required=False)
+@json_option
+def policies(target: AccessTarget, user: str | None, as_json: bool) -> None:
+    """List the policy entries of USER, or of all users."""
+    if user is not None and all(
+        existing.name != user for existing in target.run(target.admin.users)
+    ):
+        raise not_found(f"user {user!r} does not exist")
+    print_with_missing_groups(
+        target.run(target.admin.policies, user), ENTRY_FIELDS, as_json=as_json
+    )
+
+
+@access.command("import")
+@with_target
+@click.argument("file", type=FILE)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="List the users and entries in the file without connecting to a cluster.",
+)
+@click.option(
+    "--replace",
+    is_flag=True,
+    help="Overwrite the secret, type and entries of existing users with those in the file.",
+)
+@json_option
+def import_accounts(
+    target: AccessTarget, file: Path, dry_run: bool, replace: bool, as_json: bool
+) -> None:
+    """Import users and policies from RocketMQ's plain_acl.yml."""
+    from dledger_py.admin.access import plain_acl
+    from dledger_py.client.errors import ClientError
+
+    try:
+        acl = plain_acl.read(file)
+    except plain_acl.InvalidAclFile as error:
+        raise click.UsageError(f"{file}: {error}") from None
+    rows = [(account.name, "Super" if account.super_user else "Normal") for account in acl.accounts]
+    entries = sorted(entry for account in acl.accounts for entry in account.entries)
+    if not as_json:
+        print_table(columns("User", "Type"), rows)
+        say()
+        print_records(entries, ENTRY_FIELDS, as_json=False)
+        say()
+    for note in acl.notes:
+        hint(note)
+    if not dry_run:
+        _check_replaceable(target, {account.name for account in acl.accounts}, replace=replace)
+        try:
+            target.run(plain_acl.apply, target.admin, acl.accounts)
+        except ClientError as error:
+            fail(
+                f"{error}; the import may be incomplete, so run it again with --replace", UNCERTAIN
+            )
+    if as_json:
+        users = [{"name": name, "type": kind} for name, kind in rows]
+        contents = {"users": users, "entries": _documents(entries), "notes": acl.notes}
+        print_json({"dryRun": dry_run, **contents})
+        return
+    outcome = "nothing was changed" if dry_run else "imported"
+    say(f"users: {len(rows)}, entries: {len(entries)}; {outcome}")
+
+
+def _check_replaceable(target: AccessTarget, names: set[str], *, replace: bool) -> None:
+    existing = names & {user.name for user in target.run(target.admin.users)}
+    if existing and not replace:
+        user_list = ", ".join(sorted(existing))
+        fail(
+            f"nothing was changed because these users already exist: {user_list}; use --replace to "
+            "overwrite them"
+        )
+    if target.admin.user in existing:
+        fail(
+            "nothing was changed because the import would overwrite the current user, "
+            f"{target.admin.user}; use --key-file"
+        )
+
+
+def _set_entries(
+    target: AccessTarget,
+    *,
+    user: str,
+    resources: Sequence[str],
+    actions: Sequence[str],
+    source_ips: Sequence[str],
+    allows: bool,
+    default: bool,
+    as_json: bool,
+) -> None:
+    from dledger_py.access.policies import ACTIONS, parse_acl, parse_resource, parse_word
+    from dledger_py.admin.access.users import as_acls, entries_for
+
+    resources = [parse_resource(text) for text in resources]
+    actions = [parse_word("action", word, ACTIONS) for word in _words(actions)]
+    entries = entries_for(
+        user, resources, actions, _words(source_ips), allows=allows, default=default
+    )
+    parse_acl(*as_acls(entries))
+    previous_entries = _current_entries(target, user, resources, default=default)
+    groups = target.run(target.admin.set_entries, entries)
+    replaced = [entry for entry in previous_entries if entry not in entries]
+    if as_json:
+        changes = {"entries": _documents(entries), "replaced": _documents(replaced)}
+        print_json({**changes, "brokerGroups": groups})
+        return
+    for entry in entries:
+        report_change(_describe_entry(entry), groups)
+    for entry in replaced:
+        hint(
+            "a resource can have only one entry, so this entry was replaced: "
+            f"{_describe_entry(entry)}"
+        )
+
+
+def _documents(entries: "Sequence[PolicyEntry]") -> list[dict[str, object]]:
+    return [as_document(entry, ENTRY_FIELDS) for entry in entries]
+
+
+def _current_entries(
+    target: AccessTarget, user: str, resources: Sequence[str], *, default: bool
+) -> "list[PolicyEntry]":
+    entries = target.run(target.admin.policies, user)
+    return [entry for entry in entries if entry.default == default and entry.resource in resources]
+
+
+def _words(options: Sequence[str]) -> list[str]:
+    """Split comma-separated option values into words.
+
+    Empty words are kept so that validation rejects them. Otherwise an empty source list would make
+    an entry apply to every address.
+    """
+    return [word.strip() for option in options for word in option.split(",")]
+
+
+def _describe_entry(entry: "PolicyEntry") -> str:
+    permission = "may" if entry.allows else "may not"
+    sources = f" from {','.join(entry.source_ips)}" if entry.source_ips else ""
+    return f"{entry.user} {permission} {','.join(entry.actions)} on {entry.resource}{sources}"

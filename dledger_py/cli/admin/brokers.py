@@ -1,0 +1,249 @@
+"""The `dledger admin` commands for broker settings, permissions and expired transactions."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import click
+
+from dledger_py.cli.admin.command_group import (
+    TOPIC,
+    admin,
+    check_single_target,
+    common_options,
+    run_admin,
+    target_options,
+)
+from dledger_py.cli.admin.topics import hosts_among
+from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
+from dledger_py.cli.terminal.exits import fail
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.values.quantities import ROCKETMQ_SETTINGS
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.admin.queues.key_moves import KeyMove
+
+
+@admin.command("getBrokerConfig")
+@common_options
+@target_options
+def broker_config(
+    name_servers: str, as_json: bool, broker: str | None, cluster: str | None
+) -> None:
+    """Show the settings of brokers.
+
+    The command queries one broker, or all leaders in a cluster. Settings are shown under their
+    RocketMQ names.
+    """
+    from dledger_py.admin.broker_groups import settings
+    from dledger_py.client.errors import ConnectionLost
+
+    check_single_target(broker, cluster)
+
+    async def read(admin: "Admin") -> "tuple[tuple[str, Mapping[str, str]], ...]":
+        with suppress(ConnectionLost):  # The second attempt finds the new leader, or its absence.
+            return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
+        return await settings.read_settings(admin, cluster=cluster, broker_address=broker)
+
+    broker_settings = run_admin(name_servers, read)
+    if as_json:
+        print_json(
+            [{"address": address, "settings": dict(table)} for address, table in broker_settings]
+        )
+        return
+    for address, table in broker_settings:
+        say(address, style="bold")
+        print_table(columns("Key", "Value"), sorted(table.items()))
+
+
+@admin.command("updateBrokerConfig")
+@common_options
+@target_options
+@click.option("-k", "--key", required=True, help="Setting name, such as maxMessageSize.")
+@click.option(
+    "-v",
+    "--value",
+    required=True,
+    help="New value, such as true, 10GiB or 7d. An empty value restores the value from the "
+    "configuration file.",
+)
+def update_broker_config(
+    name_servers: str, as_json: bool, broker: str | None, cluster: str | None, key: str, value: str
+) -> None:
+    """Change a setting on running brokers.
+
+    The change applies to all members of a broker group, including those that are down or are added
+    later. It needs a majority of the members, but a change of diskFloorBytes needs all of them. If
+    the change fails, the command prints the reason and exits with code 1.
+    """
+    check_single_target(broker, cluster)
+    if "\n" in key + value or "=" in key:
+        raise click.UsageError(
+            "the key must not contain '=', and neither the key nor the value may contain a newline"
+        )
+
+    from dledger_py.admin.broker_groups import settings
+
+    value, description = _plain_setting(key, value)
+    addresses = run_admin(
+        name_servers,
+        lambda admin: settings.update(admin, {key: value}, cluster=cluster, broker_address=broker),
+    )
+    if as_json:
+        print_json({"key": key, "value": value, "brokers": list(addresses)})
+        return
+    for address in addresses:
+        say(f"update broker config success, {address}")
+    say(f"{key} is now {description}.")
+
+
+def _plain_setting(key: str, value: str) -> tuple[str, str]:
+    """Return a value without its unit, as brokers of every release accept it, and its meaning."""
+    quantity = ROCKETMQ_SETTINGS.get(key.strip())
+    if quantity is None or not value.strip():
+        return value, value.strip() or "the value from the configuration file"
+    try:
+        number = quantity.parse(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--value") from error
+    plain, meaning = str(number), quantity.format(number)
+    return plain, f"{plain} ({meaning})" if number and meaning != plain else plain
+
+
+@admin.command("updateTopicPerm")
+@common_options
+@target_options
+@TOPIC
+@click.option(
+    "-p",
+    "--perm",
+    type=click.Choice(["0", "2", "4", "6"]),
+    required=True,
+    help="Permission: 0 for none, 2 for write, 4 for read, 6 for read and write.",
+)
+@DRY_RUN
+@FORCE
+def update_topic_perm(
+    name_servers: str,
+    as_json: bool,
+    broker: str | None,
+    cluster: str | None,
+    topic: str,
+    perm: str,
+    dry_run: bool,
+    force: bool,
+) -> None:
+    """Change only the permission of a topic.
+
+    If keys would move to other broker groups, the command asks for confirmation.
+    """
+    from dledger_py.admin.queues import resizing
+
+    async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
+        targets = await admin.masters(cluster, broker, topic=topic)
+        return await resizing.preview_perm(admin, targets, topic, int(perm))
+
+    async def change(admin: "Admin") -> tuple[str, ...]:
+        if dry_run:
+            return await hosts_among(
+                admin, await admin.masters(cluster, broker, topic=topic), topic
+            )
+        return await admin.update_topic_perm(
+            topic, int(perm), cluster=cluster, broker_address=broker
+        )
+
+    check_single_target(broker, cluster)
+    confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
+    addresses = run_admin(name_servers, change)
+    if not addresses:
+        fail(f"topic {topic!r} does not exist")
+    if as_json:
+        print_json({"topic": topic, "perm": int(perm), "brokers": list(addresses)})
+    elif dry_run:
+        say(f"Would set perm to {perm} in {', '.join(addresses)}. Nothing was changed.")
+    else:
+        for address in addresses:
+            say(f"update topic perm to {perm} in {address} success.")
+
+
+@admin.command("wipeWritePerm")
+@common_options
+@click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
+def wipe_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
+    """Close a broker group to producers.
+
+    The group stays closed until you run addWritePerm. Its keys do not move to other groups, so
+    their sends fail.
+    """
+    count = run_admin(name_servers, lambda admin: admin.wipe_write_perm(broker))
+    _report_routing_change(as_json, broker, count, "sends are no longer routed to")
+    run_admin(name_servers, lambda admin: _explain_closure(admin, broker))
+
+
+async def _explain_closure(admin: "Admin", broker: str) -> None:
+    """Tell the operator what happens to the keys of a broker group after `wipeWritePerm`."""
+    from dledger_py.admin.queues import resizing
+    from dledger_py.admin.wording import listing
+    from dledger_py.client.errors import ClientError
+
+    try:
+        group = (await admin.cluster_routes()).broker_addr_table.get(broker)
+        if group is None or not group.closed:
+            hint(
+                f"{broker} has not recorded this change, which needs release 0.10.0 on its members "
+                "and the name servers. Its keys may move to other queues, and its next topic "
+                "change or leader reopens it"
+            )
+            return
+        hint(
+            f"keys stay in {broker}, so their sends now fail instead of moving. To move a topic's "
+            f"keys in order, run resizeTopic -t TOPIC --remove {broker}"
+        )
+        if topics := await resizing.shared_ordered_topics(admin, group):
+            hint(f"ordered topics that span {broker} and other broker groups: {listing(topics)}")
+    except ClientError as error:  # The change itself has succeeded.
+        hint(f"the ordered topics whose sends may now fail could not be listed: {error}")
+
+
+@admin.command("addWritePerm")
+@common_options
+@click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
+def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
+    """Resume routing sends to a broker group."""
+    count = run_admin(name_servers, lambda admin: admin.add_write_perm(broker))
+    _report_routing_change(as_json, broker, count, "sends are again routed to")
+
+
+@admin.command("resumeTransaction")
+@common_options
+@click.option(
+    "-i",
+    "--msgId",
+    "message_id",
+    required=True,
+    help="Offset message id of the expired message in TRANS_CHECK_MAX_TIME_TOPIC, as shown by "
+    "printMsg --json.",
+)
+def resume_transaction(name_servers: str, as_json: bool, message_id: str) -> None:
+    """Recheck an expired transaction (not in mqadmin).
+
+    The broker asks the producer for the state of the transaction. Running the command twice creates
+    two half messages, and the producer may commit both.
+    """
+    from dledger_py.admin.broker_groups import settings
+
+    address = run_admin(name_servers, lambda admin: settings.resume_transaction(admin, message_id))
+    if as_json:
+        print_json({"messageId": message_id, "broker": address})
+    else:
+        say(f"{address} will check transaction {message_id} with its producer again")
+
+
+def _report_routing_change(as_json: bool, broker: str, count: int, text: str) -> None:
+    if count == 0:
+        fail(f"broker group {broker!r} is not registered with any name server")
+    if as_json:
+        print_json({"brokerName": broker, "topics": count})
+    else:
+        say(f"{text} {broker}: {count} topics")

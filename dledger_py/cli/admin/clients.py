@@ -1,0 +1,183 @@
+"""The `dledger admin` commands that show connected consumers and producers."""
+
+import json
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dledger_py.cli.admin.command_group import (
+    BROKER_ADDRESS,
+    GROUP,
+    admin,
+    common_options,
+    run_admin,
+)
+from dledger_py.cli.terminal.output import (
+    columns,
+    hint,
+    print_json,
+    print_table,
+    say,
+)
+from dledger_py.cli.terminal.partial_results import not_found
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.remoting.commands.statistics import ClientConnection, ConsumerConnections
+
+
+@admin.command("consumerConnection")
+@common_options
+@GROUP
+@click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
+def consumer_connection(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
+    """List a group's consumers and their subscriptions.
+
+    The exit code is 1 if no consumer is connected.
+    """
+    from dledger_py.admin import groups
+
+    connections = run_admin(
+        name_servers, lambda admin: groups.consumers(admin, group, cluster=cluster)
+    )
+    _warn_about_differences(group, connections)
+    if as_json:
+        from dledger_py.remoting.commands.json_bodies import plain
+
+        print_json(plain(connections))
+        return
+    _print_clients(connections.connection_set)
+    say()
+    print_table(
+        columns("Topic", "Type", "Expression"),
+        [
+            (topic, subscription.expression_type, subscription.sub_string)
+            for topic, subscription in sorted(connections.subscription_table.items())
+        ],
+    )
+    say(f"\nConsumeType: {connections.consume_type.name}")
+    say(f"MessageModel: {connections.message_model.name}")
+    say(f"ConsumeFromWhere: {connections.consume_from_where.name}")
+
+
+@admin.command("consumerStatus")
+@common_options
+@GROUP
+@click.option(
+    "-i",
+    "--clientId",
+    "client_id",
+    help="Show only this consumer. Defaults to all consumers of the group.",
+)
+@click.option(
+    "-s",
+    "--jstack",
+    "stacks",
+    is_flag=True,
+    help="Include thread stacks, if the consumers report them.",
+)
+def consumer_status(
+    name_servers: str, as_json: bool, group: str, client_id: str | None, stacks: bool
+) -> None:
+    """Show the state reported by a group's consumers.
+
+    The exit code is 1 if no consumer is online.
+    """
+
+    async def request(admin: "Admin") -> "tuple[ConsumerConnections, dict[str, Any]]":
+        from dledger_py.admin import groups
+
+        group_connections = await groups.consumers(admin, group)
+        ids = [client_id]
+        if client_id is None:
+            ids = [client.client_id for client in group_connections.connection_set]
+        states = {
+            consumer_id: await groups.consumer_running_info(
+                admin, group, consumer_id, stacks=stacks
+            )
+            for consumer_id in ids
+            if consumer_id is not None
+        }
+        return group_connections, states
+
+    group_connections, consumer_states = run_admin(name_servers, request)
+    _warn_about_differences(group, group_connections)
+    if as_json:
+        print_json(consumer_states)
+        return
+    for reporter_id, state in consumer_states.items():
+        say(reporter_id, style="bold")
+        print(state if isinstance(state, str) else json.dumps(state, indent=2))
+
+
+@admin.command("producerConnection")
+@common_options
+@click.option("-g", "--producerGroup", "group", required=True, help="Producer group name.")
+@click.option("-t", "--topic", required=True, help="A topic that the producer group sends to.")
+def producer_connection(name_servers: str, as_json: bool, group: str, topic: str) -> None:
+    """List the online producers of a producer group.
+
+    The exit code is 1 if there are none.
+    """
+    from dledger_py.admin import groups
+
+    producers = run_admin(name_servers, lambda admin: groups.group_producers(admin, group, topic))
+    if not producers:
+        raise not_found(
+            f"no producer of group {group} is connected to a broker that hosts topic {topic}"
+        )
+    if as_json:
+        from dledger_py.remoting.commands.json_bodies import plain
+
+        print_json(plain(producers))
+        return
+    _print_clients(producers)
+
+
+@admin.command("producer")
+@common_options
+@click.option(
+    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, required=True, help="Broker address."
+)
+def list_producers(name_servers: str, as_json: bool, broker: str) -> None:
+    """List all producers that are connected to a broker."""
+    from dledger_py.admin import groups
+
+    producers = run_admin(name_servers, lambda admin: groups.producers(admin, broker))
+    if as_json:
+        from dledger_py.remoting.commands.json_bodies import plain
+
+        print_json(plain(producers))
+        return
+    print_table(
+        columns("Group", "ClientId", "Addr", "Language", ">Version"),
+        [
+            (group, client.client_id, client.remote_address, client.language, client.version)
+            for group, clients in sorted(producers.items())
+            for client in clients
+        ],
+    )
+
+
+def _warn_about_differences(group: str, connections: "ConsumerConnections") -> None:
+    """Warn if a group's consumers have different subscriptions, because messages can be lost."""
+    for topic, expressions in sorted((connections.subscription_differences or {}).items()):
+        details = "; ".join(
+            f"{', '.join(ids)}: {repr(expression) if expression else 'not subscribed'}"
+            for expression, ids in sorted(expressions.items())
+        )
+        hint(
+            f"consumers in group {group} have different subscriptions to {topic}, so the group "
+            "will lose messages from that topic until all its consumers use the same "
+            f"subscription. {details}"
+        )
+
+
+def _print_clients(clients: "tuple[ClientConnection, ...]") -> None:
+    print_table(
+        columns("ClientId", "ClientAddr", "Language", ">Version"),
+        [
+            (client.client_id, client.client_addr, client.language, client.version)
+            for client in clients
+        ],
+    )

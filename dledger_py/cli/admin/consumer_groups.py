@@ -1,0 +1,446 @@
+"""The `dledger admin` commands for consumer groups."""
+
+import json
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dledger_py.cli.admin.command_group import (
+    GROUP,
+    admin,
+    check_single_target,
+    common_options,
+    run_admin,
+    target_options,
+)
+from dledger_py.cli.admin.message_states import (
+    STATE_COLUMNS,
+    counts_document,
+    state_cells,
+    warn_if_incomplete,
+)
+from dledger_py.cli.admin.topics import similar_name, warn_about_unread, warn_if_missing
+from dledger_py.cli.options.quantities import Attributes, Integer
+from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.output import (
+    Field,
+    as_document,
+    columns,
+    hint,
+    print_json,
+    print_queues,
+    print_table,
+    say,
+)
+from dledger_py.cli.terminal.partial_results import not_found
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin, GroupProgress
+    from dledger_py.remoting.commands.message_states import MessageCounts
+
+
+class RetryPolicy(click.ParamType):  # type: ignore[type-arg]  # generic only from click 8.3
+    """A retry policy, given as its delays or as a JSON object."""
+
+    name = "policy"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        from dledger_py.admin.definitions.retry_policies import parse_policy
+
+        try:
+            return value if isinstance(value, dict) else parse_policy(value.strip())
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+@admin.command("updateSubGroup")
+@common_options
+@target_options
+@GROUP
+@click.option(
+    "-s",
+    "--consumeEnable",
+    "consume_enable",
+    type=bool,
+    help="Whether the group may consume messages.",
+)
+@click.option(
+    "-m",
+    "--consumeFromMinEnable",
+    "consume_from_min_enable",
+    type=bool,
+    help="Value of RocketMQ's consumeFromMinEnable group setting.",
+)
+@click.option(
+    "-d",
+    "--consumeBroadcastEnable",
+    "consume_broadcast_enable",
+    type=bool,
+    help="Whether the group may consume in broadcasting mode.",
+)
+@click.option(
+    "-o",
+    "--consumeMessageOrderly",
+    "consume_message_orderly",
+    type=bool,
+    help="Whether the group consumes messages in order.",
+)
+@click.option(
+    "-q",
+    "--retryQueueNums",
+    "retry_queue_nums",
+    type=Integer(0),
+    help="Number of queues in the retry topic.",
+)
+@click.option(
+    "-r",
+    "--retryMaxTimes",
+    "retry_max_times",
+    type=Integer(),
+    help="Number of retries before a message becomes a dead letter.",
+)
+@click.option(
+    "-p",
+    "--groupRetryPolicy",
+    "group_retry_policy",
+    type=RetryPolicy(),
+    help="Retry delays, such as '10s, 1m, 5m' or '5s to 2h, factor 2', or RocketMQ's JSON.",
+)
+@click.option(
+    "-i",
+    "--brokerId",
+    "broker_id",
+    type=Integer(),
+    help="Value of RocketMQ's brokerId group setting.",
+)
+@click.option(
+    "-w",
+    "--whichBrokerWhenConsumeSlowly",
+    "which_broker_when_consume_slowly",
+    type=Integer(),
+    help="Value of RocketMQ's whichBrokerWhenConsumeSlowly group setting.",
+)
+@click.option(
+    "-a",
+    "--notifyConsumerIdsChanged",
+    "notify_consumer_ids_changed_enable",
+    type=bool,
+    help="Whether to notify consumers when others join or leave the group.",
+)
+@click.option(
+    "--attributes",
+    type=Attributes(),
+    default="",
+    help="Attributes to set or remove, as +key=value,-key. For example, +lite.bind.topic=Sessions.",
+)
+def update_group(
+    name_servers: str,
+    as_json: bool,
+    broker: str | None,
+    cluster: str | None,
+    group: str,
+    attributes: str,
+    **options: Any,
+) -> None:
+    """Create or update a consumer group.
+
+    Settings that you do not specify keep their current values.
+    """
+    check_single_target(broker, cluster)
+    changes = {name: value for name, value in options.items() if value is not None}
+
+    from dledger_py.admin import groups
+
+    try:
+        groups.attribute_changes(attributes)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--attributes") from error
+    created_by_address = run_admin(
+        name_servers,
+        lambda admin: groups.create_or_update(
+            admin, group, changes, attributes=attributes, cluster=cluster, broker_address=broker
+        ),
+    )
+    is_new, described = all(created_by_address.values()), _describe(changes, attributes)
+    similar = None
+    if is_new:
+        address = next(iter(created_by_address))
+        similar = run_admin(name_servers, lambda admin: _similar_group(admin, address, group))
+    if similar is not None:
+        hint(f"consumer group {group!r} did not exist; did you mean {similar!r}?")
+    if as_json:
+        details = {"created": is_new, "similarGroup": similar, "changes": described}
+        print_json({"group": group, "brokers": list(created_by_address), **details})
+        return
+    for address, created in created_by_address.items():
+        change = "create subscription group to" if created else "update subscription group on"
+        say(f"{change} {address} success.")
+    verb = "Created the new consumer group" if is_new else "Updated consumer group"
+    say(f"{verb} {group}{': ' if described else ''}{'; '.join(described)}.")
+
+
+async def _similar_group(admin: "Admin", address: str, group: str) -> str | None:
+    from dledger_py.admin.requests.config_tables import read_groups
+    from dledger_py.client.errors import ClientError
+
+    try:
+        return similar_name(group, await read_groups(admin, address))
+    except ClientError:  # A user may be allowed to create a group, but not to list the others.
+        return None
+
+
+def _describe(changes: dict[str, Any], attributes: str) -> list[str]:
+    """Describe the given settings as they were understood, under the names of their options."""
+    from dledger_py.admin.definitions.retry_policies import format_policy
+    from dledger_py.admin.definitions.units import describe_attributes
+
+    labels = {option.name: option.opts[-1].lstrip("-") for option in update_group.params}
+    parts = []
+    for name, value in changes.items():
+        text = format_policy(value) if isinstance(value, dict) else str(value).lower()
+        parts.append(f"{labels[name]} = {text}")
+    return parts + describe_attributes(attributes)
+
+
+@admin.command("deleteSubGroup")
+@common_options
+@target_options
+@GROUP
+@click.option(
+    "-r",
+    "--removeOffset",
+    "clean",
+    type=bool,
+    default=False,
+    help="Whether to also delete the group's offsets, retries and dead letters (true or false).",
+)
+def delete_group(
+    name_servers: str,
+    as_json: bool,
+    broker: str | None,
+    cluster: str | None,
+    group: str,
+    clean: bool,
+) -> None:
+    """Delete a consumer group.
+
+    If the group has running consumers, their next heartbeat will recreate it.
+    """
+    from dledger_py.admin import groups
+
+    check_single_target(broker, cluster)
+    addresses = run_admin(
+        name_servers,
+        lambda admin: groups.delete(
+            admin, group, clean=clean, cluster=cluster, broker_address=broker
+        ),
+    )
+    if as_json:
+        print_json({"group": group, "brokers": list(addresses)})
+    else:
+        for address in addresses:
+            say(f"delete subscription group from {address} success.")
+    if not addresses:
+        scope = f"on {broker}" if broker else f"in {cluster or 'the cluster'}"
+        raise not_found(f"consumer group {group!r} does not exist {scope}; nothing was deleted")
+
+
+@admin.command("unsubscribeGroup")
+@common_options
+@GROUP
+@click.option("-t", "--topic", required=True, help="Topic name.")
+@click.option("-c", "--clusterName", "cluster", help="Cluster name, if there are several.")
+@click.option("--dry-run", is_flag=True, help="Only count the messages that would be released.")
+def unsubscribe_group(
+    name_servers: str, as_json: bool, group: str, topic: str, cluster: str | None, dry_run: bool
+) -> None:
+    """Unsubscribe a consumer group from one topic.
+
+    The group loses its offsets and pop retries in the topic, and retention stops waiting for it.
+    Its running consumers must not subscribe to the topic.
+    """
+    from dledger_py.client.errors import ClientError
+
+    async def is_only_reader(admin: "Admin") -> bool:
+        with suppress(ClientError):  # This only qualifies the result.
+            return set(await admin.topic_readers(topic, cluster=cluster)) <= {group}
+        return False
+
+    count = run_admin(
+        name_servers,
+        lambda admin: admin.unsubscribe(group, topic, cluster=cluster, dry_run=dry_run),
+    )
+    if count is None:
+        raise not_found(f"consumer group {group!r} is not subscribed to topic {topic!r}")
+    if as_json:
+        print_json({"group": group, "topic": topic, "releasedMessages": count, "dryRun": dry_run})
+        return
+    verb, noun = "would unsubscribe" if dry_run else "unsubscribed", "message" + "s" * (count != 1)
+    if run_admin(name_servers, is_only_reader):
+        say(f"{verb} {group} from {topic}, leaving {count:,} unconsumed {noun}")
+        hint(
+            f"no other consumer group reads {topic}, so even under 'until consumed', its messages "
+            "stay until they reach the limit of age or size"
+        )
+    else:
+        say(f"{verb} {group} from {topic}, releasing {count:,} unconsumed {noun}")
+
+
+@admin.command("getConsumerConfig")
+@common_options
+@GROUP
+@click.option("-c", "--clusterName", "cluster", help="Query only the brokers of this cluster.")
+def group_settings(name_servers: str, as_json: bool, group: str, cluster: str | None) -> None:
+    """Show the settings of a consumer group.
+
+    The settings are listed for each broker group in which the consumer group exists.
+    """
+    from dledger_py.admin import groups
+    from dledger_py.remoting.commands.json_bodies import plain
+
+    results = run_admin(name_servers, lambda admin: groups.settings(admin, group, cluster=cluster))
+    if as_json:
+        print_json([{"brokerName": entry.broker_name} | plain(entry.config) for entry in results])
+        return
+    for group_config in results:
+        say(group_config.broker_name, style="bold")
+        print_table(
+            columns("Key", "Value"),
+            [
+                (key, value if isinstance(value, str) else json.dumps(value))
+                for key, value in plain(group_config.config).items()
+            ],
+        )
+
+
+QUEUE_LAG_FIELDS = (
+    Field("topic", "Topic", "topic"),
+    Field("brokerName", "Broker Name", "broker_name"),
+    Field("queueId", ">QID", "queue_id"),
+    Field("brokerOffset", ">Broker Offset", "broker_offset"),
+    Field("consumerOffset", ">Consumer Offset", "consumer_offset"),
+    Field("diff", ">Diff", "lag"),
+    Field("inflight", ">Inflight", "inflight"),
+    Field("lastTimestamp", "LastTime", "last_ms", lambda queue: format_timestamp(queue.last_ms)),
+)
+
+
+@admin.command("consumerProgress")
+@common_options
+@click.option(
+    "-g", "--groupName", "group", help="Consumer group name. Defaults to all consumer groups."
+)
+@click.option("-t", "--topicName", "topic", help="Show only this topic.")
+@click.option("-c", "--cluster", "cluster", help="Query only the brokers of this cluster.")
+def consumer_progress(
+    name_servers: str, as_json: bool, group: str | None, topic: str | None, cluster: str | None
+) -> None:
+    """Show the offsets of consumer groups, and how many messages are in each state."""
+
+    async def fetch_progress(admin: "Admin") -> "tuple[GroupProgress, ...]":
+        from dledger_py.admin import UnknownName, groups
+        from dledger_py.client.errors import NoRoute
+
+        if group is not None:
+            return (await admin.consumer_progress(group, topic=topic, cluster=cluster),)
+        try:
+            names = await (
+                admin.topic_readers(topic, cluster=cluster) if topic else groups.names(admin)
+            )
+        except NoRoute:
+            return ()
+        results = []
+        for name in names:
+            # The group may have consumed nothing, or only its retry topic may remain.
+            with suppress(UnknownName):
+                results.append(await admin.consumer_progress(name, topic=topic, cluster=cluster))
+        return tuple(results)
+
+    async def request(admin: "Admin") -> "list[tuple[GroupProgress, MessageCounts | None]]":
+        from dledger_py.admin import UnknownName, message_states
+        from dledger_py.admin.consumers.unread_queues import unread_lagging_queues
+
+        try:
+            groups = await fetch_progress(admin)
+        except UnknownName:
+            if topic:
+                await warn_if_missing(admin, topic)
+            raise
+        queues = [queue for progress in groups for queue in progress.queues]
+        if topic and not queues:
+            await warn_if_missing(admin, topic)
+        warn_about_unread(await unread_lagging_queues(admin, queues))
+        return [
+            (entry, await message_states.counts(admin, entry.group, topic=topic, cluster=cluster))
+            for entry in groups
+        ]
+
+    results = run_admin(name_servers, request)
+    warn_if_incomplete(*(counts for _entry, counts in results))
+    if as_json:
+        print_json(
+            [_progress(entry) | {"states": counts_document(counts)} for entry, counts in results]
+        )
+    elif group is None:
+        _print_groups(results)
+    else:
+        _print_progress(*results[0])
+    for entry, _counts in results:
+        if entry.online:  # Stopped consumers may be about to return.
+            _hint_at_unsubscribing(entry)
+
+
+def _hint_at_unsubscribing(progress: "GroupProgress") -> None:
+    """Say how to release the topics that a group holds without consuming them."""
+    for topic in progress.idle_topics:
+        hint(
+            f"{progress.group} holds the messages of {topic}, but no running consumer subscribes "
+            f"to it; to release them, run unsubscribeGroup -g {progress.group} -t {topic}"
+        )
+
+
+def _print_groups(results: "list[tuple[GroupProgress, MessageCounts | None]]") -> None:
+    has_states = any(counts is not None for _progress, counts in results)
+    rows = []
+    for entry, counts in results:
+        total = counts.total if counts and entry.model != "BROADCASTING" else None
+        row = [entry.group, entry.online, entry.model, f"{entry.consume_tps:.2f}", entry.lag]
+        rows.append([*row, *state_cells(total)] if has_states else row)
+    headings = ("Group", ">Count", "Model", ">TPS", ">Diff Total")
+    print_table(columns(*headings, *(STATE_COLUMNS if has_states else ())), rows)
+
+
+def _print_progress(progress: "GroupProgress", counts: "MessageCounts | None") -> None:
+    print_queues(progress.queues, QUEUE_LAG_FIELDS, as_json=False)
+    if rows := [(*key, lag) for key, lag in progress.lag_by_priority.items() if lag]:
+        say()
+        print_table(columns("Topic", ">Priority", ">Diff"), rows)
+    if any(queue.is_lite for queue in progress.queues):
+        hint("queue -1 is the sum of all lite topics; getLiteGroupInfo shows individual ones")
+    say(f"\nConsume TPS: {progress.consume_tps:.2f}")
+    say(f"Consume Diff Total: {progress.lag}")
+    say(f"Consume Inflight Total: {progress.inflight}")
+    if counts is not None and counts.topics:
+        say("\nThe totals above count from the committed offsets. The messages' states are:")
+        print_table(
+            columns("Topic", *STATE_COLUMNS),
+            [(row.topic, *state_cells(row)) for row in counts.topics],
+        )
+
+
+def _progress(progress: "GroupProgress") -> dict[str, Any]:
+    priorities = [
+        {"topic": topic, "priority": priority, "diff": lag}
+        for (topic, priority), lag in progress.lag_by_priority.items()
+    ]
+    return {
+        "group": progress.group,
+        "online": progress.online,
+        "model": progress.model,
+        "consumeTps": progress.consume_tps,
+        "diffTotal": progress.lag,
+        "inflightTotal": progress.inflight,
+        "idleTopics": list(progress.idle_topics),
+        "queues": [as_document(queue, QUEUE_LAG_FIELDS) for queue in progress.queues],
+    } | ({"priorities": priorities} if priorities else {})

@@ -1,0 +1,250 @@
+"""The `dledger admin deadLetters` and `resendDeadLetters` commands.
+
+Dead letters are messages that a consumer group failed to process.
+"""
+
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import (
+    GROUP,
+    admin,
+    common_options,
+    new_admin,
+    report_missing_hosts,
+    run_admin,
+)
+from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_text
+from dledger_py.cli.options.connection import run_client
+from dledger_py.cli.options.job_ids import JobIdType
+from dledger_py.cli.options.quantities import Integer
+from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.confirmation import DRY_RUN
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.progress import progress_reporter
+
+if TYPE_CHECKING:
+    from dledger_py.admin.messages.dead_letters import Resend
+    from dledger_py.client import Client, Message
+    from dledger_py.remoting.commands.job_ids import JobId
+
+REASON_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start of an error.
+
+
+@admin.command("deadLetters")
+@common_options
+@GROUP
+@click.option("--body", is_flag=True, help="Print complete message bodies and reasons.")
+def dead_letters(name_servers: str, as_json: bool, group: str, body: bool) -> None:
+    """List a group's dead letters, oldest first."""
+    from dledger_py.admin.messages import dead_letters as letters
+    from dledger_py.admin.requests.missing_groups import qualified
+    from dledger_py.client.job_requests import dead_letter_marks
+    from dledger_py.remoting.commands.offset_ranges import contains
+
+    marks = {}
+
+    async def read(client: "Client") -> "list[Message]":
+        messages = [message async for message in letters.dead_letters(client, group)]
+        for queue in {message.queue for message in messages}:
+            marks[queue] = await dead_letter_marks(client, queue)
+        return messages
+
+    def is_resent(message: "Message") -> bool:
+        found = marks[message.queue]
+        return found is not None and contains(found.handled, message.queue_offset)
+
+    report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
+    messages = run_client(name_servers, read)
+    if as_json:
+        print_json([_as_json(letter) | {"resent": is_resent(letter)} for letter in messages])
+    if not messages:
+        warn_if_unknown(name_servers, group)
+    if as_json:
+        return
+    if not messages:
+        say(qualified(f"consumer group {group} has no dead letters"))
+        return
+    print_table(
+        columns(
+            *("Broker Name", ">Offset", "Stored", "Topic", "Tag", "Keys", ">Tries", "Id"),
+            *("Resent", "Reason", "Body"),
+        ),
+        [
+            (
+                dead_letter.queue.broker,
+                dead_letter.queue_offset,
+                format_timestamp(round(dead_letter.stored_at.timestamp() * 1000)),
+                dead_letter.topic,
+                dead_letter.tag,
+                " ".join(dead_letter.keys),
+                dead_letter.reconsume_times,
+                dead_letter.message_id,
+                "yes" if is_resent(dead_letter) else "",
+                _reason_text(dead_letter, None if body else REASON_SHOWN_CHARACTERS),
+                body_text(dead_letter, None if body else BODY_SHOWN_CHARACTERS),
+            )
+            for dead_letter in messages
+        ],
+    )
+
+
+@admin.command("resendDeadLetters")
+@common_options
+@GROUP
+@click.option(
+    "-o",
+    "--offset",
+    "offsets",
+    type=Integer(),
+    multiple=True,
+    help="Resend the dead letter at this offset; repeatable.",
+)
+@click.option(
+    "-i",
+    "--id",
+    "jobs",
+    type=JobIdType(is_dead=True),
+    multiple=True,
+    help="Resend the dead letter with this job id; repeatable.",
+)
+@click.option("--all", "resend_all", is_flag=True, help="Resend all current dead letters.")
+@click.option(
+    "--to",
+    help="Topic to send to. By default, the messages are redelivered only to this consumer group. "
+    "For a lite group, specify its parent topic.",
+)
+@click.option("--again", is_flag=True, help="Also resend those that have been resent before.")
+@DRY_RUN
+def resend_dead_letters(
+    name_servers: str,
+    as_json: bool,
+    group: str,
+    offsets: tuple[int, ...],
+    jobs: "tuple[JobId, ...]",
+    resend_all: bool,
+    to: str | None,
+    again: bool,
+    dry_run: bool,
+) -> None:
+    """Resend a consumer group's dead letters.
+
+    The originals remain in the dead-letter topic, and are not resent again without --again.
+    """
+    from dledger_py.admin.messages import dead_letters as letters
+
+    if resend_all == bool(offsets or jobs):
+        raise click.UsageError("specify either --offset, --id or --all")
+    requester = new_admin(name_servers)
+
+    def report(result: "Resend") -> None:
+        progress.advance(1)
+        offset, receipt = result.dead_letter.queue_offset, result.receipt
+        if receipt is not None and not as_json:
+            say(f"offset {offset} sent to {receipt.topic} as {receipt.message_id}")
+
+    async def send(client: "Client") -> "list[Resend]":
+        messages = [
+            message
+            async for message in letters.dead_letters(client, group)
+            if resend_all or message.queue_offset in offsets or _job_id(message) in jobs
+        ]
+        _check_selection(group, messages, offsets, jobs)
+        progress.begin("sending", len(messages), "messages")
+        return await letters.resend_dead_letters(
+            requester,
+            client,
+            group,
+            messages,
+            to=to,
+            again=again,
+            dry_run=dry_run,
+            on_result=report,
+        )
+
+    report_missing_hosts(name_servers, letters.DEAD_LETTER_PREFIX + group)
+    with progress_reporter(as_json=as_json) as progress:
+        results = run_client(name_servers, send)
+    sent = [result for result in results if not result.skipped]
+    if as_json:
+        print_json([_resend_as_json(result) for result in sent])
+    if not results:
+        warn_if_unknown(name_servers, group)
+    if count := sum(result.skipped == "resent" for result in results):
+        hint(f"{count:,} skipped because they were resent before; --again sends them once more")
+    if not as_json:
+        say(f"{len(sent)} {'would be sent' if dry_run else 'sent'}")
+
+
+def _job_id(dead_letter: "Message") -> "JobId":
+    from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+
+    queue, offset = dead_letter.queue, dead_letter.queue_offset
+    return JobId(broker=queue.broker, place=JobPlace.DEAD, queue_id=queue.queue_id, offset=offset)
+
+
+def _check_selection(
+    group: str, found: "list[Message]", offsets: tuple[int, ...], jobs: "tuple[JobId, ...]"
+) -> None:
+    """Exit unless each offset and each id names exactly one of the dead letters."""
+    from dledger_py.admin.requests.missing_groups import qualified
+
+    ids = [_job_id(letter) for letter in found] if offsets or jobs else []
+    matches = {
+        f"at offset {offset}": [job for job in ids if job.offset == offset]
+        for offset in sorted(offsets)
+    } | {str(job): [job] * (job in ids) for job in jobs}
+    for name, candidates in matches.items():
+        if not candidates:
+            denial = f"consumer group {group} has no dead letter {name}"
+            raise click.UsageError(f"{qualified(denial)}; nothing was sent")
+        if len(candidates) > 1:
+            raise click.UsageError(
+                f"several broker groups have a dead letter {name}; nothing was sent, so choose "
+                f"with --id from {', '.join(map(str, candidates))}"
+            )
+
+
+def _resend_as_json(result: "Resend") -> dict[str, object]:
+    receipt = result.receipt
+    return {
+        "offset": result.dead_letter.queue_offset,
+        "topic": receipt and receipt.topic,
+        "messageId": receipt and receipt.message_id,
+    }
+
+
+def warn_if_unknown(name_servers: str, group: str) -> None:
+    """Warn if the consumer group does not exist, in case its name is misspelt.
+
+    This is only a warning, because the group may simply not have had any consumers yet.
+    """
+    from dledger_py.admin import groups
+    from dledger_py.admin.requests.missing_groups import qualified
+
+    if not run_admin(name_servers, lambda admin: groups.is_known(admin, group)):
+        hint(qualified(f"consumer group {group!r} does not exist"))
+
+
+def _reason_text(message: "Message", length_max: int | None) -> str:
+    """Return a dead letter's reason on one line, without characters that a terminal interprets."""
+    text = " ".join((message.dead_letter_reason or "").split())
+    if length_max is not None and len(text) > length_max:
+        text = text[: length_max - 1] + "…"
+    return "".join(character if character.isprintable() else "\ufffd" for character in text)
+
+
+def _as_json(message: "Message") -> dict[str, object]:
+    return {
+        "brokerName": message.queue.broker,
+        "queueId": message.queue.queue_id,
+        "offset": message.queue_offset,
+        "storedTimestamp": round(message.stored_at.timestamp() * 1000),
+        "topic": message.topic,
+        "messageId": message.message_id,
+        "reconsumeTimes": message.reconsume_times,
+        "reason": message.dead_letter_reason,
+        "properties": dict(message.properties),
+        "body": body_text(message, None),
+    }

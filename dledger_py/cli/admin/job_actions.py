@@ -1,0 +1,170 @@
+"""The `dledger admin` commands that run, cancel, purge and discard jobs."""
+
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_options, run_admin
+from dledger_py.cli.options.job_ids import JobIdType
+from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_deletion
+from dledger_py.cli.terminal.output import print_json, say
+
+if TYPE_CHECKING:
+    from dledger_py.admin.job_actions import Discard, Purge
+    from dledger_py.remoting.commands.job_ids import JobId
+
+
+OPTIONAL_GROUP: Final = click.option(
+    "-g", "--groupName", "group", default="", help="Consumer group name. A retry requires it."
+)
+WAITING_JOB: Final = click.option(
+    "-i", "--id", "job", type=JobIdType(is_dead=False), required=True, help="The job's id."
+)
+FORCE: Final = click.option("--force", is_flag=True, help="Do not ask for confirmation.")
+
+
+@admin.command("runJob")
+@common_options
+@OPTIONAL_GROUP
+@WAITING_JOB
+@DRY_RUN
+def run_job(name_servers: str, as_json: bool, group: str, job: "JobId", dry_run: bool) -> None:
+    """Deliver a retrying or scheduled message now."""
+    _end_wait(name_servers, group, job, cancel=False, as_json=as_json, dry_run=dry_run)
+
+
+@admin.command("cancelJob")
+@common_options
+@OPTIONAL_GROUP
+@WAITING_JOB
+@DRY_RUN
+def cancel_job(name_servers: str, as_json: bool, group: str, job: "JobId", dry_run: bool) -> None:
+    """Drop a retrying or scheduled message."""
+    _end_wait(name_servers, group, job, cancel=True, as_json=as_json, dry_run=dry_run)
+
+
+def _end_wait(
+    name_servers: str, group: str, job: "JobId", *, cancel: bool, as_json: bool, dry_run: bool
+) -> None:
+    from dledger_py.admin import job_actions
+
+    action = job_actions.cancel if cancel else job_actions.run_now
+    result = run_admin(name_servers, lambda admin: action(admin, group, job, dry_run=dry_run))
+    if as_json:
+        fields = {"messageId": result.message_id, "scheduled": result.is_scheduled}
+        print_json({"id": str(job), **fields, "dryRun": dry_run})
+        return
+    subject = f"the retry of message {result.message_id} for consumer group {group}"
+    if result.is_scheduled:
+        subject = f"scheduled message {result.message_id} for every reader of topic {job.topic}"
+    verbs = ("cancelled", "would cancel") if cancel else ("released", "would release")
+    say(f"{verbs[dry_run]} {subject}{'' if cancel else ', so that it runs now'}")
+
+
+@admin.command("purgeQueue")
+@common_options
+@GROUP
+@TOPIC
+@click.option(
+    "--scheduled",
+    is_flag=True,
+    help="Also drop the topic's scheduled messages, which affects every consumer group.",
+)
+@DRY_RUN
+@FORCE
+def purge_queue(
+    name_servers: str,
+    as_json: bool,
+    group: str,
+    topic: str,
+    scheduled: bool,
+    dry_run: bool,
+    force: bool,
+) -> None:
+    """Drop a group's backlog and retries in a topic."""
+    from dledger_py.admin import job_actions
+    from dledger_py.cli.admin.offsets import warn_about_retries
+
+    def purge(*, dry_run: bool) -> "Purge":
+        return run_admin(
+            name_servers,
+            lambda admin: job_actions.purge(
+                admin, group, topic, scheduled=scheduled, dry_run=dry_run
+            ),
+        )
+
+    if not (dry_run or force):
+        confirm_deletion(f"this would drop {_describe_purge(purge(dry_run=True))}")
+    result = purge(dry_run=dry_run)
+    if as_json:
+        keys = ("ready", "in_flight", "retrying", "blocked", "scheduled")
+        counts = result.counts and {key: getattr(result.counts, key) for key in keys}
+        print_json({"group": group, "topic": topic, "counts": counts, "dryRun": dry_run})
+    else:
+        say(f"{'would drop' if dry_run else 'dropped'} {_describe_purge(result)}")
+    if not dry_run:
+        warn_about_retries(name_servers, group, topic, "the purge")
+
+
+def _describe_purge(purge: "Purge") -> str:
+    text = f"the unfinished messages of consumer group {purge.group} in topic {purge.topic}"
+    if (counts := purge.counts) is not None:
+        text += (
+            f" ({counts.ready:,} ready, {counts.in_flight:,} in flight, {counts.retrying:,} "
+            f"retrying, {counts.blocked:,} blocked{'' if purge.is_count_complete else ', or more'})"
+        )
+    if purge.includes_scheduled:
+        number = "" if counts is None else f" ({counts.scheduled:,})"
+        text += f", and the topic's scheduled messages{number} for every consumer group"
+    return text
+
+
+@admin.command("discardDeadLetters")
+@common_options
+@GROUP
+@click.option("-i", "--id", "job", type=JobIdType(is_dead=True), help="Discard this dead letter.")
+@click.option("--all", "discard_all", is_flag=True, help="Discard all current dead letters.")
+@DRY_RUN
+@FORCE
+def discard_dead_letters(
+    name_servers: str,
+    as_json: bool,
+    group: str,
+    job: "JobId | None",
+    discard_all: bool,
+    dry_run: bool,
+    force: bool,
+) -> None:
+    """Discard one or all of a group's dead letters."""
+    from dledger_py.admin import job_actions
+    from dledger_py.cli.admin.dead_letters import warn_if_unknown
+
+    if discard_all == (job is not None):
+        raise click.UsageError("specify either --id or --all")
+
+    def discard(preview: "Discard | None", *, dry_run: bool) -> "Discard":
+        return run_admin(
+            name_servers,
+            lambda admin: (
+                job_actions.discard_all_dead_letters(admin, group, preview=preview, dry_run=dry_run)
+                if job is None
+                else job_actions.discard_dead_letter(admin, group, job, dry_run=dry_run)
+            ),
+        )
+
+    preview = discard(None, dry_run=True) if discard_all and not (dry_run or force) else None
+    if preview is not None and preview.dead + preview.resent:
+        confirm_deletion(f"this would discard {_describe_discard(preview, group)}")
+    result = discard(preview, dry_run=dry_run)
+    if as_json:
+        print_json({"dead": result.dead, "resent": result.resent, "dryRun": dry_run})
+    else:
+        say(f"{'would discard' if dry_run else 'discarded'} {_describe_discard(result, group)}")
+    if not result.end_offsets:
+        warn_if_unknown(name_servers, group)
+
+
+def _describe_discard(discard: "Discard", group: str) -> str:
+    count = discard.dead + discard.resent
+    resent = f", of which {discard.resent:,} had been resent" if discard.resent else ""
+    return f"{count:,} dead letter{'s' * (count != 1)} of consumer group {group}{resent}"

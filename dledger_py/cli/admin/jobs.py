@@ -1,0 +1,186 @@
+"""The `dledger admin jobs` and `showJob` commands."""
+
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import GROUP, admin, common_options, run_admin
+from dledger_py.cli.admin.messages import BODY_SHOWN_CHARACTERS, body_bytes, body_text
+from dledger_py.cli.options.quantities import Integer
+from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, printable, say
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.admin.jobs import Job, JobDetails, JobPage
+
+ERROR_SHOWN_CHARACTERS: Final = 60  # This is enough for the type and the start of an error.
+
+
+@admin.command("jobs")
+@common_options
+@GROUP
+@click.argument("state", type=click.Choice(["retrying", "scheduled", "dead"]))
+@click.option("-t", "--topic", help="List only the jobs of this topic.")
+@click.option(
+    "--limit", type=Integer(1, 1000), default=50, show_default=True, help="Jobs per page."
+)
+@click.option("--cursor", help="Continue after an earlier page, which prints this value.")
+def list_jobs(
+    name_servers: str,
+    as_json: bool,
+    group: str,
+    state: str,
+    topic: str | None,
+    limit: int,
+    cursor: str | None,
+) -> None:
+    """List a group's retrying, scheduled or dead messages.
+
+    Waiting jobs are listed soonest first, and dead letters newest first.
+    """
+    from dledger_py.admin import groups, jobs
+    from dledger_py.admin.requests.missing_groups import qualified
+
+    async def query(admin: "Admin") -> "JobPage":
+        try:
+            page = await jobs.list_jobs(
+                admin, group, state, topic=topic, limit=limit, cursor=cursor
+            )
+        except ValueError as error:
+            raise click.UsageError(str(error)) from None
+        if not page.jobs and not await groups.is_known(admin, group):
+            hint(qualified(f"consumer group {group!r} does not exist"))
+        return page
+
+    page = run_admin(name_servers, query)
+    if as_json:
+        print_json(
+            {
+                "jobs": [_job_document(job) for job in page.jobs],
+                "cursor": page.cursor,
+                "isComplete": page.is_complete,
+                "isRestricted": page.is_restricted,
+            }
+        )
+    elif page.jobs:
+        print_table(
+            columns(
+                *("Died" if state == "dead" else "Due", "Topic", "Tag", "Keys"),
+                *(">Failed Attempts", "Last Error", "Body", "Job Id"),
+            ),
+            [_job_row(job) for job in page.jobs],
+        )
+    elif page.cursor is None and page.is_complete and not page.is_restricted:
+        scope = f" in topic {topic}" if topic else ""
+        more = "more " if cursor else ""
+        say(qualified(f"consumer group {group} has no {more}{state} jobs{scope}"))
+    if not page.is_complete:
+        hint("jobs may be missing, because a broker has not read all messages; try again shortly")
+    if page.is_restricted:
+        hint("the list omits the topics that you may not read")
+    if page.cursor is not None and not as_json:
+        hint(f"for the next page, add --cursor {page.cursor}")
+
+
+@admin.command("showJob")
+@common_options
+@GROUP
+@click.argument("job_id")
+def show_job(name_servers: str, as_json: bool, group: str, job_id: str) -> None:
+    """Show one job in full, with its error and traceback.
+
+    JOB_ID comes from the command `jobs`. The exit code is 1 if the job is not found.
+    """
+    from dledger_py.admin import jobs
+    from dledger_py.remoting.commands.job_ids import JobId
+
+    try:
+        JobId.parse(job_id)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from None
+    details = run_admin(name_servers, lambda admin: jobs.get_job(admin, group, job_id))
+    if not as_json:
+        _print_details(details)
+        return
+    print_json(
+        {
+            **_job_document(details.job),
+            "traceback": details.traceback,
+            "properties": dict(details.message.properties),
+            "body": body_bytes(details.message).decode("utf-8", "backslashreplace"),
+        }
+    )
+
+
+def _print_details(details: "JobDetails") -> None:
+    from dledger_py.remoting.wire import properties as props
+
+    job, message = details.job, details.message
+    shown_below = (props.DEAD_LETTER_REASON, props.DEAD_LETTER_TRACEBACK, props.LAST_ERROR)
+    fields = {
+        "Job id": job.id,
+        "State": _state_text(job),
+        "Died" if job.state.key == "dead" else "Due": format_timestamp(job.time_ms),
+        "Sent": format_timestamp(round(message.born_at.timestamp() * 1000)),
+        "Topic": job.topic,
+        "Tag": job.tag or "-",
+        "Keys": " ".join(job.keys) or "-",
+        "Message id": job.message_id,
+        "Failed attempts": job.failed_attempts,
+    }
+    for name, value in fields.items():
+        say(f"{name + ':':<17}{printable(str(value))}")
+    properties = [f"{k}={v}" for k, v in sorted(message.properties.items()) if k not in shown_below]
+    for title, lines in (
+        ("Properties", properties),
+        ("Body", [body_text(message, None)]),
+        ("Last error", job.last_error.splitlines()),
+        ("Traceback", details.traceback.splitlines()),
+    ):
+        if lines:
+            say(f"\n{title}:", style="bold")
+            for line in lines:
+                say(f"  {printable(line)}")
+
+
+def _state_text(job: "Job") -> str:
+    if job.is_exhausted:
+        return (
+            f"{job.state.label}; no attempts are left, so it becomes a dead letter when it is due"
+        )
+    return job.state.label
+
+
+def _job_row(job: "Job") -> tuple[object, ...]:
+    return (
+        format_timestamp(job.time_ms),
+        job.topic,
+        job.tag,
+        _shortened(" ".join(job.keys), BODY_SHOWN_CHARACTERS),
+        job.failed_attempts,
+        _shortened(" ".join(job.last_error.split()), ERROR_SHOWN_CHARACTERS),
+        _shortened(job.preview, BODY_SHOWN_CHARACTERS),
+        job.id,
+    )
+
+
+def _shortened(text: str, length_max: int) -> str:
+    return text if len(text) <= length_max else text[: length_max - 1] + "…"
+
+
+def _job_document(job: "Job") -> dict[str, Any]:
+    return {
+        "id": job.id,
+        "state": job.state.key,
+        "brokerName": job.broker,
+        "topic": job.topic,
+        "messageId": job.message_id,
+        "keys": list(job.keys),
+        "tag": job.tag,
+        "failedAttempts": job.failed_attempts,
+        "timeMs": job.time_ms,
+        "lastError": job.last_error,
+        "preview": job.preview,
+        "isExhausted": job.is_exhausted,
+    }

@@ -1,0 +1,339 @@
+"""The `dledger admin` commands that show and change the members of broker groups."""
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dledger_py.cli.admin.command_group import (
+    BROKER_ADDRESS,
+    admin,
+    check_single_target,
+    common_options,
+    run_admin,
+)
+from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.terminal.exits import FAILED, UNCERTAIN, fail
+from dledger_py.cli.terminal.output import (
+    Field,
+    columns,
+    print_json,
+    print_records,
+    print_table,
+    say,
+)
+from dledger_py.cli.terminal.progress import progress_reporter
+
+if TYPE_CHECKING:
+    from dledger_py.admin import MemberState
+
+
+def _broker_id(member: "MemberState") -> int | None:
+    """Return the member's broker id, or None if it is not in any name server's routes."""
+    return member.broker_id if member.broker_id >= 0 else None
+
+
+def _role(member: "MemberState") -> str:
+    if member.failure is not None:
+        return "unknown" if member.rejection else "down"
+    return "standby" if member.site_state == "standby" else member.role
+
+
+MEMBER = (
+    Field("cluster", "Cluster Name", "cluster"),
+    Field("brokerName", "Broker Name", "broker_name"),
+    Field("brokerId", ">BID", _broker_id),
+    Field("address", "Addr", "address"),
+    Field("version", "Version", "version"),
+    Field("role", "Role", _role),
+    Field("term", ">Term", "term"),
+    Field("putTps", ">InTPS", "put_per_s", lambda m: f"{m.put_per_s:.2f}" if m.runtime else ""),
+    Field("getTps", ">OutTPS", "get_per_s", lambda m: f"{m.get_per_s:.2f}" if m.runtime else ""),
+    Field("failure", "", "failure"),
+    Field("node", "Node", "node"),
+    Field("membership", "", "membership"),
+    Field("site", "", "site"),
+    Field("dledgerVersion", "Release", "release"),
+)
+CLOSED = Field("closed", "Closed", "closed", lambda member: "closed" if member.closed else "")
+
+RAFT_MEMBER = (
+    Field("brokerName", "Broker Name", "broker_name"),
+    Field("node", "Node", "node"),
+    Field("address", "Addr", "address"),
+    Field("role", "Role", "role"),
+    Field("membership", "Member", "membership"),
+    Field("term", ">Term", "term"),
+    Field("lastIndex", ">Last", "last_index"),
+    Field("durableIndex", ">Durable", "durable_index"),
+    Field("committedIndex", ">Committed", "committed_index"),
+    Field("appliedIndex", ">Applied", "applied_index"),
+    Field("snapshotIndex", ">Snapshot", "snapshot_index"),
+    Field("lag", ">Lag", "lag"),
+    Field("failure", "", "failure"),
+)
+
+_wait = click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(min_s=1, max_days=7),
+    help="How long to wait for members to catch up, such as 10m. Progress is shown while "
+    "waiting. The exit code is 4 if the members do not catch up in time.",
+)
+
+
+@admin.command("clusterList")
+@common_options
+@click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
+@click.option(
+    "-m",
+    "--moreStats",
+    "show_totals",
+    is_flag=True,
+    help="Show the total numbers of stored and delivered messages instead of the usual columns.",
+)
+def cluster_list(name_servers: str, as_json: bool, cluster: str | None, show_totals: bool) -> None:
+    """List the members of all broker groups.
+
+    The exit code is 1 if a group has no leader or no majority, or if a registered member does not
+    respond.
+    """
+    members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    if as_json or not show_totals:
+        shows_closed = as_json or any(member.closed for member in members)
+        print_records(members, (*MEMBER, CLOSED) if shows_closed else MEMBER, as_json=as_json)
+    else:
+        table_columns = columns("Cluster Name", "Broker Name", ">BID", ">In Total", ">Out Total")
+        keys = ("msgPutTotalTodayNow", "msgGetTotalTodayNow")
+        print_table(
+            table_columns,
+            [
+                (m.cluster, m.broker_name, _broker_id(m), *(m.runtime.get(key) for key in keys))
+                for m in members
+            ],
+        )
+    _exit_if_unavailable(members, name_servers)
+
+
+@admin.command("raftStatus")
+@common_options
+@click.option("-c", "--clusterName", "cluster", help="Show only this cluster.")
+@_wait
+def raft_status(
+    name_servers: str, as_json: bool, cluster: str | None, wait_s: float | None
+) -> None:
+    """Show each member's Raft state (not in mqadmin).
+
+    The exit code is 1 if a group has no leader or no majority, or if a registered member does not
+    respond.
+    """
+    from dledger_py.admin.records import raft_states
+
+    _wait_for_catch_up(name_servers, as_json, wait_s, cluster=cluster)
+    members = run_admin(name_servers, lambda admin: admin.cluster_list(cluster=cluster))
+    print_records(raft_states(members), RAFT_MEMBER, as_json=as_json)
+    _exit_if_unavailable(members, name_servers)
+
+
+@admin.command("transferLeader")
+@common_options
+@click.option(
+    "-t",
+    "--to",
+    "node",
+    required=True,
+    help="The member that should become the leader, such as n1.",
+)
+@click.option(
+    "-b",
+    "--brokerName",
+    "broker_name",
+    help="Broker group name. Required if there are several groups.",
+)
+def transfer_leader(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
+    """Transfer leadership to a member (not in mqadmin)."""
+    group = run_admin(
+        name_servers, lambda admin: admin.transfer_leader(node, broker_name=broker_name)
+    )
+    if as_json:
+        print_json({"brokerName": group, "leader": node})
+    else:
+        print(f"{node} is the leader of {group}")
+
+
+_group_option = click.option(
+    "-b",
+    "--brokerName",
+    "broker_name",
+    help="Broker group name. Required if there are several groups.",
+)
+
+
+@admin.command("addMember")
+@common_options
+@click.option("-m", "--member", "node", required=True, help="The new member, such as n3.")
+@click.option(
+    "-a",
+    "--address",
+    required=True,
+    help="The member's peer address, as host:port.",
+)
+@click.option(
+    "--learner",
+    is_flag=True,
+    help="Keep the member as a learner, which receives the log but never votes.",
+)
+@click.option(
+    "--site",
+    help="The member's site. Unless the voters are there, it becomes a standby member. The initial "
+    "members are at the site `main`.",
+)
+@_group_option
+@_wait
+def add_member(
+    name_servers: str,
+    as_json: bool,
+    node: str,
+    address: str,
+    learner: bool,
+    site: str | None,
+    broker_name: str | None,
+    wait_s: float | None,
+) -> None:
+    """Add a member to a broker group (not in mqadmin).
+
+    Start the member first, with an empty data directory and ledger.join = true. The member receives
+    the log as a learner and becomes a voter automatically once it has caught up. Use raftStatus to
+    follow its progress.
+    """
+    group = run_admin(
+        name_servers,
+        lambda admin: admin.add_member(
+            node, address, broker_name=broker_name, stays_learner=learner, site=site
+        ),
+    )
+    role = f"at the site {site}" if site else "as a learner"
+    _report_change(as_json, group, node, "added", f"{node} was added to {group} {role}")
+    _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=not learner)
+
+
+@admin.command("removeMember")
+@common_options
+@click.option("-m", "--member", "node", required=True, help="The member to remove, such as n3.")
+@_group_option
+def remove_member(name_servers: str, as_json: bool, node: str, broker_name: str | None) -> None:
+    """Remove a member permanently (not in mqadmin)."""
+    group = run_admin(
+        name_servers, lambda admin: admin.remove_member(node, broker_name=broker_name)
+    )
+    _report_change(as_json, group, node, "removed", f"{node} was removed from {group}")
+
+
+@admin.command("replaceMember")
+@common_options
+@click.option("-m", "--member", "node", required=True, help="The member to replace, such as n3.")
+@click.option(
+    "-a",
+    "--address",
+    help="The member's new peer address, if it has changed.",
+)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Replace the member even if it is the leader or is following the leader.",
+)
+@_group_option
+@_wait
+def replace_member(
+    name_servers: str,
+    as_json: bool,
+    node: str,
+    address: str | None,
+    force: bool,
+    broker_name: str | None,
+    wait_s: float | None,
+) -> None:
+    """Re-add a member after data loss (not in mqadmin).
+
+    The member is removed from its broker group and added again. You can run this command while the
+    member is running. A member with an empty data directory has lost its record of past votes, so
+    the group ignores it until you run this command.
+
+    If the member still has its data, --force is required. A replaced member cannot vote until it
+    has received the log again.
+    """
+    group = run_admin(
+        name_servers,
+        lambda admin: admin.replace_member(
+            node, address=address, broker_name=broker_name, force=force
+        ),
+    )
+    _report_change(as_json, group, node, "replaced", f"{node} rejoined {group} as a learner")
+    _wait_for_catch_up(name_servers, as_json, wait_s, member=(group, node), voting=True)
+
+
+def _wait_for_catch_up(
+    name_servers: str, as_json: bool, wait_s: float | None, **selection: Any
+) -> None:
+    if wait_s is None:
+        return
+    from dledger_py.cli.admin.catch_up import wait_caught_up
+
+    with progress_reporter(as_json=as_json) as progress:
+        if not run_admin(
+            name_servers, lambda admin: wait_caught_up(admin, progress, wait_s, **selection)
+        ):
+            fail(
+                f"the members did not catch up within {wait_s:g} s; run raftStatus to see each "
+                "member's progress",
+                UNCERTAIN,
+            )
+
+
+def _report_change(as_json: bool, group: str, node: str, change: str, text: str) -> None:
+    if as_json:
+        print_json({"brokerName": group, "node": node, "change": change})
+    else:
+        print(text)
+
+
+@admin.command("brokerStatus")
+@common_options
+@click.option(
+    "-b", "--brokerAddr", "broker", type=BROKER_ADDRESS, help="Show the broker at this address."
+)
+@click.option("-c", "--clusterName", "cluster", help="Show the leaders of this cluster.")
+def broker_status(
+    name_servers: str, as_json: bool, broker: str | None, cluster: str | None
+) -> None:
+    """Show the runtime statistics of brokers."""
+    check_single_target(broker, cluster)
+    states = run_admin(
+        name_servers,
+        lambda admin: admin.broker_status(broker_address=broker, cluster=cluster),
+    )
+    if as_json:
+        print_json([{"address": s.address, "table": dict(sorted(s.table.items()))} for s in states])
+        return
+    for state in states:
+        say(state.address, style="bold")
+        print_table(columns("Key", "Value"), sorted(state.table.items()))
+
+
+def _exit_if_unavailable(members: "Sequence[MemberState]", name_servers: str) -> None:
+    """Report which members are down and how that affects their groups.
+
+    **Raises** Exit if a broker group is unavailable, or if clients are routed to a member that does
+    not respond.
+    """
+    from dledger_py.admin.health.health import Severity, evaluate_health
+
+    if not members:
+        fail(f"no broker is registered with {name_servers}")
+    findings = [item for item in evaluate_health((), members).findings if item.about != "disk"]
+    for finding in findings:
+        click.echo(f"dledger: {finding.text}", err=True)
+    if any(problem.severity is Severity.UNAVAILABLE for problem in findings) or any(
+        member.failure is not None and member.broker_id >= 0 for member in members
+    ):
+        raise click.exceptions.Exit(FAILED)

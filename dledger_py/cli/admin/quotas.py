@@ -1,0 +1,153 @@
+"""The `dledger admin quota` commands."""
+
+from collections.abc import Callable
+from typing import Final
+
+import click
+
+from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.options.quantities import Integer
+from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, say
+from dledger_py.values.quantities import COUNT_RATE, SIZE_RATE
+from dledger_py.values.sizes import format_size
+
+_CLUSTER: Final = click.option("-c", "--clusterName", "cluster", help="Cluster name.")
+
+_FIELDS: Final = (
+    Field("kind", "Kind", "kind"),
+    Field("name", "Name", "name"),
+    Field("direction", "Direction", "direction"),
+    Field("brokerName", "Broker Name", "broker_name"),
+    Field(
+        "messagesPerSecond",
+        ">Messages/s",
+        "messages_per_second",
+        lambda row: row.messages_per_second or "-",
+    ),
+    Field(
+        "bytesPerSecond",
+        ">Bytes/s",
+        "bytes_per_second",
+        lambda row: format_size(row.bytes_per_second) if row.bytes_per_second else "-",
+    ),
+    Field("throttledRequests", ">Throttled Requests", "throttled_requests"),
+    Field(
+        "isThrottled",
+        "Throttled Now",
+        "is_throttled",
+        lambda row: "yes" if row.is_throttled else "no",
+    ),
+)
+
+
+@admin.group("quota")
+def quota() -> None:
+    """Limit the rate of a topic, a consumer group or a user."""
+
+
+def _subject_options(command: Callable[..., None]) -> Callable[..., None]:
+    for option in (
+        _CLUSTER,
+        click.option(
+            "--direction",
+            type=click.Choice(["send", "receive"]),
+            help="Which of a user's two quotas to change.",
+        ),
+        click.option("-u", "--username", "user", help="A user, whose sends or reads are limited."),
+        click.option(
+            "-g", "--groupName", "group", help="A consumer group, whose reads are limited."
+        ),
+        click.option("-t", "--topic", help="A topic, whose sends are limited."),
+    ):
+        command = option(command)
+    return common_options(command)
+
+
+@quota.command("set")
+@_subject_options
+@click.option(
+    "--messages", type=Integer(1, quantity=COUNT_RATE), metavar="N", help="Messages per second."
+)
+@click.option(
+    "--bytes",
+    "size_bytes",
+    type=Integer(1, quantity=SIZE_RATE),
+    metavar="SIZE",
+    help="Bytes per second, such as 4096 or 10MiB.",
+)
+def set_quota(
+    name_servers: str,
+    as_json: bool,
+    cluster: str | None,
+    direction: str | None,
+    messages: int | None,
+    size_bytes: int | None,
+    **subjects: str | None,
+) -> None:
+    """Replace a quota. A rate that is not given is unlimited.
+
+    Each broker group allows the full rate.
+    """
+    if messages is None and size_bytes is None:
+        raise click.UsageError("specify --messages, --bytes or both")
+    _change(name_servers, as_json, cluster, subjects, direction, (messages, size_bytes))
+    if not as_json:
+        message_rate = "unlimited" if messages is None else COUNT_RATE.format(messages)
+        byte_rate = "unlimited" if size_bytes is None else SIZE_RATE.format(size_bytes)
+        say(f"Messages: {message_rate}. Bytes: {byte_rate}.")
+
+
+@quota.command("clear")
+@_subject_options
+def clear_quota(
+    name_servers: str,
+    as_json: bool,
+    cluster: str | None,
+    direction: str | None,
+    **subjects: str | None,
+) -> None:
+    """Remove a quota."""
+    _change(name_servers, as_json, cluster, subjects, direction, (None, None))
+
+
+@quota.command("list")
+@common_options
+@_CLUSTER
+def list_quotas(name_servers: str, as_json: bool, cluster: str | None) -> None:
+    """List the quotas, and how often they have throttled requests."""
+    rows = run_admin(name_servers, lambda admin: admin.quotas(cluster=cluster))
+    print_records(rows, _FIELDS, as_json=as_json)
+    if not rows and not as_json:
+        hint("There are no quotas. `dledger admin quota set` creates one.")
+
+
+def _change(
+    name_servers: str,
+    as_json: bool,
+    cluster: str | None,
+    subjects: dict[str, str | None],
+    direction: str | None,
+    rates: tuple[int | None, int | None],
+) -> None:
+    from dledger_py.admin.access.quotas import quota_request, store_quota
+
+    given = [(kind, name) for kind, name in subjects.items() if name is not None]
+    if len(given) != 1:
+        raise click.UsageError("specify exactly one of -t, -g and -u")
+    kind, name = given[0]
+    try:
+        request = quota_request(kind, name, direction, *rates)
+    except ValueError as error:
+        raise click.UsageError(f"--direction: {error}") from error
+    brokers = run_admin(name_servers, lambda admin: store_quota(admin, request, cluster))
+    if as_json:
+        print_json(
+            {
+                "brokerNames": list(brokers),
+                "messagesPerSecond": rates[0],
+                "bytesPerSecond": rates[1],
+            }
+        )
+        return
+    verb = "Set" if any(rates) else "Removed"
+    say(f"{verb} the {request.direction} quota of {kind} {name} in {', '.join(brokers)}.")

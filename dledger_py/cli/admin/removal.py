@@ -1,0 +1,50 @@
+"""The `removeBrokerGroup` command."""
+
+import click
+
+from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
+from dledger_py.cli.terminal.output import hint, print_json, say
+
+
+@admin.command("removeBrokerGroup")
+@common_options
+@click.option(
+    "-b",
+    "--brokerName",
+    "brokers",
+    multiple=True,
+    required=True,
+    help="Broker group name. May be repeated.",
+)
+@DRY_RUN
+@FORCE
+def remove_broker_group(
+    name_servers: str, as_json: bool, brokers: tuple[str, ...], dry_run: bool, force: bool
+) -> None:
+    """Declare that a stopped broker group will not return (not in mqadmin).
+
+    Its keys move to the other groups, and tools stop reporting it as missing. No data is deleted.
+    If the group is started again, it rejoins the cluster, and the keys move back. An empty group
+    may take over its name.
+    """
+    from dledger_py.admin.broker_groups import removal
+    from dledger_py.admin.wording import listing
+
+    names = frozenset(brokers)
+    moves, others = run_admin(
+        name_servers, lambda admin: removal.preview(admin, names, is_repeated=force)
+    )
+    if others:
+        hint(f"besides the topics below, keys also move in {listing(others)}")
+    confirm_changes(moves=moves, ask=not (force or dry_run))
+    recorded = (
+        () if dry_run else run_admin(name_servers, lambda admin: removal.remove(admin, names))
+    )
+    removed = ", ".join(sorted(names))
+    if as_json:
+        print_json({"dryRun": dry_run, "removed": sorted(names), "recordedBy": list(recorded)})
+    elif dry_run:
+        say(f"Would remove {removed}. Nothing was changed.")
+    else:
+        say(f"removed {removed} from the records of {', '.join(recorded)}")

@@ -1,0 +1,94 @@
+"""The `repairDefinitions` command, which removes the differences between broker groups."""
+
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.options.connection import key_file_option
+from dledger_py.cli.terminal.confirmation import DRY_RUN, confirm_changes
+from dledger_py.cli.terminal.exits import fail
+from dledger_py.cli.terminal.output import Field, hint, print_records, say
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.admin.definitions.definition_repair import Repair, RepairPlan
+    from dledger_py.admin.retention import Shortening
+
+
+def _action(repair: "Repair") -> str:
+    if repair.source is None:
+        return "none"
+    return "delete" if repair.deletes else "copy"
+
+
+_FIELDS: Final = (
+    Field("kind", "Kind", "kind"),
+    Field("name", "Name", "name"),
+    Field("action", "Action", _action),
+    Field("source", "As In", "source"),
+    Field("targets", "Changes", "targets", lambda repair: ", ".join(repair.targets) or None),
+    Field("difference", "Difference", "difference"),
+)
+
+
+@admin.command("repairDefinitions")
+@common_options
+@key_file_option
+@click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
+@click.option(
+    "--from",
+    "source",
+    metavar="GROUP",
+    help="Keep this broker group's version of every definition that differs, even an older one.",
+)
+@DRY_RUN
+@click.option("--force", is_flag=True, help="Do not ask for confirmation before deleting.")
+def repair_definitions(
+    name_servers: str,
+    as_json: bool,
+    cluster: str | None,
+    source: str | None,
+    dry_run: bool,
+    force: bool,
+) -> None:
+    """Make definitions the same in all broker groups.
+
+    This covers users with their policies and quotas, consumer groups, and the attributes of topics.
+    The newest change of each definition wins, including a deletion. Every broker group must be
+    running. The exit code is 1 if a difference cannot be repaired.
+    """
+    from dledger_py.admin import retention
+    from dledger_py.admin.definitions import definition_repair
+
+    async def prepare(client: "Admin") -> "tuple[RepairPlan, Sequence[Shortening]]":
+        plan = await definition_repair.plan(client, cluster, source)
+        return plan, await retention.preview_plan(client, plan.settings)
+
+    plan, shortenings = run_admin(name_servers, prepare)
+    if not plan.repairs and not as_json:
+        say("all broker groups have the same definitions")
+        return
+    print_records(plan.repairs, _FIELDS, as_json=as_json)
+    confirm_changes(shortenings=shortenings, ask=not (force or dry_run))
+    repairable = [repair for repair in plan.repairs if repair.source is not None]
+    if dry_run:
+        hint("this was a dry run, so nothing was changed")
+    elif repairable:
+        if not force and any(repair.deletes for repair in repairable):
+            _confirm_deletions()
+        run_admin(name_servers, lambda a: definition_repair.apply(a, plan, cluster, source))
+        hint(f"repaired {len(repairable)} of {len(plan.repairs)} definitions")
+    if obstacles := sorted({repair.obstacle for repair in plan.repairs if repair.obstacle}):
+        fail(f"the definitions without an action still differ: {'. Also, '.join(obstacles)}")
+
+
+def _confirm_deletions() -> None:
+    if not sys.stdin.isatty():
+        fail("nothing was changed; to delete these definitions, run the command again with --force")
+    if not click.confirm("Delete these definitions?", err=True):
+        fail("nothing was changed")

@@ -1,0 +1,100 @@
+"""The `spreadTopics` command, which adds existing topics to more broker groups."""
+
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from dledger_py.cli.admin.command_group import admin, common_options, run_admin
+from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.admin.queues.key_moves import KeyMove
+    from dledger_py.admin.queues.spreading import Spread
+
+
+@admin.command("spreadTopics")
+@common_options
+@click.option("-t", "--topic", "topics", multiple=True, help="Topic name. May be repeated.")
+@click.option("--all", "all_topics", is_flag=True, help="Spread all topics.")
+@click.option(
+    "-b",
+    "--brokerName",
+    "broker",
+    help="The broker group that gets the topics. By default, every open group gets them.",
+)
+@click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
+@DRY_RUN
+@FORCE
+def spread_topics(
+    name_servers: str,
+    as_json: bool,
+    topics: tuple[str, ...],
+    all_topics: bool,
+    broker: str | None,
+    cluster: str | None,
+    dry_run: bool,
+    force: bool,
+) -> None:
+    """Add topics to the broker groups that lack them (not in mqadmin).
+
+    Each topic is copied with its settings, and with the settings and request modes of its consumer
+    groups. Nothing that a broker group already has is overwritten. If keys would move to other
+    queues, the command asks for confirmation.
+    """
+    from dledger_py.admin.definitions import definitions
+    from dledger_py.admin.queues import resizing, spreading
+    from dledger_py.admin.wording import listing
+
+    async def prepare(admin: "Admin") -> "tuple[Spread, tuple[KeyMove, ...]]":
+        chosen = None if all_topics else set(topics)
+        spread = await spreading.plan(admin, chosen, cluster=cluster, broker_name=broker)
+        await definitions.check(admin, spread.plan)
+        return spread, await resizing.preview_plan(admin, spread.plan)
+
+    if all_topics == bool(topics):
+        raise click.UsageError("specify either -t or --all")
+    spread, moves = run_admin(name_servers, prepare)
+    for warning in spread.warnings:
+        hint(warning)
+    confirm_changes(moves=moves, ask=not (force or dry_run))
+    if spread.broadcast:
+        hint(
+            f"the new queues of {listing(sorted(spread.broadcast))} accept sends only after "
+            f"{spreading.NOTICE_S:g} s, so that broadcasting consumers miss nothing. If the "
+            "command is interrupted while it waits, run it again"
+        )
+    if not dry_run:
+        run_admin(name_servers, lambda admin: spreading.apply(admin, spread))
+    added = _additions(spread)
+    if as_json:
+        print_json({"dryRun": dry_run, "added": added, "keyMoves": [*map(_move_document, moves)]})
+    elif added:
+        headings = columns("Broker Name", "Kind", "Would Add" if dry_run else "Added")
+        print_table(headings, [tuple(row.values()) for row in added])
+    else:
+        say("the broker groups already have these topics")
+
+
+def _additions(spread: "Spread") -> list[dict[str, str]]:
+    rows = []
+    for address, broker in spread.names.items():
+        rows += [(broker, item.kind.noun, item.name) for item in spread.plan.changes[address]]
+        rows += [
+            (broker, f"{mode.mode.lower()} mode", f"{mode.topic}@{mode.consumer_group}")
+            for mode in spread.modes[address]
+        ]
+    return [{"brokerName": broker, "kind": kind, "name": name} for broker, kind, name in rows]
+
+
+def _move_document(move: "KeyMove") -> dict[str, Any]:
+    return {
+        "topic": move.topic,
+        "movedShare": move.share.remoting if move.before else None,
+        "grpcMovedShare": move.share.grpc if move.before else None,
+        "backlogs": {backlog.group: backlog.messages for backlog in move.backlogs},
+        "warning": str(move),
+    }

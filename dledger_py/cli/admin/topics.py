@@ -1,0 +1,485 @@
+"""The `dledger admin` commands for topics, with the same names and options as in mqadmin."""
+
+import difflib
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import (
+    BROKER_ADDRESS,
+    TOPIC,
+    admin,
+    check_single_target,
+    common_options,
+    report_missing_hosts,
+    run_admin,
+)
+from dledger_py.cli.admin.message_states import warn_if_incomplete
+from dledger_py.cli.options.quantities import Attributes, Integer
+from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.confirmation import DRY_RUN, FORCE, confirm_changes
+from dledger_py.cli.terminal.output import (
+    Field,
+    columns,
+    hint,
+    print_json,
+    print_queues,
+    print_table,
+    say,
+)
+from dledger_py.cli.terminal.partial_results import not_found
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin, QueueState
+    from dledger_py.admin.consumers.unread_queues import UnreadQueues
+    from dledger_py.admin.queues.key_moves import KeyMove
+    from dledger_py.admin.retention import TopicUpdate
+    from dledger_py.remoting.commands.message_states import MessageCounts
+
+QUEUES: Final = Integer(0, 65_536)
+"""The range of queue counts that a broker accepts. RocketMQ's brokers have no upper limit."""
+
+SIMILARITY_MIN: Final = 0.75
+"""The similarity from which a new name may be a misspelling of an existing one."""
+
+
+@admin.command("topicList")
+@common_options
+@click.option(
+    "-c",
+    "--clusterModel",
+    "by_cluster",
+    is_flag=True,
+    help="Also show the cluster and consumer groups of each topic.",
+)
+def topic_list(name_servers: str, as_json: bool, by_cluster: bool) -> None:
+    """List all topics.
+
+    The list includes system topics and the retry and dead-letter topics of consumer groups.
+    """
+    if by_cluster:
+        topic_groups = run_admin(name_servers, lambda admin: admin.topic_groups())
+        if as_json:
+            print_json(
+                [
+                    {"cluster": c, "topic": t, "groups": list(groups)}
+                    for c, t, groups in topic_groups
+                ]
+            )
+            return
+        rows = [(c, t, group) for c, t, groups in topic_groups for group in groups or ("",)]
+        print_table(columns("Cluster Name", "Topic", "Consumer Group"), rows)
+        return
+    topics = run_admin(name_servers, lambda admin: admin.topic_list())
+    if as_json:
+        print_json(list(topics))
+        return
+    for topic in topics:
+        print(topic)
+
+
+@admin.command("topicRoute")
+@common_options
+@TOPIC
+def topic_route(name_servers: str, as_json: bool, topic: str) -> None:
+    """Show the brokers and queue counts of a topic."""
+    from dledger_py.admin import GroupsMissing
+
+    with suppress(GroupsMissing):  # The route may exist although none of its groups responds.
+        report_missing_hosts(name_servers, topic)
+    route = run_admin(name_servers, lambda admin: admin.topic_route(topic))
+    if as_json:
+        from dledger_py.remoting.commands.json_bodies import plain
+
+        print_json(plain(route))
+        return
+    groups = {group.broker_name: group for group in route.broker_datas}
+    print_table(
+        columns("Cluster", "Broker Name", ">Read", ">Write", ">Perm", "Addresses"),
+        [
+            (
+                groups[queue.broker_name].cluster if queue.broker_name in groups else None,
+                queue.broker_name,
+                *(queue.read_queue_nums, queue.write_queue_nums, queue.perm),
+                _addresses(groups[queue.broker_name].broker_addrs)
+                if queue.broker_name in groups
+                else "",
+            )
+            for queue in route.queue_datas
+        ],
+    )
+
+
+QUEUE: Final = (
+    Field("brokerName", "Broker Name", "broker_name"),
+    Field("queueId", ">QID", "queue_id"),
+    Field("minOffset", ">Min Offset", "min_offset"),
+    Field("maxOffset", ">Max Offset", "max_offset"),
+    Field(
+        "lastUpdated",
+        "Last Updated",
+        "last_update_ms",
+        lambda q: format_timestamp(q.last_update_ms),
+    ),
+)
+
+
+@admin.command("topicStatus")
+@common_options
+@TOPIC
+def topic_status(name_servers: str, as_json: bool, topic: str) -> None:
+    """Show the offsets of each queue of a topic, and how many messages are scheduled for it."""
+
+    async def request(admin: "Admin") -> "tuple[tuple[QueueState, ...], MessageCounts | None]":
+        from dledger_py.admin import message_states
+        from dledger_py.admin.consumers.unread_queues import unread_queues
+
+        queues = await admin.topic_status(topic)
+        warn_about_unread(await unread_queues(admin, topic))
+        return queues, await message_states.scheduled(admin, topic)
+
+    queues, counts = run_admin(name_servers, request)
+    print_queues(queues, QUEUE, as_json=as_json)
+    warn_if_incomplete(counts)
+    if counts is not None and counts.total.scheduled:
+        hint(f"delayed messages that are scheduled for this topic: {counts.total.scheduled:,}")
+
+
+@admin.command("updateTopic")
+@common_options
+@click.option(
+    "-b",
+    "--brokerAddr",
+    "broker",
+    type=BROKER_ADDRESS,
+    help="Apply only to the broker at this address.",
+)
+@click.option("-c", "--clusterName", "cluster", help="Apply to every broker group of this cluster.")
+@TOPIC
+@click.option(
+    "-r",
+    "--readQueueNums",
+    "read",
+    type=QUEUES,
+    help="Number of read queues. A new topic has 8 by default.",
+)
+@click.option(
+    "-w",
+    "--writeQueueNums",
+    "write",
+    type=QUEUES,
+    help="Number of write queues. A new topic has 8 by default.",
+)
+@click.option(
+    "-p",
+    "--perm",
+    type=click.Choice(["2", "4", "6"]),
+    help="Permission: 2 for write, 4 for read, 6 for read and write. A new topic has 6 by default.",
+)
+@click.option("-o", "--order", type=bool, help="Whether the topic is ordered.")
+@click.option(
+    "-a",
+    "--attributes",
+    type=Attributes(),
+    default="",
+    help="Attributes to set or remove, as +key=value,-key.",
+)
+@click.option(
+    "--retention",
+    "rule",
+    metavar="RULE",
+    help="How long messages are kept, such as 7d, 20GiB, '7d,20GiB', 'until consumed,30d' or "
+    "forever. With default, the broker's settings apply.",
+)
+@DRY_RUN
+@FORCE
+def update_topic(
+    name_servers: str,
+    as_json: bool,
+    broker: str | None,
+    cluster: str | None,
+    topic: str,
+    dry_run: bool,
+    force: bool,
+    **settings: Any,
+) -> None:
+    """Create or update a topic.
+
+    Unlike in mqadmin, settings that you do not specify keep their current values. If a new
+    retention rule would delete messages, or if keys would move to other queues, the command asks
+    for confirmation.
+    """
+    from dledger_py.admin import retention
+    from dledger_py.admin.definitions import definitions
+    from dledger_py.admin.queues import placement, resizing
+    from dledger_py.admin.requests.missing_groups import missing_so_far
+    from dledger_py.admin.requests.requester import map_concurrently
+
+    check_single_target(broker, cluster)
+    perm = None if settings["perm"] is None else int(settings["perm"])
+
+    async def prepare(admin: "Admin") -> "TopicUpdate":
+        addresses = await admin.masters(cluster, broker)
+        return await retention.preview_update(
+            admin, addresses, topic, attributes=settings["attributes"], rule=settings["rule"]
+        )
+
+    async def check(admin: "Admin") -> None:
+        await definitions.check_topic_update(
+            admin,
+            topic,
+            update.attributes,
+            read_queues=settings["read"],
+            write_queues=settings["write"],
+        )
+
+    async def change(admin: "Admin", address: str) -> None:
+        await admin.update_topic(
+            topic,
+            broker_address=address,
+            read_queues=settings["read"],
+            write_queues=settings["write"],
+            perm=perm,
+            order=settings["order"],
+            attributes=update.attributes[address],
+        )
+
+    async def request(admin: "Admin") -> "tuple[UnreadQueues, ...]":
+        if broker is None and not update.existing and missing_so_far():
+            await placement.place_everywhere(
+                admin,
+                addresses[0],
+                topic,
+                update.attributes[addresses[0]],
+                read_queue_nums=settings["read"],
+                write_queue_nums=settings["write"],
+                perm=perm,
+                order=settings["order"],
+            )
+        await map_concurrently(addresses, lambda address: change(admin, address))
+        return await _unread_after_update(admin, topic, settings)
+
+    _check_rule(settings["rule"], settings["attributes"])
+    update = run_admin(name_servers, prepare)
+    addresses = list(update.attributes)
+    if dry_run:
+        run_admin(name_servers, check)
+    moves = run_admin(
+        name_servers,
+        lambda admin: resizing.preview_update(
+            admin, addresses, topic, write_queues=settings["write"], perm=perm
+        ),
+    )
+    confirm_changes(shortenings=update.shortenings, moves=moves, ask=not (force or dry_run))
+    similar = (
+        None
+        if update.existing
+        else run_admin(name_servers, lambda admin: _similar_topic(admin, topic))
+    )
+    if not dry_run:
+        warn_about_unread(run_admin(name_servers, request))
+    if similar is not None:
+        undo = "" if dry_run else f" To undo this, run deleteTopic -t {topic}"
+        hint(f"topic {topic!r} did not exist; did you mean {similar!r}?{undo}")
+    changes = _describe(settings)
+    if as_json:
+        document = _deletions(update) if dry_run else {"brokers": addresses}
+        created = {"created": not update.existing, "similarTopic": similar}
+        print_json({"topic": topic} | document | created | {"changes": changes})
+    else:
+        _report_update(topic, update, changes, dry_run=dry_run)
+
+
+def _report_update(topic: str, update: "TopicUpdate", changes: list[str], *, dry_run: bool) -> None:
+    if dry_run:
+        verb = "Would update topic" if update.existing else "Would create the new topic"
+    else:
+        verb = "Updated topic" if update.existing else "Created the new topic"
+        for address in update.attributes:
+            action = "update topic on" if address in update.existing else "create topic to"
+            say(f"{action} {address} success.")
+    say(f"{verb} {topic}{': ' if changes else ''}{'; '.join(changes)}.")
+    if dry_run:
+        messages = _deletions(update)["deletedMessages"]
+        say(f"This was a dry run. Nothing was changed (messages to delete: {messages:,}).")
+
+
+async def warn_if_missing(admin: "Admin", topic: str) -> None:
+    """Tell the user if a topic does not exist, and name a similar one."""
+    from dledger_py.admin.requests.missing_groups import qualified
+    from dledger_py.client.errors import ClientError, NoRoute
+
+    try:
+        await admin.topic_route(topic)
+    except NoRoute:
+        similar = await _similar_topic(admin, topic)
+        suggestion = "" if similar is None else f"; did you mean {similar!r}?"
+        hint(qualified(f"topic {topic!r} does not exist{suggestion}"))
+    except ClientError:  # The command itself may not need the permission to read the route.
+        pass
+
+
+async def _similar_topic(admin: "Admin", topic: str) -> str | None:
+    """Return the existing topic whose name is most like this one, if any is close."""
+    from dledger_py.admin.requests.missing_groups import missing_so_far, partial_results
+    from dledger_py.client.errors import ClientError
+
+    if missing_so_far():  # The name may be right, and the topic in a missing broker group.
+        return None
+    try:
+        with partial_results():  # A suggestion need not be complete.
+            topics = await admin.topic_list()
+    except ClientError:  # A user may be allowed to create a topic, but not to list the others.
+        return None
+    return similar_name(topic, (name for name in topics if name[0] != "%"))
+
+
+def similar_name(name: str, existing: Iterable[str]) -> str | None:
+    """Return the other name that is most like this one, if any is close."""
+    others = {other.casefold(): other for other in existing if other != name}
+    matches = difflib.get_close_matches(name.casefold(), others, n=1, cutoff=SIMILARITY_MIN)
+    return others[matches[0]] if matches else None
+
+
+def _describe(settings: dict[str, Any]) -> list[str]:
+    """Describe the given settings as they were understood."""
+    from dledger_py.admin.definitions.units import (
+        describe_attributes,
+        format_retention,
+        parse_retention,
+    )
+
+    labels = {"read": "readQueueNums", "write": "writeQueueNums", "perm": "perm", "order": "order"}
+    parts = [
+        f"{label} = {str(settings[name]).lower()}"
+        for name, label in labels.items()
+        if settings[name] is not None
+    ]
+    if settings["rule"] is not None:
+        parts.append(f"retention = {format_retention(parse_retention(settings['rule']))}")
+    return parts + describe_attributes(settings["attributes"])
+
+
+def _check_rule(rule: str | None, attributes: str) -> None:
+    from dledger_py.admin.definitions.units import parse_retention
+
+    if rule is None:
+        return
+    if "reserve." in attributes:
+        raise click.UsageError("--retention and the reserve.* attributes cannot be used together")
+    try:
+        parse_retention(rule)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--retention") from error
+
+
+def _deletions(update: "TopicUpdate") -> dict[str, Any]:
+    return {
+        "deletedMessages": sum(shortening.messages for shortening in update.shortenings),
+        "deletedBytes": sum(shortening.size_bytes for shortening in update.shortenings),
+    }
+
+
+@admin.command("deleteTopic")
+@common_options
+@click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
+@TOPIC
+@DRY_RUN
+@FORCE
+def delete_topic(
+    name_servers: str, as_json: bool, cluster: str | None, topic: str, dry_run: bool, force: bool
+) -> None:
+    """Delete a topic from the brokers and name servers.
+
+    If the topic remains in another cluster, so that keys move there, the command asks for
+    confirmation.
+    """
+    from dledger_py.admin.queues import resizing
+    from dledger_py.admin.requests.missing_groups import missing_so_far
+
+    async def preview(admin: "Admin") -> "tuple[KeyMove, ...]":
+        return await resizing.preview_removal(admin, cluster or await admin.only_cluster(), topic)
+
+    async def delete(admin: "Admin") -> tuple[str, ...]:
+        if dry_run:
+            return await hosts_among(admin, await admin.masters(cluster, None, topic=topic), topic)
+        return await admin.delete_topic(topic, cluster=cluster)
+
+    confirm_changes(moves=run_admin(name_servers, preview), ask=not (force or dry_run))
+    addresses = run_admin(name_servers, delete)
+    if (missing := " and ".join(sorted(missing_so_far()))) and not dry_run:
+        hint(f"{topic} may return with {missing}; when that is available, repeat the command")
+    if as_json:
+        print_json({"topic": topic, "brokers": list(addresses)})
+    if not addresses:
+        scope = "the cluster" if cluster is None else f"cluster {cluster!r}"
+        raise not_found(f"topic {topic!r} does not exist in {scope}; nothing was deleted")
+    if as_json:
+        return
+    origin = "" if cluster is None else f" from cluster [{cluster}]"
+    if dry_run:
+        say(f"Would delete topic {topic} from {', '.join(addresses)}. Nothing was changed.")
+    elif missing:
+        say(f"deleted topic {topic} only from {', '.join(addresses)}")
+    else:
+        say(f"delete topic [{topic}]{origin} success.")
+
+
+async def hosts_among(admin: "Admin", addresses: Iterable[str], topic: str) -> tuple[str, ...]:
+    """Return the addresses of the brokers that have a topic."""
+    return tuple([address for address in addresses if await admin.topic_config(address, topic)])
+
+
+def _addresses(addresses: Any) -> str:
+    return " ".join(f"{id_}={address}" for id_, address in sorted(addresses.items()))
+
+
+async def _unread_after_update(
+    admin: "Admin", topic: str, settings: dict[str, Any]
+) -> "tuple[UnreadQueues, ...]":
+    """Return the queues that no consumer reads, or () if the update changed no queue count."""
+    from dledger_py.admin import partial_results
+    from dledger_py.admin.consumers.unread_queues import unread_queues
+    from dledger_py.client.errors import ClientError
+
+    if settings["read"] is None and settings["write"] is None:
+        return ()
+    try:
+        with partial_results():  # Only the groups that were changed matter.
+            return await unread_queues(admin, topic)
+    except ClientError:  # The update succeeded, but a new topic may not have a route yet.
+        return ()
+
+
+def warn_about_unread(unread: "tuple[UnreadQueues, ...]") -> None:
+    """Warn about messages that no consumer will receive, and explain how to fix that."""
+    for queues in unread:
+        location = f"of {queues.topic} on {queues.broker_name}"
+        if queues.messages:
+            required_queues = max(queues.messages) + 1
+            hint(
+                f"{queues.waiting} messages are waiting in {_format_queues(queues.messages)} "
+                f"{location}, which no consumer reads because readQueueNums is "
+                f"{queues.read_queues}. To deliver them, run updateTopic -r {required_queues}"
+            )
+        if queues.has_unread_write_queues:
+            last = queues.write_queues - 1
+            hint(
+                f"producers are sending to {_format_queues(range(queues.read_queues, last + 1))} "
+                f"{location}, which no consumer reads. To stop this, run updateTopic -w "
+                f"{queues.read_queues}"
+            )
+
+
+def _format_queues(queues: Iterable[int]) -> str:
+    """Format queue ids as `queue 4`, `queues 4, 6` or `queues 4-7`."""
+    numbers = sorted(queues)
+    if len(numbers) == 1:
+        return f"queue {numbers[0]}"
+    if numbers[-1] - numbers[0] == len(numbers) - 1:
+        return f"queues {numbers[0]}-{numbers[-1]}"
+    return f"queues {', '.join(map(str, numbers))}"

@@ -1,0 +1,251 @@
+"""The `dledger admin` commands for lite topics and blocked message groups."""
+
+from typing import Any
+
+import click
+
+from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_options, run_admin
+from dledger_py.cli.options.quantities import Integer
+from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.partial_results import not_found
+
+PARENT = click.option("-p", "--parentTopic", "parent", required=True, help="Parent topic name.")
+LITE_GROUP = click.option(
+    "-g", "--group", "--groupName", "group", required=True, help="Lite group name."
+)
+IGNORED_PARENT = click.option(
+    "-p", "--parentTopic", expose_value=False, help="Ignored, because the group names its parent."
+)
+
+
+@admin.command("getBrokerLiteInfo")
+@common_options
+@click.option("-c", "--cluster", help="Query only the brokers of this cluster.")
+def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> None:
+    """Count the lite topics of each broker group."""
+    from dledger_py.admin.consumers import work_queues
+
+    infos = run_admin(name_servers, lambda admin: work_queues.broker_lite_info(admin, cluster))
+    if as_json:
+        _print_by_broker(infos)
+        return
+    print_table(
+        columns("Broker Name", ">Lite Topics", ">Limit", ">Subscriptions", ">Parents"),
+        [
+            (
+                name,
+                info.current_lmq_num,
+                info.max_lmq_num,
+                info.lite_subscription_count,
+                len(info.topic_meta),
+            )
+            for name, info in infos.items()
+        ],
+    )
+
+
+@admin.command("getParentTopicInfo")
+@common_options
+@PARENT
+def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
+    """Count a parent's lite topics, and list its lite groups."""
+    from dledger_py.admin.consumers import work_queues
+
+    infos = run_admin(name_servers, lambda admin: work_queues.parent_info(admin, parent))
+    if as_json:
+        _print_by_broker(infos)
+        return
+    print_table(
+        columns("Broker Name", ">Lite Topics", ">Subscriptions", "Expiration", "Groups"),
+        [
+            (
+                name,
+                info.lite_topic_count,
+                info.subscription_count,
+                f"{info.ttl} min" if info.ttl > 0 else "never",
+                ",".join(info.groups),
+            )
+            for name, info in infos.items()
+        ],
+    )
+
+
+@admin.command("getLiteTopicInfo")
+@common_options
+@PARENT
+@click.option("-l", "--liteTopic", "name", required=True, help="Lite topic name.")
+def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) -> None:
+    """Show a lite topic's offsets and subscribers.
+
+    The exit code is 1 if the lite topic has neither messages nor subscribers.
+    """
+    from dledger_py.admin.consumers import work_queues
+
+    infos = run_admin(name_servers, lambda admin: work_queues.lite_topic_info(admin, parent, name))
+    offsets = {
+        key: info.topic_offset for key, info in infos.items() if info.topic_offset.max_offset
+    }
+    clients = {(row.group, row.client_id) for info in infos.values() for row in info.subscriber}
+    if not offsets and not clients:
+        raise not_found(f"topic {parent!r} has no lite topic {name!r}")
+    if as_json:
+        _print_by_broker(infos)
+        return
+    print_table(
+        columns("Broker Name", ">Min Offset", ">Max Offset", "Last Updated"),
+        [
+            (key, row.min_offset, row.max_offset, format_timestamp(row.last_update_timestamp))
+            for key, row in offsets.items()
+        ],
+    )
+    say()
+    print_table(columns("Group", "ClientId"), sorted(clients))
+
+
+@admin.command("getLiteClientInfo")
+@common_options
+@IGNORED_PARENT
+@LITE_GROUP
+@click.option("-c", "--clientId", "client_id", required=True, help="Client id.")
+def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: str) -> None:
+    """List the lite topics that a client subscribes to.
+
+    The exit code is 1 if the client has no subscription.
+    """
+    from dledger_py.admin.consumers import work_queues
+    from dledger_py.remoting.commands.lite_admin import LIST_MAX
+
+    infos = run_admin(
+        name_servers,
+        lambda admin: work_queues.lite_client_info(admin, group, client_id, max_count=LIST_MAX),
+    )
+    count = max((info.lite_topic_count for info in infos.values()), default=0)
+    if count <= 0:
+        raise not_found(f"client {client_id!r} has no subscription in consumer group {group!r}")
+    if count > LIST_MAX:
+        hint(f"only the first {LIST_MAX} of {count} lite topics are listed")
+    if as_json:
+        _print_by_broker(infos)
+        return
+    print_table(
+        columns("Broker Name", ">Lite Topics", "Renewed"),
+        [
+            (key, max(0, info.lite_topic_count), format_timestamp(max(0, info.last_access_time)))
+            for key, info in infos.items()
+        ],
+    )
+    say()
+    names = {name for info in infos.values() for name in info.lite_topic_set}
+    print_table(columns("Lite Topic"), [(name,) for name in sorted(names)])
+
+
+@admin.command("getLiteGroupInfo")
+@common_options
+@IGNORED_PARENT
+@LITE_GROUP
+@click.option("-l", "--liteTopic", "name", help="Show the lag in only this lite topic.")
+@click.option(
+    "-k",
+    "--topK",
+    "top",
+    type=Integer(0),
+    default=20,
+    show_default=True,
+    help="Length of each ranking.",
+)
+def lite_group_info(
+    name_servers: str, as_json: bool, group: str, name: str | None, top: int
+) -> None:
+    """Show where a lite group is furthest behind."""
+    from dledger_py.admin.consumers import work_queues
+
+    infos = run_admin(
+        name_servers,
+        lambda admin: work_queues.lite_group_info(admin, group, lite_topic=name, top=top),
+    )
+    rows = {key: row for key, info in infos.items() if (row := info.lite_topic_offset_wrapper)}
+    if name and not rows:
+        raise not_found(f"the parent of consumer group {group!r} has no lite topic {name!r}")
+    if as_json:
+        _print_by_broker(infos)
+        return
+    if name:
+        print_table(
+            columns("Broker Name", ">Broker Offset", ">Consumer Offset", ">Diff"),
+            [
+                (key, row.broker_offset, row.consumer_offset, infos[key].total_lag_count)
+                for key, row in rows.items()
+            ],
+        )
+        return
+    for title, by_age in (("Largest lag", False), ("Oldest unconsumed message", True)):
+        say(title, style="bold")
+        print_table(
+            columns("Lite Topic", ">Diff", "Unconsumed Since"),
+            [
+                (
+                    lag.lite_topic,
+                    lag.lag_count,
+                    format_timestamp(max(0, lag.earliest_unconsumed_timestamp)),
+                )
+                for lag in work_queues.furthest_behind(infos, top, by_age=by_age)
+            ],
+        )
+        say()
+    say(f"Consume Diff Total: {sum(info.total_lag_count for info in infos.values())}")
+
+
+@admin.command("blockedMessageGroups")
+@common_options
+@GROUP
+@TOPIC
+@click.option(
+    "-k",
+    "--topK",
+    "top",
+    type=Integer(0),
+    default=20,
+    show_default=True,
+    help="Length of the list.",
+)
+def blocked_message_groups(
+    name_servers: str, as_json: bool, group: str, topic: str, top: int
+) -> None:
+    """List the message groups that wait for an acknowledgement.
+
+    This applies to consumer groups that keep order per message group. The message groups with the
+    most failed attempts are listed first.
+    """
+    from dledger_py.admin.consumers import work_queues
+    from dledger_py.remoting.commands.json_bodies import plain
+
+    blocked = run_admin(
+        name_servers, lambda admin: work_queues.blocked_groups(admin, group, topic, max_count=top)
+    )
+    if blocked.full_queues:
+        hint(f"queues with a full look-ahead: {blocked.full_queues}; new message groups wait there")
+    if as_json:
+        print_json(plain(blocked))
+        return
+    print_table(
+        columns(
+            "Message Group", "Broker Name", ">QID", ">First Offset", ">Failed Attempts", ">Waiting"
+        ),
+        [
+            (
+                "(unknown)" if row.message_group is None else row.message_group or "(none)",
+                *(row.broker_name, row.queue_id, row.first_offset),
+                *(row.failed_attempts, row.waiting_messages),
+            )
+            for row in blocked.groups
+        ],
+    )
+    say(f"\nBlocked Total: {blocked.count}")
+    say(f"Waiting Total: {blocked.waiting_messages}")
+
+
+def _print_by_broker(infos: dict[str, Any]) -> None:
+    from dledger_py.remoting.commands.json_bodies import plain
+
+    print_json([{"brokerName": name} | plain(info) for name, info in infos.items()])

@@ -1,0 +1,174 @@
+"""The `dledger consume` command, which prints a topic's messages as they arrive."""
+
+import json
+import os
+import sys
+from collections.abc import AsyncIterable
+from contextlib import AbstractAsyncContextManager
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from dledger_py.cli.admin.command_group import report_missing_hosts
+from dledger_py.cli.admin.messages import body_bytes, message_as_json
+from dledger_py.cli.options.connection import name_servers_option, security_options
+from dledger_py.cli.options.quantities import Integer
+from dledger_py.cli.options.timestamps import TIMESTAMP
+from dledger_py.cli.terminal.output import hint, printable
+from dledger_py.cli.terminal.partial_results import naming_missing_groups
+
+if TYPE_CHECKING:
+    from dledger_py.client import ClientError, Message
+    from dledger_py.client.subscriptions import Selection
+
+
+@click.command()
+@name_servers_option
+@click.argument("topic")
+@click.option(
+    "-g",
+    "--group",
+    help="Consume as part of this consumer group, and acknowledge each printed message.",
+)
+@click.option(
+    "--from",
+    "begin",
+    metavar="first|TIME",
+    help="Start at the first message or at this store time. By default, only new messages are "
+    "printed. A consumer group with committed offsets resumes where it left off.",
+)
+@click.option(
+    "--tag", help='Print only messages that match this tag expression, such as "paid || shipped".'
+)
+@click.option(
+    "--sql",
+    help='Print only messages that match this SQL92 expression, such as "amount > 5 AND region '
+    "= 'eu'\".",
+)
+@click.option("-c", "--count", type=Integer(1), help="Exit after this number of messages.")
+@click.option(
+    "--stored",
+    is_flag=True,
+    help="Exit after the last stored message instead of waiting for new ones.",
+)
+@click.option(
+    "-v",
+    "--verbose",
+    is_flag=True,
+    help="Also print the queue, offset, tag and keys of each message.",
+)
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object per line.")
+@naming_missing_groups
+def consume(
+    name_servers: str,
+    topic: str,
+    group: str | None,
+    begin: str | None,
+    tag: str | None,
+    sql: str | None,
+    count: int | None,
+    stored: bool,
+    verbose: bool,
+    as_json: bool,
+) -> None:
+    """Print the messages of TOPIC as they arrive.
+
+    \b
+    dledger consume Orders                         new messages, until Ctrl-C
+    dledger consume Orders --from first --stored   all stored messages
+    dledger consume Orders --from '2026-01-31 13:00' --tag paid --json
+    dledger consume Orders -g billing              advances the group's offsets
+
+    Without -g, the command is read-only. It does not create a consumer group and does not affect
+    other consumers.
+    """
+    import trio
+
+    from dledger_py.admin.messages.topic_reader import open_tail
+    from dledger_py.admin.requests.missing_groups import describe_missing, missing_so_far
+    from dledger_py.client import Sql, connect
+
+    if tag is not None and sql is not None:
+        raise click.UsageError("--tag and --sql cannot be used together")
+    if group is not None and stored:
+        raise click.UsageError(
+            "--stored cannot be used with a consumer group; omit -g, or use -c instead of --stored"
+        )
+    selection: Selection = Sql(sql) if sql is not None else tag or "*"
+    start = _start(begin, stored=stored)
+
+    async def run() -> None:
+        remaining = count
+        async with connect(name_servers, **security_options()) as client:
+            if group is None:
+                message_source: AbstractAsyncContextManager[AsyncIterable[Message]] = open_tail(
+                    client,
+                    topic,
+                    start=start,
+                    selection=selection,
+                    to_the_end=stored,
+                    on_failure=_report_failure,
+                )
+            else:
+                subscription = {topic: selection}
+                message_source = client.consumer(group, subscription, from_=start or "last")
+            async with message_source as messages:
+                async for message in messages:
+                    _print(message, verbose=verbose, as_json=as_json)
+                    if group is not None:
+                        message.ack()
+                    if remaining is not None:
+                        remaining -= 1
+                        if not remaining:
+                            return
+
+    if group is None:  # A consumer finds the queues of a broker group that returns.
+        report_missing_hosts(name_servers, topic)
+        if not stored and (missing := missing_so_far()):
+            hint(f"some queues are not read: {describe_missing(missing)}")
+    try:
+        trio.run(run)
+    except BrokenPipeError:  # The reader closed the pipe, as in `… | head`.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+
+
+def _start(begin: str | None, *, stored: bool) -> datetime | None:
+    from dledger_py.client.messages import as_datetime
+
+    if begin is None:
+        return datetime.fromtimestamp(0, UTC) if stored else None
+    if begin == "first":
+        return datetime.fromtimestamp(0, UTC)
+    try:
+        moment_ms: int = TIMESTAMP.convert(begin, None, None)
+    except click.BadParameter as error:
+        raise click.BadParameter(
+            f"{error.message} ('first' is also accepted)", param_hint="--from"
+        ) from error
+    return as_datetime(moment_ms)
+
+
+def _report_failure(error: "ClientError") -> None:
+    click.echo(f"dledger: {error}; retrying", err=True)
+
+
+def _print(message: "Message", *, verbose: bool, as_json: bool) -> None:
+    if as_json:
+        print(json.dumps(message_as_json(message), ensure_ascii=False), flush=True)
+        return
+    if verbose:
+        location = f"{message.queue.broker}/{message.queue.queue_id}@{message.queue_offset}"
+        print(
+            printable(f"{location}  {message.tag or '-'}  {' '.join(message.keys) or '-'}"),
+            end="  ",
+        )
+    for line in body_bytes(message).removesuffix(b"\n").split(b"\n"):
+        if sys.stdout.isatty():
+            print(printable(line.decode("utf-8", "backslashreplace")))
+        else:  # Other programs receive the bytes unchanged.
+            sys.stdout.flush()
+            sys.stdout.buffer.write(line + b"\n")
+    sys.stdout.flush()

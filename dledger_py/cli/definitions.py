@@ -1,0 +1,228 @@
+"""The `dledger export` and `import` commands for topic and consumer group definitions."""
+
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import common_options, run_admin
+from dledger_py.cli.terminal.confirmation import FORCE, confirm_changes
+from dledger_py.cli.terminal.exits import UNREACHABLE, fail
+from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
+from dledger_py.cli.terminal.progress import progress_reporter
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin
+    from dledger_py.admin.definitions.definitions import Change, Plan
+    from dledger_py.admin.retention import Shortening
+
+STDIO_PATH: Final = Path("-")
+"""The file name that means standard input or standard output, as in most programs."""
+
+READ_QUEUES: Final = "readQueueNums"
+WRITE_QUEUES: Final = "writeQueueNums"
+
+NAMES_MAX: Final = 5
+"""The maximum number of names to list in a message, so that it fits on one or two lines."""
+
+OTHER_FORMATS: Final = (".toml", ".yaml", ".yml", ".xml", ".csv", ".ini", ".properties")
+"""The file name extensions from which a user would expect a format other than JSON."""
+
+_cluster = click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
+
+
+@click.command("export")
+@common_options
+@_cluster
+@click.argument(
+    "file", type=click.Path(dir_okay=False, allow_dash=True, path_type=Path), required=False
+)
+def export_definitions(
+    name_servers: str, as_json: bool, cluster: str | None, file: Path | None
+) -> None:
+    """Export topics, consumer groups and quotas to FILE.
+
+    The export contains settings only, not messages or offsets. If FILE is omitted or is -, the
+    export is written to standard output. `dledger import` accepts both the exported file and the
+    output of `mqadmin exportMetadata`.
+    """
+    from dledger_py.admin.definitions import definitions
+
+    with progress_reporter(as_json=as_json) as progress:
+        cluster_definitions = run_admin(
+            name_servers, lambda admin: definitions.read_cluster(admin, cluster, progress)
+        )
+    if file is None or file == STDIO_PATH:
+        click.echo(cluster_definitions.as_text(), nl=False)
+        return
+    if cluster_definitions.missing_groups and file.is_file():
+        fail(f"{file} was not replaced, because the export is incomplete", UNREACHABLE)
+    file.write_text(cluster_definitions.as_text(), encoding="utf-8")
+    _warn_about_extension(file)
+    topics, groups = len(cluster_definitions.topics), len(cluster_definitions.groups)
+    if as_json:
+        quotas = len(cluster_definitions.users)
+        print_json({"file": str(file), "topics": topics, "groups": groups, "userQuotas": quotas})
+    else:
+        say(f"exported to {file} (topics: {topics}, consumer groups: {groups})")
+
+
+@click.command("import")
+@common_options
+@_cluster
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Validate FILE and show the old and new values without changing anything.",
+)
+@FORCE
+@click.argument(
+    "file", type=click.Path(exists=True, dir_okay=False, allow_dash=True, path_type=Path)
+)
+def import_definitions(
+    name_servers: str, as_json: bool, cluster: str | None, dry_run: bool, force: bool, file: Path
+) -> None:
+    """Create or update topics, groups and quotas from FILE.
+
+    Topics, consumer groups and settings that are not in FILE are left unchanged. If any part of
+    FILE is rejected, nothing is changed. If FILE is -, standard input is read.
+
+    If a retention rule in FILE would delete messages, or if keys would move to other queues, the
+    command asks for confirmation.
+    """
+    from dledger_py.admin import retention
+    from dledger_py.admin.definitions import definition_files, definitions
+    from dledger_py.admin.queues import resizing
+    from dledger_py.client import AccessDenied
+    from dledger_py.readers.text_files import NotText, decode_text, read_file
+
+    async def prepare(admin: "Admin") -> "tuple[Plan, Sequence[Shortening]]":
+        plan = await definitions.plan(admin, file_definitions, cluster, progress)
+        try:
+            await definitions.check(admin, plan)
+        except AccessDenied as error:
+            if not dry_run:
+                raise
+            hint(f"this user is not permitted to make these changes: {error}")
+        return plan, await retention.preview_plan(admin, plan)
+
+    try:
+        is_piped, limit = file == STDIO_PATH, definition_files.FILE_BYTES_MAX
+        content = sys.stdin.buffer.read() if is_piped else read_file(file, limit)
+        file_definitions = definition_files.from_text(decode_text(content))
+        with progress_reporter(as_json=as_json) as progress:
+            plan, shortenings = run_admin(name_servers, prepare)
+    except (NotText, definition_files.DefinitionsError) as error:
+        _warn_about_extension(file)
+        raise click.UsageError(f"{file}: {error}\nNothing was changed.") from error
+    moves = run_admin(name_servers, lambda admin: resizing.preview_plan(admin, plan))
+    confirm_changes(shortenings=shortenings, moves=moves, ask=not (force or dry_run))
+    if not dry_run:
+        with progress_reporter(as_json=as_json) as progress:
+            run_admin(name_servers, lambda admin: definitions.apply(admin, plan, progress))
+    for note in file_definitions.notes:
+        hint(f"{file}: {note}")
+    changes = _change_documents(plan)
+    if as_json:
+        skipped = {"managedByBrokers": plan.left_out, "missingUsers": plan.missing_users}
+        notes = file_definitions.notes
+        print_json({"dryRun": dry_run, "changes": changes, **skipped, "notes": notes})
+    elif changes:
+        rows = [_row(change, len(plan.changes)) for change in changes]
+        print_table(columns("Kind", "Name", "Planned" if dry_run else "Result", "Settings"), rows)
+    else:
+        say("all definitions already exist with these settings")
+    _warn(plan)
+
+
+def _warn_about_extension(file: Path) -> None:
+    if file.suffix.lower() in OTHER_FORMATS:
+        hint(f"{file}: definitions are always JSON, even if the file name ends in {file.suffix}")
+
+
+def _change_documents(plan: "Plan") -> list[dict[str, Any]]:
+    """Describe the change to each topic, consumer group and user.
+
+    If the changes differ between broker groups, each variant has a separate document.
+    """
+    documents: dict[str, dict[str, Any]] = {}
+    for address, changes in plan.changes.items():
+        for change in changes:
+            document = _change_document(change)
+            variant = documents.setdefault(json.dumps(document), {**document, "brokers": []})
+            variant["brokers"].append(address)
+    return list(documents.values())
+
+
+def _change_document(change: "Change") -> dict[str, Any]:
+    if change.old is None:
+        result, before, after = "new", {}, change.initial_settings()
+    else:
+        result = "changed"
+        before = {key: old for key, old, _new in change.differences()}
+        after = {key: new for key, _old, new in change.differences()}
+    subject = {"kind": change.kind.noun, "name": change.name}
+    return {**subject, "result": result, "old": before, "new": after}
+
+
+def _row(change: dict[str, Any], broker_groups: int) -> tuple[str, ...]:
+    old = {key: f"{_format_value(key, value)} -> " for key, value in change["old"].items()}
+    values = ", ".join(
+        f"{key} {old.get(key, '')}{_format_value(key, value)}"
+        for key, value in change["new"].items()
+    )
+    if len(change["brokers"]) < broker_groups:
+        values += f" (on {', '.join(change['brokers'])})"
+    return change["kind"], change["name"], change["result"], values
+
+
+def _warn(plan: "Plan") -> None:
+    """Report the changes that may be mistakes, and the definitions that are skipped."""
+    shrunk_topics: dict[str, None] = {}
+    unread_topics: dict[str, None] = {}
+    for change in (change for changes in plan.changes.values() for change in changes):
+        if change.old and change.new.get(READ_QUEUES, 0) < change.old.get(READ_QUEUES, 0):
+            shrunk_topics[change.name] = None
+        elif change.new.get(READ_QUEUES, 0) < change.new.get(WRITE_QUEUES, 0):
+            unread_topics[change.name] = None
+    if shrunk_topics:
+        hint(
+            f"{READ_QUEUES} is reduced, so consumers will stop reading the highest-numbered "
+            f"queues of these topics: {_format_names([*shrunk_topics])}"
+        )
+    if unread_topics:
+        hint(
+            f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
+            f"messages in these topics: {_format_names([*unread_topics])}. Set both to the same "
+            "value; the default is 16"
+        )
+    if plan.missing_users:
+        hint(
+            "the quotas of these users were skipped because the users do not exist: "
+            f"{_format_names(plan.missing_users)}. Create them, and import the file again"
+        )
+    if plan.left_out:
+        hint(
+            "these definitions were skipped because the brokers manage them: "
+            f"{_format_names(plan.left_out)}"
+        )
+
+
+def _format_value(key: str, value: object) -> str:
+    from dledger_py.admin.definitions.attribute_values import format_attribute
+
+    if value is None:
+        return "(not set)"
+    if isinstance(value, str):
+        return format_attribute(key, value)
+    return json.dumps(value, separators=(",", ":"))
+
+
+def _format_names(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more

@@ -1,0 +1,25 @@
+"""The `dledger events` command, which lists elections, lost members and similar events."""
+
+import click
+
+from dledger_py.cli.admin.command_group import common_options, run_admin
+from dledger_py.cli.options.timestamps import format_timestamp
+from dledger_py.cli.terminal.output import Field, print_records
+
+EVENT = (
+    Field("timestamp", "Time", "at_ms", lambda event: format_timestamp(event.at_ms)),
+    Field("level", "Level", "level"),
+    Field("key", "Event", "key"),
+    Field("brokerName", "Broker Name", "broker_name"),
+    Field("node", "", "node"),
+    Field("subject", "", "subject"),
+    Field("term", "", "term"),
+    Field("text", "Text", "text"),
+)
+
+
+@click.command()
+@common_options
+def events(name_servers: str, as_json: bool) -> None:
+    """List recent events of all running members, oldest first."""
+    print_records(run_admin(name_servers, lambda admin: admin.events()), EVENT, as_json=as_json)

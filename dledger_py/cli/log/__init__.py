@@ -1,0 +1,1 @@
+"""The `dledger log` commands, which work on data directories and backups."""

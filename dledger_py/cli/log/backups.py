@@ -1,0 +1,592 @@
+"""The `dledger log backup`, `restore` and `rescue` commands.
+
+These commands copy a member's log, and create a new broker group from the copy.
+
+See also: `dledger_py.backup.backup` and `dledger_py.ledger.repair.group_recovery` implement these
+operations.
+"""
+
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from secrets import randbits
+from typing import TYPE_CHECKING, Any, Self
+
+import click
+from attrs import frozen
+
+from dledger_py.cli.options.durations import Duration
+from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
+from dledger_py.cli.terminal.output import columns, print_json, print_table, program, say
+from dledger_py.cli.terminal.progress import progress_reporter
+from dledger_py.values.sizes import format_size
+
+if TYPE_CHECKING:
+    from dledger_py.backup.backup import BackupResult
+    from dledger_py.backup.manifest import BackupFile, Manifest
+    from dledger_py.cli.log.backup_archive import BackupArchive
+    from dledger_py.ledger.repair.group_recovery import LogExtent
+    from dledger_py.ledger.repair.log_source import LogSource
+    from dledger_py.storage import Identity
+
+COMMIT_WAIT_TIMEOUT_S = 5.0
+"""How long a backup waits for a running member to record that its entries are committed.
+
+A member writes its commit index to disk once per second.
+"""
+
+POLL_INTERVAL_S = 0.1
+
+json_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print the result as JSON, and do not show progress."
+)
+
+accept_missing_chunks_option = click.option(
+    "--accept-data-loss",
+    "accept_data_loss",
+    is_flag=True,
+    help="Restore even if archived messages are missing, or the bucket cannot be checked.",
+)
+
+config_option = click.option(
+    "--config",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="A broker's TOML file, whose archive settings give access to the backup's objects. "
+    "Defaults to the settings of the member that was backed up.",
+)
+
+
+@click.command()
+@click.argument("directory", metavar="DIR", type=click.Path())
+@click.argument("to", metavar="TO", type=click.Path())
+@click.option(
+    "--patience",
+    "patience_s",
+    type=Duration(),
+    default=f"{COMMIT_WAIT_TIMEOUT_S:g}s",
+    show_default=True,
+    help="How long to wait for a running member to learn that its last entries are committed.",
+)
+@click.option(
+    "--whole-log",
+    "whole_log",
+    is_flag=True,
+    help="Include entries that are not known to be committed. Use this on a stopped member to "
+    "recover a lost broker group.",
+)
+@json_option
+def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json: bool) -> None:
+    """Back up a member's log and archive from the data directory DIR to TO.
+
+    The member may be running or stopped. The backup covers the entries that were on the member's
+    disk when the command started. TO must be a new or empty directory.
+
+    Objects in a bucket are not copied. The command shows the time until which they are kept.
+    """
+    with _reported_errors(directory):
+        copy = take_backup(directory, to, patience_s, whole_log=whole_log, as_json=as_json)
+    document = copy.report(to, as_json=as_json)
+    if as_json:
+        print_json(document)
+    mention_other_groups(directory)
+    if copy.damage:
+        fail("\n  ".join((f"{to} is incomplete: {copy.damage[0]}", *copy.damage[1:])), FAILED)
+
+
+@frozen(kw_only=True)
+class TakenBackup:
+    """A backup that has just been taken."""
+
+    result: "BackupResult"
+    archive: "BackupArchive"
+    source: "LogSource"
+    damage: tuple[str, ...]
+
+    def report(self, path: str, *, as_json: bool) -> dict[str, Any]:
+        """Print the warnings and, unless `as_json`, a summary. Return the JSON document."""
+        manifest, archive, source = self.result.manifest, self.archive, self.source
+        _print_warning(source.limitation(manifest.identity.member))
+        if not self.damage:
+            # The objects are kept whether or not this command has access to the bucket.
+            _print_warning(archive.failure or archive.warning)
+        if not (self.damage or as_json):
+            if archive.summary:
+                say(archive.summary)
+            if self.result.left_out:
+                _print_warning(
+                    f"{self.result.left_out} later entries were left out because they are not "
+                    "known to be committed"
+                )
+            _print_summary("outdated" if source.is_outdated else "complete", manifest, source)
+        document = _as_document(path, manifest, self.damage) | source_document(source)
+        return document | archive.as_document() | {"leftOut": self.result.left_out}
+
+
+def take_backup(
+    directory: str,
+    to: str,
+    patience_s: float = COMMIT_WAIT_TIMEOUT_S,
+    *,
+    whole_log: bool = False,
+    as_json: bool,
+) -> TakenBackup:
+    """Back up one member. **Raises** the same errors as `back_up` and `check_archive`."""
+    from dledger_py.backup.backup import back_up
+    from dledger_py.cli.log.backup_archive import check_archive
+    from dledger_py.ledger.repair.group_recovery import members_of
+    from dledger_py.ledger.repair.log_source import backup_source, source_note
+    from dledger_py.storage import RealFiles
+
+    directory, to = _without_trailing_slash(directory), _without_trailing_slash(to)
+    with progress_reporter(as_json=as_json) as progress:
+        result = back_up(
+            RealFiles(),
+            directory,
+            to,
+            taken=datetime.now(UTC).isoformat(timespec="seconds"),
+            members_of=members_of,
+            source_note=partial(source_note, RealFiles(), directory),
+            keep_waiting=_waiter(0 if whole_log else patience_s),
+            on_file=_file_reporter("copied", as_json=as_json),
+            progress=progress,
+            whole=whole_log,
+        )
+        archive = check_archive(to, None, progress)
+    damage = _incompleteness(result.missing_chunks) + (archive.problems if archive.missing else ())
+    source = backup_source(RealFiles(), to, result.manifest)
+    return TakenBackup(result=result, archive=archive, source=source, damage=damage)
+
+
+def mention_other_groups(directory: str) -> None:
+    """Warn if the directory contains those of other broker groups, which a command left out."""
+    from dledger_py.storage import RealFiles
+    from dledger_py.storage.nested_groups import nested_groups
+
+    if names := nested_groups(RealFiles(), directory):
+        _print_warning(
+            f"this covers only one broker group, not those in the subdirectories {', '.join(names)}"
+            f"; `{program()} machine backup` backs up all groups"
+        )
+
+
+def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) -> dict[str, Any]:
+    """Verify a backup, and print the result unless `as_json`. Return the JSON document."""
+    from dledger_py.backup.backup import check_backup
+    from dledger_py.cli.log.backup_archive import check_archive
+    from dledger_py.ledger.repair.log_source import backup_source
+    from dledger_py.storage import RealFiles
+
+    with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
+        path = _without_trailing_slash(directory)
+        result = check_backup(RealFiles(), path, progress=progress)
+        archive = None if result.damage else check_archive(path, config, progress)
+    source = backup_source(RealFiles(), path, result.manifest)
+    _print_warning(source.limitation(result.manifest.identity.member))
+    damage = result.damage + _incompleteness(result.missing_chunks)
+    if archive is not None:
+        damage += archive.problems
+        _print_warning(archive.warning)
+    if not as_json:
+        manifest = result.manifest
+        say(f"backup of {manifest.identity}, taken at {manifest.taken}")
+        members = ", ".join(manifest.members) or "not recorded in the log"
+        say(f"members: {members}; term {manifest.term}; committed up to {manifest.committed}")
+        for line in damage:
+            label = "NOT CHECKED" if archive and line == archive.failure else "DAMAGED"
+            say(f"{label}: {line}", style="bold red")
+        if not damage:
+            if archive and archive.summary:
+                say(archive.summary)
+            _print_summary("sound", manifest, source)
+    document = _as_document(directory, result.manifest, damage) | source_document(source)
+    return document | (archive.as_document() if archive else {})
+
+
+def source_document(source: "LogSource") -> dict[str, Any]:
+    """Return the JSON fields that say what a log is a copy of."""
+    return {"source": {"state": source.state, "site": source.site}, "outdated": source.is_outdated}
+
+
+def _print_warning(warning: str | None) -> None:
+    if warning:
+        print(f"dledger: {warning}", file=sys.stderr)
+
+
+def _incompleteness(missing_chunks: tuple[str, ...]) -> tuple[str, ...]:
+    if not missing_chunks:
+        return ()
+    return (
+        f"the member lacked intact copies of {len(missing_chunks)} files of the archive, such as "
+        f"{missing_chunks[0]}; back up another member, or wait until this one has fetched them",
+    )
+
+
+@click.command()
+@click.argument("source", metavar="BACKUP", type=click.Path())
+@click.argument("directory", metavar="DIR", type=click.Path())
+@click.option("--member", required=True, help="The member that will use DIR as its data directory.")
+@click.option(
+    "--members", required=True, help="All members of the new broker group, such as n0,n1,n2."
+)
+@click.option(
+    "--cluster", help="The cluster_id of the new broker group. Defaults to the value in the backup."
+)
+@click.option(
+    "--group", help="The broker_name of the new broker group. Defaults to the value in the backup."
+)
+@config_option
+@accept_missing_chunks_option
+@json_option
+def restore(
+    source: str,
+    directory: str,
+    member: str,
+    members: str,
+    cluster: str | None,
+    group: str | None,
+    config: Path | None,
+    accept_data_loss: bool,
+    as_json: bool,
+) -> None:
+    """Restore one member of a new broker group from a backup.
+
+    This creates the member's data directory DIR. Run the command once for each member, with the
+    same backup and the same --members value, and then start the members.
+
+    The command first looks for every archived chunk that the backup needs. It keeps the objects in
+    a bucket from being deleted, and copies them if the new group has another name.
+    """
+    job = Restore.prepare(
+        source, directory, config, accept_data_loss=accept_data_loss, as_json=as_json
+    )
+    document = job.run(member, [name.strip() for name in members.split(",")], cluster, group)
+    if as_json:
+        print_json(document)
+        return
+    for other in document["members"]:
+        if other != member:
+            say(f"  restore {other} from the same backup, with the same --members")
+
+
+@frozen(kw_only=True)
+class Restore:
+    """The restore of one member, whose target and chunks have been checked. Errors exit."""
+
+    source: str
+    directory: str
+    archive: "BackupArchive"
+    origin: "LogSource"
+    accept_data_loss: bool
+    as_json: bool
+
+    @classmethod
+    def prepare(
+        cls,
+        source: str,
+        directory: str,
+        config: Path | None,
+        *,
+        accept_data_loss: bool,
+        as_json: bool,
+    ) -> Self:
+        """Check the restore without changing anything."""
+        from dledger_py.backup.backup import read_manifest
+        from dledger_py.backup.restore import check_unused
+        from dledger_py.cli.log.backup_archive import check_archive
+        from dledger_py.ledger.repair.log_source import backup_source
+        from dledger_py.storage import RealFiles
+
+        source = _without_trailing_slash(source)
+        with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
+            check_unused(RealFiles(), _without_trailing_slash(directory))
+            archive = check_archive(source, config, progress)
+            _print_warning(archive.warning)
+            _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
+            origin = backup_source(RealFiles(), source, read_manifest(RealFiles(), source))
+            _print_warning(origin.limitation(archive.identity.member))
+        return cls(
+            source=source,
+            directory=directory,
+            archive=archive,
+            origin=origin,
+            accept_data_loss=accept_data_loss,
+            as_json=as_json,
+        )
+
+    def run(
+        self, member: str, members: Sequence[str], cluster: str | None, group: str | None
+    ) -> dict[str, Any]:
+        """Restore the member, and print the result unless `as_json`. Return the JSON document."""
+        from dledger_py.ledger.repair.group_recovery import restore_member
+        from dledger_py.storage import RealFiles
+
+        directory, original = self.directory, self.archive.identity
+        with _reported_errors(self.source), progress_reporter(as_json=self.as_json) as progress:
+            self.archive.copy_to(cluster or original.cluster, group or original.group, progress)
+            result = restore_member(
+                RealFiles(),
+                self.source,
+                _without_trailing_slash(directory),
+                member=member,
+                members=members,
+                cluster=cluster,
+                group=group,
+                random_bits=randbits,
+                on_file=_file_reporter("checked", as_json=self.as_json),
+                progress=progress,
+            )
+        problems = _claim_objects(self.archive, result.identity, directory)
+        outcome = f"Remove this group's files from {directory} before you try again"
+        _check_complete(problems, self.accept_data_loss, outcome)
+        if not self.as_json:
+            say(
+                f"restored: {directory} belongs to {result.identity}; members "
+                f"{', '.join(result.voters)}; {result.end.index} entries, term {result.end.term}",
+                style="green",
+            )
+        return {
+            "directory": directory,
+            "member": member,
+            "members": list(result.voters),
+            "cluster": result.identity.cluster,
+            "group": result.identity.group,
+            "lastIndex": result.end.index,
+            "lastTerm": result.end.term,
+        } | source_document(self.origin)
+
+
+def _claim_objects(archive: "BackupArchive", identity: "Identity", directory: str) -> list[str]:
+    """Keep the objects for a restored member, and describe whatever went wrong."""
+    try:
+        return archive.claim_for(identity, _without_trailing_slash(directory))
+    except OSError as error:
+        return [f"cannot keep the backup's objects from being deleted: {error}"]
+
+
+def _check_complete(problems: Sequence[str], accept_data_loss: bool, outcome: str) -> None:
+    for problem in problems:
+        _print_warning(problem)
+    if problems and not accept_data_loss:
+        fail(
+            f"the restored group might not be able to read all its messages. {outcome}. To restore "
+            "it anyway, add --accept-data-loss",
+            FAILED,
+        )
+
+
+@click.command()
+@click.argument("directories", metavar="DIR…", nargs=-1, required=True, type=click.Path())
+@click.option(
+    "--accept-data-loss",
+    "accept_data_loss",
+    is_flag=True,
+    help="Perform the rescue. Without this option, nothing is changed.",
+)
+@json_option
+def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
+    """Recover a broker group from one stopped member.
+
+    Use this when a majority of the group is permanently lost, and name all surviving directories.
+    The one with the best log becomes the only member of the group. For a directory on another
+    machine, name a file with the output of `dledger log rescue --json DIR` on that machine.
+
+    Without --accept-data-loss, the command only shows its choice and which data would be lost.
+    """
+    from dledger_py.cli.log.rescue_reports import read_report
+    from dledger_py.ledger.repair.group_recovery import best_extent, log_extent
+    from dledger_py.storage import RealFiles
+
+    local, reported = [], []
+    for directory in directories:
+        if Path(directory).is_file():
+            reported += read_report(Path(directory))
+            continue
+        with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
+            local.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
+    identities = {log.identity for log in local}
+    extents = local + [log for log in reported if log.identity not in identities]
+    groups = {(log.identity.cluster, log.identity.group) for log in extents}
+    if len(groups) > 1:
+        fail(
+            f"these directories belong to {len(groups)} different broker groups: "
+            f"{', '.join(map(str, sorted(groups)))}"
+        )
+    best = best_extent(extents)
+    extents.sort(key=lambda log: (log is best, log.last_term, log.last_index), reverse=True)
+    _print_warning(best.source.limitation(best.identity.member))
+    place = "" if best in local else f" on the machine of {best.identity.member}"
+    advice = (
+        f"Nothing was changed. To perform the rescue, run{place}: {program()} log rescue "
+        f"--accept-data-loss {best.directory}"
+    )
+    if not accept_data_loss:
+        _show_extents(extents, advice, as_json=as_json)
+    elif best in local:
+        _rescue(best, as_json=as_json)
+    else:
+        fail(f"{best.identity.member} has the best log. {advice}")
+
+
+def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
+        return
+    table_columns = columns(
+        "Directory", "Member", ">Last term", ">Last index", ">Committed", "Members"
+    )
+    rows = [
+        (
+            log.directory,
+            log.identity.member,
+            log.last_term,
+            log.last_index,
+            log.committed,
+            ",".join(log.members),
+        )
+        for log in extents
+    ]
+    print_table(table_columns, rows)
+    _warn(extents[0])
+    say(advice)
+
+
+def _warn(survivor: "LogExtent") -> None:
+    member = survivor.identity.member
+    others = ", ".join(survivor.others) or "the other members"
+    say(
+        f"WARNING: {member} would continue as the only member, with entries up to "
+        f"{survivor.last_index}.\n  Acknowledged entries that were stored only on {others} are "
+        f"lost. At least {survivor.committed} entries were committed; this log does not show how "
+        f"many more there were.\n  All entries of {member} are kept, including those that were "
+        f"never acknowledged.\n  Never restart {others} with the old data directories; delete "
+        f"those first. {member} ignores the old members, but a majority of them would keep "
+        "the old broker group running.",
+        style="bold red",
+    )
+
+
+def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
+    from dledger_py.ledger.repair.group_recovery import rescue_member
+    from dledger_py.storage import RealFiles
+
+    if not as_json:
+        _warn(extent)
+    with _reported_errors(extent.directory), progress_reporter(as_json=as_json) as progress:
+        result = rescue_member(RealFiles(), extent.directory, randbits, progress)
+    if as_json:
+        print_json({"reach": [_extent_document(extent)], "rescued": True, "term": result.end.term})
+        return
+    member = result.identity.member
+    say(
+        f"rescued: {member} is the only member, starting with term {result.end.term}",
+        style="green",
+    )
+    say(
+        "  start it, then add other members with empty data directories and ledger.join = true: "
+        f"{program()} admin addMember"
+    )
+
+
+@contextmanager
+def _reported_errors(directory: str) -> Iterator[None]:
+    """Convert errors into a message on standard error and an exit code."""
+    from dledger_py.archive.object_store import ObjectStoreError
+    from dledger_py.backup.backup import BackupError, NotEmpty
+    from dledger_py.backup.inspection import NoLog
+    from dledger_py.backup.manifest import BadBackup
+    from dledger_py.ledger.repair.group_recovery import InvalidMembers
+    from dledger_py.storage import Corrupt, DirectoryInUse
+
+    try:
+        yield
+    except NoLog as error:
+        fail(str(error), UNREACHABLE)
+    except InvalidMembers as error:
+        fail(str(error), USAGE)
+    except DirectoryInUse:
+        fail(f"{directory} is in use by a running member; stop the member first", FAILED)
+    except (NotEmpty, BackupError, BadBackup, ObjectStoreError) as error:
+        fail(str(error), FAILED)
+    except Corrupt as error:
+        fail(
+            f"{error.file}, byte {error.offset}: {error.reason}; for details, run: {program()} "
+            f"log verify {directory}",
+            FAILED,
+        )
+
+
+def _waiter(seconds: float) -> Callable[[], bool]:
+    """Return a polling callback that sleeps briefly, and returns False after *seconds*."""
+    deadline = time.monotonic() + seconds
+
+    def keep_waiting() -> bool:
+        if time.monotonic() >= deadline:
+            return False
+        time.sleep(POLL_INTERVAL_S)
+        return True
+
+    return keep_waiting
+
+
+def _file_reporter(verb: str, *, as_json: bool) -> "Callable[[BackupFile], None]":
+    def report(file: "BackupFile") -> None:
+        if not as_json:
+            say(f"{verb} {file.name}, {format_size(file.size_bytes)}")
+
+    return report
+
+
+def _print_summary(verdict: str, manifest: "Manifest", source: "LogSource") -> None:
+    member = manifest.identity.member + ("" if source.state == "active" else f" ({source.state})")
+    say(
+        f"{verdict}: entries {manifest.start.index + 1} to {manifest.end.index} of {member}, term"
+        f" {manifest.end.term}; {len(manifest.files)} files, {format_size(manifest.size_bytes)}",
+        style="yellow" if source.is_outdated else "green",
+    )
+
+
+def _without_trailing_slash(directory: str) -> str:
+    return directory.rstrip("/") or "/"
+
+
+def _as_document(directory: str, manifest: "Manifest", damage: tuple[str, ...]) -> dict[str, Any]:
+    identity = manifest.identity
+    return {
+        "backup": directory,
+        "sound": not damage,
+        "damage": list(damage),
+        "identity": {
+            "cluster": identity.cluster,
+            "group": identity.group,
+            "member": identity.member,
+        },
+        "taken": manifest.taken,
+        "members": list(manifest.members),
+        "term": manifest.term,
+        "committed": manifest.committed,
+        "firstIndex": manifest.start.index + 1,
+        "lastIndex": manifest.end.index,
+        "lastTerm": manifest.end.term,
+        "endPosition": manifest.end.position,
+        "snapshot": manifest.snapshot,
+        "files": len(manifest.files),
+        "sizeBytes": manifest.size_bytes,
+    }
+
+
+def _extent_document(extent: "LogExtent") -> dict[str, Any]:
+    return {
+        "directory": extent.directory,
+        "member": extent.identity.member,
+        "lastTerm": extent.last_term,
+        "lastIndex": extent.last_index,
+        "committed": extent.committed,
+        "members": list(extent.members),
+        "cluster": extent.identity.cluster,
+        "group": extent.identity.group,
+        "terms": extent.terms,
+    } | source_document(extent.source)

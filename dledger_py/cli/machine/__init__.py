@@ -1,0 +1,1 @@
+"""The `dledger machine` commands."""

@@ -1,0 +1,204 @@
+"""The `dledger machine backup`, `verify` and `restore` commands, which cover all broker groups.
+
+A cluster's backup is a directory with an ordinary backup of each group, named after the group. No
+machine needs to have every group, so several machines can contribute to one backup.
+
+Invariant: A group's subdirectory gets its name only when the backup in it is complete and current.
+
+See also: `log.backups` handles a single group.
+"""
+
+import shutil
+from collections.abc import Collection, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dledger_py.cli.log import backups
+from dledger_py.cli.options.broker_settings import load_broker_config, machine_config_option
+from dledger_py.cli.terminal.exits import FAILED, USAGE, fail
+from dledger_py.cli.terminal.output import hint, print_json, say
+
+if TYPE_CHECKING:
+    from dledger_py.broker.settings.config import BrokerConfig
+
+_backup_directory: Final = click.argument(
+    "root", metavar="BACKUP", type=click.Path(file_okay=False, path_type=Path)
+)
+_without: Final = click.option(
+    "--without",
+    multiple=True,
+    metavar="NAME",
+    help="Leave out a broker group, such as one that has been retired; repeatable.",
+)
+
+
+@click.command()
+@_backup_directory
+@machine_config_option
+@_without
+@backups.json_option
+def backup(root: Path, config_file: Path, without: Collection[str], as_json: bool) -> None:
+    """Back up every broker group into the directory BACKUP.
+
+    The groups are copied one after another, so the backup has no common instant. If this machine is
+    not a member of every group, the exit code is 1. Then run the command with the same directory on
+    further machines, which add the groups that are missing.
+    """
+    machine = load_broker_config(config_file)
+    names = _group_names(machine, without)
+    wanted = _missing(root, names)
+    if not wanted:
+        fail(f"{root} already has a backup of every broker group; choose a new directory")
+    if present := [name for name in names if name not in wanted]:
+        hint(f"{root} already has {', '.join(present)}, which this run leaves unchanged")
+    attempts = [_add(root, group, as_json) for group in _groups(machine, wanted)]
+    _finish(root, names, [document for document in attempts if document], as_json=as_json)
+
+
+def _add(root: Path, group: "BrokerConfig", as_json: bool) -> dict[str, Any] | None:
+    """Add one group to the backup and describe the result, or explain why it was left out."""
+    from dledger_py.backup.backup import BackupError
+    from dledger_py.backup.inspection import NoLog
+    from dledger_py.backup.manifest import BadBackup
+    from dledger_py.broker.waiting.removal_record import is_removed
+    from dledger_py.storage import Corrupt, RealFiles
+    from dledger_py.storage.hard_state import HARD_STATE_NAME, read_hard_state
+
+    name, directory = group.broker_name, group.data_dir
+    unfinished = root / f"{name}.{group.node}.unfinished"
+    shutil.rmtree(unfinished, ignore_errors=True)
+    try:
+        has_log = (directory / HARD_STATE_NAME).exists()
+        commit_index = has_log and read_hard_state(RealFiles(), str(directory)).state.commit
+        if not commit_index:
+            raise NoLog(f"{directory} has no committed entries of it")
+        if is_removed(directory, commit_index):
+            raise BackupError("it has been removed from the group, so its data is out of date")
+        if not as_json:
+            say(f"backing up {name} from {directory}")
+        copy = backups.take_backup(str(directory), str(unfinished), as_json=as_json)
+        if copy.damage or copy.source.is_outdated:
+            raise BackupError("; ".join(copy.damage) or copy.source.limitation(group.node))
+        if not _missing(root, [name]):
+            raise BackupError("another machine has added it in the meantime")
+        unfinished.rename(root / name)
+        RealFiles().fsync_directory(str(root))
+    except (NoLog, BackupError, BadBackup, Corrupt) as error:
+        hint(f"{group.node} does not back up {name}: {error}")
+        return None
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+    return copy.report(str(root / name), as_json=as_json)
+
+
+@click.command()
+@_backup_directory
+@machine_config_option
+@_without
+@backups.json_option
+def verify(root: Path, config_file: Path, without: Collection[str], as_json: bool) -> None:
+    """Verify that BACKUP has a sound backup of every broker group."""
+    machine = load_broker_config(config_file)
+    names = _group_names(machine, without)
+    bucket_config = config_file if machine.archive.bucket else None
+    documents = [
+        backups.verify_backup(str(root / name), bucket_config, as_json=as_json)
+        for name in names
+        if not _missing(root, [name])
+    ]
+    _finish(root, names, documents, as_json=as_json)
+
+
+@click.command()
+@_backup_directory
+@machine_config_option
+@_without
+@backups.accept_missing_chunks_option
+@backups.json_option
+def restore(
+    root: Path, config_file: Path, without: Collection[str], accept_data_loss: bool, as_json: bool
+) -> None:
+    """Restore this machine's member of every broker group from BACKUP.
+
+    This creates new broker groups, whose members are those in the settings. Run the command on each
+    of those machines with the same backup, and then start them.
+    """
+    from dledger_py.backup.backup import is_backup
+    from dledger_py.storage.files import RealFiles
+
+    machine = load_broker_config(config_file)
+    if machine.ledger.join:
+        fail(f"{config_file}: list the new groups' members, and remove ledger.join", USAGE)
+    names = _group_names(machine, without)
+    if missing := _missing(root, names):
+        fail(
+            f"{root} has no backup of {', '.join(missing)}, so nothing was restored; "
+            "leave out a retired group with --without NAME"
+        )
+    for path in sorted(root.iterdir()):
+        is_group = path.suffix != ".unfinished" and is_backup(RealFiles(), str(path))
+        if is_group and path.name not in {*names, *without}:
+            fail(f"{root} has a backup of {path.name}, which {config_file} does not run", USAGE)
+    bucket_config = config_file if machine.archive.bucket else None
+    prepared = [
+        backups.Restore.prepare(
+            str(root / group.broker_name),
+            str(group.data_dir),
+            bucket_config,
+            accept_data_loss=accept_data_loss,
+            as_json=as_json,
+        )
+        for group in _groups(machine, names)
+    ]
+    documents = []
+    try:
+        for group, job in zip(_groups(machine, names), prepared, strict=True):
+            members = list(group.ledger.peers or [group.node])
+            documents.append(job.run(group.node, members, group.cluster_id, group.broker_name))
+    finally:
+        if len(documents) < len(prepared):
+            begun = ", ".join(job.directory for job in prepared[: len(documents) + 1])
+            hint(f"the restore is incomplete; remove what it wrote to {begun}, and try again")
+    if as_json:
+        print_json({"groups": documents})
+
+
+COMMANDS: Final = (backup, verify, restore)
+
+
+def _group_names(machine: "BrokerConfig", without: Collection[str]) -> list[str]:
+    """Return the cluster's groups, including those of `[[groups]]` that omit this machine."""
+    names = [group.broker_name for group in machine.groups or machine.by_group()]
+    return [name for name in names if name not in without] or fail("no group is left", USAGE)
+
+
+def _groups(machine: "BrokerConfig", names: Collection[str]) -> "list[BrokerConfig]":
+    return [group for group in machine.by_group() if group.broker_name in names]
+
+
+def _missing(root: Path, names: Sequence[str]) -> list[str]:
+    from dledger_py.backup.manifest import MANIFEST_NAME
+
+    return [name for name in names if not (root / name / MANIFEST_NAME).exists()]
+
+
+def _finish(
+    root: Path, names: Sequence[str], documents: Sequence[dict[str, Any]], *, as_json: bool
+) -> None:
+    missing = _missing(root, names)
+    damaged = [document["identity"]["group"] for document in documents if not document["sound"]]
+    if as_json:
+        print_json({"sound": not (missing or damaged), "missing": missing, "groups": documents})
+    if missing:
+        fail(
+            f"{root} lacks {', '.join(missing)}; complete it by running `dledger machine backup` "
+            "with the same directory on a member's machine (see `dledger machine list`), or "
+            "leave out a retired group with --without NAME",
+            FAILED,
+        )
+    if damaged:
+        fail(f"{root} has no sound backup of {', '.join(damaged)}", FAILED)
+    if not as_json:
+        say(f"{root} has every broker group: {', '.join(names)}", style="green")

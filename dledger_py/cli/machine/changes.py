@@ -1,0 +1,235 @@
+"""The `dledger machine` commands, which add, replace and remove the machines of a cluster."""
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+import click
+
+from dledger_py.cli.admin.command_group import BROKER_ADDRESS, common_options, run_admin
+from dledger_py.cli.terminal.confirmation import DRY_RUN
+from dledger_py.cli.terminal.exits import fail
+from dledger_py.cli.terminal.output import Field, hint, print_json, print_records, printable, say
+from dledger_py.cli.terminal.progress import progress_reporter
+from dledger_py.values.durations import rounded_duration
+from dledger_py.values.sizes import format_size
+
+if TYPE_CHECKING:
+    from dledger_py.admin import Admin, MemberState
+    from dledger_py.admin.machines.layout import Layout, Machine
+    from dledger_py.admin.machines.steps import Plan, Step
+
+CLUSTER: Final = click.option(
+    "-c", "--clusterName", "cluster", help="Cluster name. Required if there are several clusters."
+)
+
+
+def _state(machine: "Machine") -> str:
+    if machine.is_down:
+        return "down"
+    return "partly down" if any(p.failure for p in machine.processes.values()) else "running"
+
+
+def _member_text(member: "MemberState") -> str:
+    if member.failure:
+        return f"{member.broker_name} (down)"
+    status = "leader" if member.role == "leader" else member.membership
+    return member.broker_name if status == "voter" else f"{member.broker_name} ({status})"
+
+
+MACHINE: Final = (
+    Field("machine", "Machine", "node"),
+    Field("host", "Host", "host"),
+    Field("site", "Site", "site"),
+    Field("state", "State", _state),
+    Field(
+        "freeBytes",
+        ">Free",
+        "free_bytes",
+        lambda machine: machine.free_bytes and format_size(machine.free_bytes),
+    ),
+    Field(
+        "leads",
+        ">Leaders",
+        lambda machine: [member.broker_name for member in machine.leaders],
+        lambda machine: len(machine.leaders),
+    ),
+    Field(
+        "members",
+        "Members",
+        lambda machine: {member.broker_name: member.membership for member in machine.members},
+        lambda machine: ", ".join(map(_member_text, machine.members)),
+    ),
+)
+
+
+@click.group()
+def machine() -> None:
+    """Add, replace or remove a machine while the cluster is serving clients.
+
+    The commands move members between machines, one at a time, and are safe to repeat. An ADDRESS is
+    the client address of a machine's first broker group, such as 10.0.0.4:10911.
+    """
+
+
+def _change_options(command: Callable[..., None]) -> Callable[..., None]:
+    return common_options(CLUSTER(DRY_RUN(command)))
+
+
+@machine.command("list")
+@common_options
+@CLUSTER
+def list_machines(name_servers: str, as_json: bool, cluster: str | None) -> None:
+    """Show which members and leaders are on which machine."""
+    from dledger_py.admin.machines.survey import survey
+    from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
+
+    layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
+    print_records(layout.machines, MACHINE, as_json=as_json)
+    for name, group in layout.groups.items():
+        for new, old in group.arrivals.items():
+            reason = group.leader.runtime.get("raftMoveBlockedBy")
+            action = f"is replacing {old}" if old else "is joining"
+            hint(f"{name}: {new} {action}" + (f"; {reason}" if reason else ""))
+    report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
+
+
+@machine.command()
+@_change_options
+@click.option("--site", help="The site of the new machines. By default, it is that of the voters.")
+@click.argument("addresses", metavar="ADDRESS...", nargs=-1, required=True, type=BROKER_ADDRESS)
+def add(addresses: tuple[str, ...], site: str | None, **options: Any) -> None:
+    """Move a fair share of the members and leaders to new machines.
+
+    A broker group with fewer than three members gains one on each new machine.
+    """
+    _change(new=addresses, site=site, **options)
+
+
+@machine.command()
+@_change_options
+@click.argument("node", metavar="MACHINE")
+@click.argument("address", type=BROKER_ADDRESS)
+def replace(node: str, address: str, **options: Any) -> None:
+    """Move all members of a running or dead MACHINE, such as n0, to the new one at ADDRESS.
+
+    If the new machine has the same name and address, its empty directories are filled again.
+    """
+    _change(new=(address,), old=node, **options)
+
+
+@machine.command()
+@_change_options
+@click.argument("node", metavar="MACHINE")
+def remove(node: str, **options: Any) -> None:
+    """Move all members of a running or dead MACHINE, such as n0, to the other machines.
+
+    If a machine returns after its removal, pass its address to delete its old data.
+    """
+    _change(old=node, **options)
+
+
+@machine.command()
+@_change_options
+def balance(**options: Any) -> None:
+    """Spread the members and leaders evenly, and refill members that have lost their data."""
+    _change(**options)
+
+
+@machine.command()
+@_change_options
+def cancel(name_servers: str, as_json: bool, cluster: str | None, dry_run: bool) -> None:
+    """Abandon the moves in progress, and delete their partial copies. Finished moves remain."""
+    from dledger_py.admin.machines.planning import plan_cancellation
+    from dledger_py.admin.machines.survey import survey
+    from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
+
+    layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
+    report_missing(dict.fromkeys(layout.leaderless, NO_LEADER))
+    _perform(name_servers, layout, plan_cancellation(layout), as_json=as_json, dry_run=dry_run)
+
+
+def _change(
+    *,
+    name_servers: str,
+    as_json: bool,
+    cluster: str | None,
+    dry_run: bool,
+    new: Sequence[str] = (),
+    old: str | None = None,
+    site: str | None = None,
+) -> None:
+    from dledger_py.admin.machines.planning import plan
+    from dledger_py.admin.machines.steps import Change
+    from dledger_py.admin.machines.survey import identify, survey
+    from dledger_py.admin.wording import listing
+
+    async def prepare(admin: "Admin") -> "tuple[Layout, Change]":
+        processes = [await identify(admin, address) for address in new]
+        joining = frozenset(process.node for process in processes)
+        leaving = frozenset([old] if old else [])
+        if old and ":" in old:
+            processes.append(await identify(admin, old))
+            leaving = frozenset([processes[-1].node])
+        change = Change(joining=joining, leaving=leaving - joining, site=site)
+        return await survey(admin, cluster, processes), change
+
+    layout, change = run_admin(name_servers, prepare)
+    _perform(name_servers, layout, plan(layout, change), as_json=as_json, dry_run=dry_run)
+    if dry_run or not change.leaving:
+        return
+    (node,) = change.leaving
+    remaining = run_admin(name_servers, lambda admin: survey(admin, cluster)).machines
+    if any(machine.node == node and machine.members for machine in remaining):
+        fail(f"another command has moved members to {node} in the meantime; run this one again")
+    if not as_json:
+        others = listing(machine.node for machine in remaining if machine.members)
+        verdict = f"{node} has no members, and can be turned off. " * (node in layout.by_node)
+        say(printable(f"{verdict}The machines are {others}."))
+
+
+def _perform(
+    name_servers: str, layout: "Layout", plan: "Plan", *, as_json: bool, dry_run: bool
+) -> None:
+    from dledger_py.admin.machines.execution import HOW_TO_CONTINUE, Execution, PlanStopped
+
+    def show(step: "Step") -> None:
+        if not as_json:
+            say(printable(str(step)))
+
+    size_bytes = sum(move.size_bytes for move in plan.moves)
+    duration_s = sum(move.duration_s for move in plan.moves)
+    if as_json:
+        print_json(
+            {
+                "dryRun": dry_run,
+                "steps": [str(step) for step in plan.steps],
+                "bytes": size_bytes,
+                "estimatedSeconds": round(duration_s),
+                "obstacles": plan.obstacles,
+            }
+        )
+    elif plan.moves and (dry_run or not plan.obstacles):
+        count = "1 member" if len(plan.moves) == 1 else f"{len(plan.moves)} members"
+        say(
+            f"Copying {count} with {format_size(size_bytes)} takes about "
+            f"{rounded_duration(duration_s)}."
+        )
+    for step in plan.steps if dry_run else ():
+        show(step)
+    for text in (*plan.notes, *plan.obstacles):
+        hint(text)
+    if plan.obstacles:
+        fail("nothing was changed")
+    if not dry_run:
+        try:
+            with progress_reporter(as_json=as_json) as progress:
+                run_admin(
+                    name_servers,
+                    lambda admin: Execution(admin, layout, plan, progress, show, hint).run(),
+                )
+        except BaseException as error:
+            if plan.moves and not isinstance(error, PlanStopped):
+                hint(HOW_TO_CONTINUE)
+            raise
+    if not as_json:
+        say("Nothing to do." if not plan.steps else "Nothing was changed." if dry_run else "Done.")

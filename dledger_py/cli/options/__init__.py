@@ -1,0 +1,1 @@
+"""The options and value types that several commands share."""

@@ -1,0 +1,1 @@
+"""What commands show: output, progress, confirmations and exit codes."""

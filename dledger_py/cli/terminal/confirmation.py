@@ -1,0 +1,57 @@
+"""Warns about changes that delete messages or move keys, and asks for confirmation."""
+
+import sys
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from dledger_py.cli.terminal.exits import fail
+from dledger_py.cli.terminal.output import hint
+
+if TYPE_CHECKING:
+    from dledger_py.admin.queues.key_moves import KeyMove
+    from dledger_py.admin.retention import Shortening
+
+FORCE: Final = click.option(
+    "--force",
+    is_flag=True,
+    help="Do not ask for confirmation if the change deletes messages or moves keys.",
+)
+DRY_RUN: Final = click.option(
+    "--dry-run", is_flag=True, help="Show what would happen, and change nothing."
+)
+
+
+def confirm_changes(
+    *, shortenings: "Sequence[Shortening]" = (), moves: "Sequence[KeyMove]" = (), ask: bool
+) -> None:
+    """Show the consequences of a change. With *ask*, exit unless the operator accepts them.
+
+    Without a terminal, a change may move keys, but it may not delete messages.
+    """
+    for consequence in (*shortenings, *moves):
+        hint(str(consequence))
+    if not ask:
+        return
+    questions = []
+    if any(shortening.messages for shortening in shortenings):
+        if not sys.stdin.isatty():
+            fail(
+                "nothing was changed; to delete these messages, run the command again with --force"
+            )
+        questions.append("Delete these messages permanently?")
+    # A script that redirects standard error must not wait for an answer to a hidden question.
+    if any(move.needs_consent for move in moves) and sys.stdin.isatty() and sys.stderr.isatty():
+        questions.append("Move these keys?")
+    if not all(click.confirm(question, err=True) for question in questions):
+        fail("nothing was changed")
+
+
+def confirm_deletion(consequence: str) -> None:
+    """Show which messages a command drops, and exit unless the operator accepts that."""
+    hint(consequence)
+    if not sys.stdin.isatty():
+        fail("nothing was changed; to drop these messages, run the command again with --force")
+    if not click.confirm("Drop these messages?", err=True):
+        fail("nothing was changed")
