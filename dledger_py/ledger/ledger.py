@@ -351,7 +351,7 @@ class Ledger:
 
     def apply_postponed(self) -> None:
         """Apply the entries that `apply_in_groups` has held back. Call this before any read."""
-        if self._parts is not None and self._parts.driver.postpones_applying:
+        if self._parts is not None and self._parts.driver.postponement.is_active:
             self._parts.driver.apply_postponed()
 
     def guard_membership(self, guard: MembershipGuard) -> None:

@@ -295,7 +295,7 @@ def postponing(driver):
     def receive_and_postpone(sender, frames) -> None:
         driver._processing = True
         receive(sender, frames)
-        driver.postpones_applying = True
+        driver.postponement.is_active = True
         driver._process_events()
 
     return receive_and_postpone

@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from dledger_py.actors import fail_stop_in
-from dledger_py.ledger.consensus.driver import POSTPONED_ENTRIES_MAX, POSTPONED_TICKS_MAX
+from dledger_py.ledger.consensus.postponement import POSTPONED_ENTRIES_MAX, POSTPONED_TICKS_MAX
 from dledger_py.ledger.peers.peer_frames import encode_head
 from dledger_py.ledger.peers.peer_link import PARTS_LIMIT
 from dledger_py.raft.types import AppendEntries, Entry
@@ -156,7 +156,7 @@ async def test_late_append_from_a_deposed_leader_does_not_stop_the_leader_from_a
         driver = leader.ledger.parts.driver
         driver.receive(sender.name, [deposed.append(1, 1, term=0)])
 
-        assert not driver.postpones_applying  # Otherwise, the leader would wait for a tick.
+        assert not driver.postponement.is_active  # Otherwise, the leader would wait for a tick.
         with trio.fail_after(20):
             await leader.ledger.commit(b"after")
         assert [b"after"] == leader.machine.commands
@@ -175,8 +175,7 @@ async def test_an_append_of_many_small_writes_is_sent_in_few_buffers(open_group)
             term=1, prev_index=0, prev_term=0, entries=tuple(entries), commit=0, round=1
         )
 
-        driver._encode_append(append)
+        (_head, *body), _size_bytes = driver._outbox.encode_append(append)
 
-        _head, *body = driver._frame_parts
         assert len(body) < PARTS_LIMIT
         assert await written(leader, log.durable_position) == b"".join(body)

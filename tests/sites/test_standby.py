@@ -1,6 +1,7 @@
 """Standby members follow the log, stay out of the way, and report their lag."""
 
 import shutil
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -52,7 +53,7 @@ async def test_the_standby_site_alone_reports_what_it_lacks(tmp_path, monkeypatc
 
         await wait_until(lambda: lag_if(lambda lag: lag.in_contact and lag.messages == 0))
         driver = sites.context("n1").ledger.parts.driver
-        monkeypatch.setattr(driver, "_must_wait_for", lambda entries: True)
+        monkeypatch.setattr(driver.site_gate, "_guard", SimpleNamespace(accepts=lambda _: False))
         await sites.send(b"1", b"2", b"3")
         sent_at = trio.current_time()
         await wait_until(lambda: lag_if(lambda lag: lag.messages == 3), interval_s=0.05)

@@ -20,6 +20,7 @@ from dledger_py.client import Client, ClientError
 from dledger_py.client.errors import AUTH_ERRORS
 from dledger_py.client.transport.name_server_queries import NameServerQueries
 from dledger_py.ledger.consensus.driver import Driver
+from dledger_py.ledger.consensus.site_gate import SiteGate
 from dledger_py.ledger.membership.site_control import SiteControl
 from dledger_py.namesrv.name_owners import NameOwners
 from dledger_py.namesrv.routes import RouteTable
@@ -186,7 +187,7 @@ MUTANTS = (
         "the old site ignores the promoted leader",
         "W33",
         (_disaster(EXAMPLES["isolated site"]),),
-        (Driver, "_is_superseding", Driver.is_superseded_by),
+        (Driver, "_learn_term", lambda *_args: None),
     ),
     evolve(
         _mutant(
@@ -214,7 +215,7 @@ MUTANTS = (
         "the old site gives up its log without an operator",
         "W35",
         (_disaster(EXAMPLES["dead site"]),),
-        (Driver, "is_superseded_by", lambda *_args: False),
+        (SiteGate, "is_superseded_by", lambda *_args: False),
     ),
     _mutant(
         "the old site stays in the routes after a switch",

@@ -17,8 +17,8 @@ Invariants:
   iteration is aborted, the current call returns normally, and the driver's task raises FailStop.
   Later events are ignored.
 
-See also: `dledger_py.raft` for the events and effects, `log_writer` and `peer_link` for disk and
-network I/O, and `pending_proposals` for completion callbacks.
+See also: `dledger_py.raft` for the events and effects, `log_writer` and `outbox` for disk and
+network I/O, `pending_proposals` for completion callbacks, and `site_gate` for standby sites.
 """
 
 from __future__ import annotations
@@ -29,14 +29,16 @@ from typing import Any, Never
 
 import structlog
 import trio
-from msgspec.structs import replace
 
 from dledger_py.actors import ActorDown, Inbox, Ref
 from dledger_py.ledger import errors
 from dledger_py.ledger.config import LedgerConfig
 from dledger_py.ledger.consensus import outcomes
 from dledger_py.ledger.consensus.applier import Applier
+from dledger_py.ledger.consensus.outbox import Outbox
 from dledger_py.ledger.consensus.pending_proposals import PendingProposals, Waiter
+from dledger_py.ledger.consensus.postponement import POSTPONED_TICKS_MAX, Postponement
+from dledger_py.ledger.consensus.site_gate import SiteGate
 from dledger_py.ledger.consensus.ticker import RaftTicker
 from dledger_py.ledger.errors import as_fail_stop
 from dledger_py.ledger.hooks import Hooks
@@ -44,19 +46,17 @@ from dledger_py.ledger.machine import Applied, RoleName, RoleView
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.peers.links import Links
 from dledger_py.ledger.peers.peer_acceptor import GroupAcceptor
-from dledger_py.ledger.peers.peer_frames import Hello, decode_message, encode_head, encode_hello
-from dledger_py.ledger.peers.peer_link import PARTS_LIMIT
+from dledger_py.ledger.peers.peer_frames import Hello, decode_message, encode_hello
 from dledger_py.ledger.peers.peer_listener import PeerListener
-from dledger_py.ledger.persistence.entry_reader import read_range
 from dledger_py.ledger.persistence.log_tail import LogTail
 from dledger_py.ledger.persistence.log_writer import LogWriter, Trim, Write
 from dledger_py.raft import types as raft
 from dledger_py.raft.idleness import idle_ticks
 from dledger_py.raft.membership import encode
 from dledger_py.raft.raft import Raft
+from dledger_py.raft.types import Persist
 from dledger_py.storage import Log
 from dledger_py.storage.formats import KIND_NOOP, EntryLike
-from dledger_py.terms import epoch_of, first_term_of, is_promoted_in
 
 log = structlog.get_logger()
 
@@ -70,13 +70,6 @@ _ROLE_NAMES: dict[raft.RoleName, RoleName] = {
 
 STEP_DOWN_TIMEOUT_S = 2.0
 """How long to wait for another member to become the leader. This usually takes milliseconds."""
-
-POSTPONED_ENTRIES_MAX = 8
-POSTPONED_TICKS_MAX = 3
-POSTPONED_APPEND_BYTES_MAX = 16 << 10
-"""While a follower receives small appends and nobody waits for its state, it applies the entries in
-groups, which halves their cost. A group ends after this many entries or ticks.
-"""
 
 _TICK = raft.Tick()
 
@@ -95,6 +88,8 @@ class Driver:
     _acceptor: GroupAcceptor | PeerListener
     _entry_reader: Ref[raft.ReadEntries]
     _ticker: RaftTicker
+    _outbox: Outbox
+    site_gate: SiteGate
 
     def __init__(
         self,
@@ -127,44 +122,23 @@ class Driver:
         self._on_role = hooks.role_changed
         self._on_members = hooks.members_changed
         self._standby_guard = hooks.standby_guard
+        # A received append is queued with the encoding of its entries.
         self._events: deque[tuple[raft.Event, bytes]] = deque()
         self._processing = False
         self._failure: Exception | None = None
         self._stopped = trio.Event()
         self._stepped_down = trio.Event()
-        self._body = b""  # The encoded entries of the append that is being processed.
         self._committed = 0
-        self._writes: list[Write] = []
-        self._is_state_awaited = hooks.is_state_awaited
-        self.postpones_applying = False
+        self.postponement = Postponement(hooks.is_state_awaited)
         self._written_at_tick = 0
         self._tail_first = 0
-        self._encoded_entries: tuple[raft.Entry, ...] = ()  # The latest new or read entries.
-        self._encoded_data = b""  # Their encoding.
-        self._last_message: raft.Message | None = None
-        self._frame_parts: Sequence[bytes | memoryview] = ()  # The last message's encoding.
-        self._frame_bytes = 0
         self.view = RoleView(role="follower", term=hard_state.term, leader=None, ready=False)
         # The term and commit index of the first append that was received since startup.
         self._first_append: tuple[int, int] | None = None
         self._joining = True
-        self._next_epoch_term = 0  # Messages of earlier terms cannot supersede this member.
-        self.superseding_leader: str | None = None
-        """The last leader whose messages were withheld from the core (see `is_superseded_by`)."""
         self._fallen_behind = trio.Event()
         self.joined = trio.Event()
         """An event that is set when this member has caught up after startup (see `current`)."""
-        # The argument type is Any because each handler accepts a different type of effect.
-        self._effect_handlers: dict[type[raft.Effect], Callable[[Any], None]] = {
-            raft.Persist: self._persist,
-            raft.Send: self._send,
-            raft.Commit: self._commit,
-            raft.Proposed: self._proposed,
-            raft.Complete: self._complete,
-            raft.RoleChanged: self._role_changed,
-            raft.ReadEntries: self._read,
-            raft.FellBehind: self._fell_behind,
-        }
 
     def connect(
         self,
@@ -183,6 +157,25 @@ class Driver:
         self._acceptor = acceptor
         self._entry_reader = entry_reader
         self._ticker = ticker
+        self._outbox = Outbox(links, self._log, self._tail)
+        self.site_gate = SiteGate(
+            self._core,
+            self._members,
+            applier,
+            self._standby_guard,
+            self._learn_term,
+            self._needs_copy,
+        )
+        # The argument type is Any because each handler accepts a different type of effect.
+        self._effect_handlers: dict[type[raft.Effect], Callable[[Any], None]] = {
+            raft.Send: self._outbox.send,
+            raft.Commit: self._commit,
+            raft.Proposed: self._proposed,
+            raft.Complete: self._complete,
+            raft.RoleChanged: self._role_changed,
+            raft.ReadEntries: self._read,
+            raft.FellBehind: self._fell_behind,
+        }
         self._update_standbys()
 
     async def run(self, inbox: Inbox[Never]) -> None:
@@ -236,7 +229,7 @@ class Driver:
 
     def entries_read(self, event: raft.EntriesRead, data: bytes) -> None:
         """Process entries that were read from disk. `data` is their encoding."""
-        self._encoded_entries, self._encoded_data = event.entries, data
+        self._outbox.encoded = event.entries, data
         self.post(event)
 
     def propose_all(self, proposals: Sequence[tuple[bytes, Callable[[Any], None]]]) -> None:
@@ -340,21 +333,15 @@ class Driver:
         try:
             for header, body in frames:
                 message = decode_message(header, body)
-                if message.term >= self._next_epoch_term and self._is_superseding(message.term):
-                    if type(message) in (raft.AppendEntries, raft.TooFarBehind):
-                        self.superseding_leader = sender
-                        self._fallen_behind.set()
-                    continue
+                if message.term >= self.site_gate.term_min:
+                    if (screened := self.site_gate.screen(sender, message, body)) is None:
+                        continue
+                    message, body = screened
                 if type(message) is raft.AppendEntries:
-                    if self._members.standbys and self._must_wait_for(message.entries):
-                        message, body = replace(message, entries=()), b""
                     if self._first_append is None and message.term >= self._core.term:
                         self._first_append = (message.term, message.commit)
-                    self.postpones_applying = (
-                        sender == self.view.leader
-                        and 0 < len(body) <= POSTPONED_APPEND_BYTES_MAX
-                        and message.commit - self._applier.target < POSTPONED_ENTRIES_MAX
-                        and not self._is_state_awaited()
+                    self.postponement.review(
+                        sender == self.view.leader, len(body), message.commit - self._applier.target
                     )
                 elif type(message) in _VOTE_REQUESTS and not self._members.has_vote:
                     continue
@@ -368,32 +355,11 @@ class Driver:
     def receiving(self, sender: raft.NodeId) -> None:
         self.post(raft.Receiving(sender=sender))
 
-    def is_superseded_by(self, term: int) -> bool:
-        """Check whether `term` shows that the other site has taken over from this voter.
-
-        The local log may then hold the only copy of acknowledged entries. The core would discard
-        them, so it receives no messages of that epoch until an operator has decided.
-        """
-        core, members = self._core, self._members
-        return (
-            epoch_of(term) > epoch_of(core.log.last_term)
-            and not is_promoted_in(members.own_site, term)
-            and members.is_recorded
-            and core.log.may_campaign(core.node, core.commit)
-        )
-
-    def _is_superseding(self, term: int) -> bool:
-        """Check whether a message of this term must be dropped. The core still learns the term."""
-        self._next_epoch_term = first_term_of(epoch_of(self._applier.applied_term) + 1)
-        if not self.is_superseded_by(term):
-            return False
+    def _learn_term(self, term: int) -> None:
         self._events.append((raft.TermLearned(term=term), b""))
-        return True
 
-    def _must_wait_for(self, entries: Sequence[raft.Entry]) -> bool:
-        if self._standby_guard is None or not self._members.is_standby or self._core.is_fenced:
-            return False
-        return not self._standby_guard.accepts(entries)
+    def _needs_copy(self) -> None:
+        self._fallen_behind.set()
 
     async def wait_fallen_behind(self) -> None:
         """Wait until a leader shows that this new, standby or fenced member needs a copy."""
@@ -434,13 +400,13 @@ class Driver:
 
     def tick(self) -> None:
         if not self._core.now % POSTPONED_TICKS_MAX:
-            self.postpones_applying = False
+            self.postponement.end()
         self.post(_TICK)
 
     def idle_ticks(self) -> int:
         """Return the number of ticks that may be deferred. A busy log would end every sleep."""
         is_busy = self._core.now - self._written_at_tick <= POSTPONED_TICKS_MAX
-        return 0 if is_busy or self.postpones_applying else idle_ticks(self._core)
+        return 0 if is_busy or self.postponement.is_active else idle_ticks(self._core)
 
     def clock_stalled(self) -> None:
         """Notify the core that a tick is late."""
@@ -452,7 +418,7 @@ class Driver:
             self._process_events()
 
     def apply_postponed(self) -> None:
-        self.postpones_applying = False
+        self.postponement.end()
         self.end_slice()
 
     def end_slice(self) -> None:
@@ -485,22 +451,25 @@ class Driver:
             if self._ticker.deferred:
                 events.extendleft([(_TICK, b"")] * self._ticker.take_deferred())
             while True:
+                writes = []
                 while events:
-                    event, self._body = events.popleft()
+                    event, body = events.popleft()
                     for effect in core.step(event):
-                        self._effect_handlers[effect.__class__](effect)
+                        if type(effect) is Persist:
+                            writes.append(self._prepare_write(effect, body))
+                        else:
+                            self._effect_handlers[effect.__class__](effect)
                 # The messages have been sent, so the followers write in parallel with this member.
                 # This order also keeps the writer thread from competing for the GIL during sends.
-                if self._writes:
+                if writes:
                     if core.configuration is not self._configuration:
                         self._use_configuration()
-                    writes, self._writes = self._writes, []
                     self._writer.submit(writes)
                     # Entries are applied last, so that a follower acknowledges new entries before
                     # it spends time applying older ones.
                     if events:
                         continue
-                if self._committed > self._applier.target and not self.postpones_applying:
+                if self._committed > self._applier.target and not self.postponement.is_active:
                     self._applier.advance(self._committed)
                     if core.log.tail_first > self._tail_first:
                         self._trim_tail()
@@ -529,6 +498,7 @@ class Driver:
         self._links.set_members(self._members.others())
         self._update_electability()
         self._update_standbys()
+        self.site_gate.members_changed()
         self._on_members()
 
     def _update_standbys(self) -> None:
@@ -545,7 +515,8 @@ class Driver:
 
     # ---- effects
 
-    def _persist(self, effect: raft.Persist) -> None:
+    def _prepare_write(self, effect: Persist, body: bytes) -> Write:
+        """Add the effect's entries to the log. `body` contains them if they are from the leader."""
         hard_state = truncation = batch = None
         self._written_at_tick = self._core.now
         if entries := effect.entries:
@@ -553,41 +524,16 @@ class Driver:
                 truncation = self._log.truncate(entries[0].index)
                 self._tail.truncate(entries[0].index)
                 self._tail_first = 0
-            if self._body:  # The leader's entries are written exactly as they were received.
-                batch = self._log.accept_verified(entries, self._body)
+            if body:  # The leader's entries are written exactly as they were received.
+                batch = self._log.accept_verified(entries, body)
             else:
                 batch = self._log.encode(entries)
-                self._encoded_entries, self._encoded_data = entries, batch.data
+                self._outbox.encoded = entries, batch.data
             self._tail.extend(entries, batch)
         if (effect.term, effect.vote) != self._saved_term_and_vote:
             self._saved_term_and_vote = (effect.term, effect.vote)
             hard_state = (effect.term, effect.vote, self._applier.target)
-        self._writes.append(Write(effect.write, hard_state, truncation, batch))
-
-    def _send(self, effect: raft.Send) -> None:
-        message = effect.message
-        if message is not self._last_message:  # Encode an append only once for all followers.
-            self._last_message = message
-            if type(message) is raft.AppendEntries and message.entries:
-                self._encode_append(message)
-            else:
-                head = encode_head(message)
-                self._frame_parts, self._frame_bytes = (head,), len(head)
-        # The link may have been removed in the meantime.
-        if link := self._links.by_peer.get(effect.to):
-            link.send(self._frame_parts, self._frame_bytes)
-
-    def _encode_append(self, append: raft.AppendEntries) -> None:
-        """Encode an append. Its entries have usually just been encoded or read from disk."""
-        entries = append.entries
-        body: Sequence[bytes | memoryview] = (self._encoded_data,)
-        if entries is not self._encoded_entries:
-            body = read_range(self._log, self._tail, entries[0].index, entries[-1].index)
-            if len(body) >= PARTS_LIMIT:
-                body = (b"".join(body),)
-        body_bytes = sum(map(len, body))
-        head = encode_head(append, body_bytes)
-        self._frame_parts, self._frame_bytes = (head, *body), len(head) + body_bytes
+        return Write(effect.write, hard_state, truncation, batch)
 
     def _commit(self, effect: raft.Commit) -> None:
         self._committed = effect.up_to
@@ -599,7 +545,7 @@ class Driver:
         outcomes.complete(self._pending_proposals, effect, self._applier.applied_index)
 
     def _role_changed(self, effect: raft.RoleChanged) -> None:
-        self.postpones_applying = False
+        self.postponement.end()
         role = _ROLE_NAMES[effect.role]
         still_leader = role == "leader" == self.view.role and effect.term == self.view.term
         ready = still_leader and self.view.ready
@@ -622,7 +568,7 @@ class Driver:
         members = self._members
         keeps_running = self._core.is_fenced or (members.is_standby and not effect.diverged)
         if members.is_newcomer or (keeps_running and members.is_recorded):
-            self._fallen_behind.set()
+            self._needs_copy()
         else:
             self.fail(error)
 

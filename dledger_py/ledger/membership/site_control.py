@@ -54,7 +54,7 @@ class SiteControl:
     @property
     def is_superseded(self) -> bool:
         """Whether this member is a fenced voter of the old site, which waits for `rejoin`."""
-        return self._driver.is_superseded_by(self._core.term)
+        return self._driver.site_gate.is_superseded_by(self._core.term)
 
     @property
     def is_rejoining(self) -> bool:
@@ -64,7 +64,8 @@ class SiteControl:
     @property
     def leader(self) -> str | None:
         """The leader, if it is known. Unlike `Ledger.view`, a superseded member knows it too."""
-        return self._driver.superseding_leader if self.is_superseded else self._core.leader
+        gate = self._driver.site_gate
+        return gate.superseding_leader if self.is_superseded else self._core.leader
 
     @property
     def is_at_inactive_site(self) -> bool:

@@ -68,7 +68,7 @@ class BackgroundCopy(SupervisedTask):
         """Whether this member is superseded, and may replace its log."""
         core = self._core
         is_given_up = self._given_up_term == core.log.last_term
-        return is_given_up and self._driver.is_superseded_by(core.term)
+        return is_given_up and self._driver.site_gate.is_superseded_by(core.term)
 
     @property
     def copied_bytes(self) -> int:
@@ -93,7 +93,7 @@ class BackgroundCopy(SupervisedTask):
             self._given_up_term = term
         while self.complete is None:
             await self._driver.wait_fallen_behind()
-            if self._driver.is_superseded_by(self._core.term) and not self.is_rejoining:
+            if self._driver.site_gate.is_superseded_by(self._core.term) and not self.is_rejoining:
                 continue
             installer = self._installer = self._new_installer()
             try:
