@@ -18,6 +18,7 @@ from dledger_py.runtime.settings import load
 from tests.docs.pages import ROOT, read
 
 INSTALL = read("docs/guide/operations/install.md")
+DEPLOYMENT = read("docs/reference/deployment.md")
 HAPROXY = (ROOT / "deploy/haproxy/haproxy.cfg").read_text()
 KEEPALIVED = (ROOT / "deploy/keepalived/keepalived.conf").read_text()
 SCRIPT = runpy.run_path(str(ROOT / "deploy/keepalived/reset-connections.py"))
@@ -97,7 +98,7 @@ def test_the_stable_address_is_haproxy_at_the_virtual_address(tmp_path: Path) ->
 def test_each_haproxy_port_is_documented_and_never_refuses_connections() -> None:
     rules = (ROOT / "deploy/keepalived/clients.nft").read_text()
     (address, ports), (same, broker_ports) = re.findall(r"saddr (\S+) tcp sport \{(.*?)\}", rules)
-    rows = re.findall(r"^\| (\d+) \| HAProxy:", INSTALL.text, re.MULTILINE)
+    rows = re.findall(r"^\| (\d+) \| HAProxy:", DEPLOYMENT.text, re.MULTILINE)
 
     assert guide.VIRTUAL_ADDRESS == address == same
     assert ports_of(section("frontend broker-a.clients")) == list(map(int, broker_ports.split(",")))

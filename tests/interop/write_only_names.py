@@ -1,7 +1,7 @@
 """Tests Apache's producers with write-only names and no stable address while a member is killed.
 
 The killed member is first the leader, and then the follower at the write-only name. It stays down
-until the producer has finished. docs/decisions/write-only-names.md describes the expected failures.
+until the producer has finished. docs/reference/write-only-names.md describes the expected failures.
 """
 
 from __future__ import annotations

@@ -43,7 +43,11 @@ def test_the_chart_passes_the_linter():
 
 
 @pytest.mark.parametrize(
-    "example", list(read("docs/guide/operations/kubernetes.md").blocks("yaml"))
+    "example",
+    [
+        *read("docs/guide/operations/kubernetes.md").blocks("yaml"),
+        *read("docs/reference/deployment.md").blocks("yaml"),
+    ],
 )
 def test_the_values_in_the_manual_are_accepted(example):
     assert render({}, "manual") != render(yaml.safe_load(example), "manual")

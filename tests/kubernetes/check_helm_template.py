@@ -105,7 +105,7 @@ def test_the_whole_output_can_be_applied_to_install_and_to_add_a_group(cluster, 
 
 
 def test_the_script_in_the_manual_applies_only_safe_changes(cluster, tmp_path):
-    (script,) = read("docs/guide/operations/kubernetes.md").blocks("sh")
+    (script,) = read("docs/reference/deployment.md").blocks("sh")
     script = script.replace("--namespace dledger", "--namespace script")
     script = script.replace("my-values.yaml", str(tmp_path / "values.yaml"))
     environment = {"PATH": os.environ["PATH"], "HOME": tmp_path, "KUBECONFIG": cluster.kubeconfig}

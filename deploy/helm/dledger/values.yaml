@@ -1,4 +1,5 @@
-# docs/guide/operations/kubernetes.md explains these values. Install one release per namespace.
+# docs/guide/operations/kubernetes.md and docs/reference/deployment.md explain these values.
+# Install one release per namespace.
 
 image:
   repository: localhost/dledger-py # Replace this with the image name in your registry.
