@@ -11,9 +11,9 @@ PAGES: Final = (
     ROOT / "docs/guide/operations/standby.md",
     ROOT / "docs/guide/operations/standby-setup.md",
 )
-DRILL: Final = "A drill"
-DISASTER: Final = "A disaster"
-WAY_BACK: Final = "The way back"
+DRILL: Final = "Rehearse a failover"
+DISASTER: Final = "Promote the standby site"
+WAY_BACK: Final = "Bring the old site back"
 
 _STATUS: Final = "dledger site status"
 _MIRROR: Final = {"main": "west", "west": "main", "lost": "lost-at-west"}

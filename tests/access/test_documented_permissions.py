@@ -67,7 +67,7 @@ TASKS = {
         "`reset_offset`": tasks.reset_offset,
         "`trace=True`": tasks.trace,
     },
-    "docs/guide/operations/console.md": {
+    "docs/reference/monitoring.md": {
         "Viewing the overview": pages("/", "/consensus", "/topics"),
         "Listing consumer": pages("/groups", shows="Consumer groups"),
         "Listing and": pages("/group/jobs?group={g}&state=dead", shows="hello"),
