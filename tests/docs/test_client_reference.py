@@ -1,4 +1,4 @@
-"""Tests that the client's page documents every argument, attribute and error."""
+"""Tests that the client's guide and reference document every argument, attribute and error."""
 
 import inspect
 from collections.abc import Callable, Iterable
@@ -9,7 +9,8 @@ import pytest
 from dledger_py import client
 from tests.docs.pages import read
 
-NAMED = " ".join(read("docs/guide/applications/client.md").inline_code)
+PAGES = (read("docs/guide/applications/client.md"), read("docs/reference/client.md"))
+NAMED = " ".join(code for page in PAGES for code in page.inline_code)
 
 
 def not_named(names: Iterable[str]) -> list[str]:
