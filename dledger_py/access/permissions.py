@@ -1,6 +1,6 @@
-"""The permissions that each request requires. To regenerate the manual page, run:
+"""The permissions that each request requires.
 
-    python -m dledger_py.access.permissions > docs/reference/permissions.md
+After changing a rule, run `python docs/generate.py` to update the manual.
 
 Invariants: every `RequestCode` has a rule, and any other code requires Update on the cluster. A
 rule reads the same field, or decodes the same body, as the handler does. The handlers of the
@@ -569,53 +569,3 @@ MESSAGE_RULES: Final[dict[int, tuple[str, str]]] = {
 Each request maps to a pair: the actions required on the message's original topic, and what happens
 if they are denied. Only the manual and the tests use this table.
 """
-
-_PREAMBLE: Final = """\
-# Permissions
-
-This page lists the permissions that each request needs under [access control](access-control.md).
-It is generated with `python -m dledger_py.access.permissions`.
-
-If a row lists several permissions separated by semicolons, the request needs all of them. Access
-to a retry topic is checked against its consumer group. Sending to a retry topic requires Sub on
-that group. There are four further rules:
-
-- Whenever Get allows reading messages, an explicit denial of Sub overrides it.
-- Get and List never change anything. QUERY_CONSUMER_OFFSET
-  [subscribes](topics-and-groups.md#who-reads-a-topic) the group only with Sub on the topic and the
-  group.
-- Binding a group to a parent topic with `lite.bind.topic` also requires Sub or Get on that topic.
-- Delete on the topic is sufficient for DELETE_TOPIC_IN_NAMESRV if the request names the user's
-  cluster.
-
-| Code | Request | Required permissions |
-|---:|---|---|
-"""
-
-_MESSAGES_PREAMBLE: Final = """
-## Requests that access stored messages
-
-These requests also need a permission on each message's
-[original topic](access-control.md#a-message-keeps-the-permissions-of-its-original-topic), which is
-the topic to which the producer sent the message.
-
-| Code | Request | Permission on the message's topic | Result without the permission |
-|---:|---|---|---|
-"""
-
-
-def permissions_page() -> str:
-    """Return the permissions page of the manual."""
-    rows = (
-        f"| {code} | {Code(code).name} | {'; '.join(map(str, rule)) or 'A valid signature'} |\n"
-        for code, rule in sorted(RULES.items())
-    )
-    message_rows = (
-        f"| {code} | {Code(code).name} | {actions} | {denial_result} |\n"
-        for code, (actions, denial_result) in sorted(MESSAGE_RULES.items())
-    )
-    return "".join((_PREAMBLE, *rows, _MESSAGES_PREAMBLE, *message_rows))
-
-
-if __name__ == "__main__":
-    print(permissions_page(), end="")

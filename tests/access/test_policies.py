@@ -6,13 +6,12 @@
 import hmac
 from base64 import b64decode
 from itertools import permutations
-from pathlib import Path
 
 import pytest
 
 from dledger_py.access.accounts import is_signed_with
 from dledger_py.access.cluster_keys import ClusterKeys
-from dledger_py.access.permissions import RULES, permissions_page
+from dledger_py.access.permissions import RULES
 from dledger_py.access.policies import Policies, parse_acl
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame
@@ -64,11 +63,8 @@ def test_error_identifies_the_invalid_policy_rule(complaint, lines):
         parse_acl(acl(*lines))
 
 
-def test_every_request_code_has_a_rule_in_the_manual():
-    page = Path(__file__).parents[2] / "docs/reference/permissions.md"
-
+def test_every_request_code_has_a_rule():
     assert set(RequestCode) == set(RULES)
-    assert permissions_page() == page.read_text()
 
 
 @pytest.mark.parametrize(

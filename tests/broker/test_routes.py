@@ -28,18 +28,16 @@ def broker(tmp_path) -> Broker:
     return Broker(BrokerConfig(data_dir=tmp_path, namesrv=()))
 
 
-def listed(title: str) -> set[int]:
-    """Return the codes in the table under a heading of the manual."""
+def listed(title: str, next_cells: str = "") -> set[int]:
+    """Return the codes under a heading of the manual whose next cells match a pattern."""
     section = PAGE.read_text().split(f"## {title}\n")[1].split("\n## ")[0]
-    codes: set[int] = set()
-    for first, last in re.findall(r"^\| (\d+)(?:-(\d+))? \|", section, re.MULTILINE):
-        codes |= set(range(int(first), int(last or first) + 1))
-    return codes
+    return set(map(int, re.findall(rf"^\| (\d+) \| {next_cells}", section, re.MULTILINE)))
 
 
 def test_the_manual_lists_the_supported_requests(broker) -> None:
+    """A new request must be added to `leader` or `member` in docs/requests.toml."""
     assert sorted(broker.context.routes.by_code.keys() - UNSUPPORTED.keys()) == sorted(
-        listed("Supported requests")
+        listed("Supported requests", r"\w+ \| (?:Leader|Member)")
     )
 
 

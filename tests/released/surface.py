@@ -21,8 +21,8 @@ from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.cli.main import cli
 from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.proxy.config import ProxyConfig
-from dledger_py.remoting.protocol_table import import_commands
 from dledger_py.remoting.wire.schema import request_variants
+from tests.remoting.declarations import import_commands
 
 MODULES = (
     "dledger_py.admin",

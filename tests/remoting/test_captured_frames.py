@@ -20,7 +20,6 @@ from dledger_py.remoting.commands.heartbeats import decode_heartbeat
 from dledger_py.remoting.commands.json_bodies import decode_body
 from dledger_py.remoting.commands.registrations import decode_registration
 from dledger_py.remoting.commands.routes import ClusterInfo, TopicRoute
-from dledger_py.remoting.protocol_table import import_commands
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Framer
 from dledger_py.remoting.wire.message import decode_records, split_batch_body
@@ -32,6 +31,7 @@ from dledger_py.remoting.wire.schema import (
     reply_type,
 )
 from tests.remoting.captures import FOLDER, Capture, read
+from tests.remoting.declarations import import_commands
 
 import_commands()
 
