@@ -1,7 +1,7 @@
 """Runs the subcommands of Apache's mqadmin against a cluster and checks their output.
 
 The subcommands run in one process (`mqadmin/`), but each behaves as if it had its own. A Java
-consumer is online while they run. The table in docs/guide/migration/from-rocketmq.md lists the
+consumer is online while they run. The table in docs/reference/differences.md lists the
 subcommands that are covered.
 """
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from tests.interop.matrix import CLIENTS, FEATURES, SCENARIOS, table
 
-PAGE = Path(__file__).parents[2] / "docs/guide/migration/from-rocketmq.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/clients.md"
 
 
 def test_the_manual_contains_the_table_that_drives_the_runs() -> None:
