@@ -13,7 +13,7 @@ Invariants:
   cached queue lists stay valid.
 - The group's real name comes first, even when sorted, because `mqadmin` reads the first entry.
 
-See also: docs/decisions/write-only-names.md.
+See also: docs/reference/write-only-names.md.
 """
 
 from collections.abc import Callable

@@ -4,7 +4,7 @@ The broker keeps a copy of each expired half message in a separate topic. This h
 copy as a new half message, so that the broker asks the producer for the outcome again. The copy is
 not removed, so resuming it twice creates two half messages.
 
-Source: docs/internals/protocol/requests.md; AdminBrokerProcessor.java.
+Source: docs/reference/requests.md; AdminBrokerProcessor.java.
 """
 
 from collections.abc import Sequence

@@ -5,5 +5,5 @@ Invariants:
 - A parser never guesses. It raises a ValueError that quotes the value and names the cause.
 - This package reads no clock. The current time arrives as an argument.
 
-See also: docs/reference/values.md.
+See also: docs/reference/settings.md.
 """
