@@ -21,4 +21,8 @@ in pyproject.toml). From top to bottom:
 - `state` is the replicated state machine, which every member must compute identically. `filters`
   evaluates SQL92 expressions.
 - `formats` defines the consume queue file format.
+
+Any layer may import `context`. Avoiding that exemption would split every feature's package in two,
+with its shared components below `context` and its handlers above. The contract checks only imports,
+so code can still reach a higher layer through the context.
 """

@@ -11,6 +11,11 @@ Invariants:
   reaches those blocks before they are evicted, however many other cursors there are.
 - The cache and the blocks that the cursors hold never exceed `MEMORY_BLOCKS` together.
 
+Time is measured in downloaded blocks, which needs neither a clock nor a list of consumers. A cursor
+holds its current block, because a pull usually ends inside a block and the next one needs all of it
+for verification. Guesses let one request serve consumers that pull all queues concurrently. They
+are limited by credit, because pop consumers visit the queues at random.
+
 See also: `block_cache` holds the blocks, and docs/decisions/archive-read-ahead.md has the reasons.
 """
 

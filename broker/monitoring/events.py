@@ -1,4 +1,7 @@
-"""Keeps a member's most recent events in memory and writes them to its log output."""
+"""Keeps a member's most recent events in memory and writes them to its log output.
+
+Events are not replicated, because they matter most when the replicated log cannot be written.
+"""
 
 import logging
 from collections import Counter, deque

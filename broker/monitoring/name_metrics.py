@@ -2,6 +2,10 @@
 
 The number of series in each metric is limited by `metrics.names_max`.
 
+Topics get their own series in order of first use. If a busy topic were later moved out of the
+shared series, that counter would decrease, which Prometheus interprets as a restart. Only the
+leader reports lag and clients, because RocketMQ's dashboards sum over all brokers.
+
 **Source**: RocketMQ's BrokerMetricsManager.java and ConsumerLagCalculator.java.
 """
 

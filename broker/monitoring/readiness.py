@@ -1,4 +1,7 @@
-"""Evaluates the health of a broker group using only this member's local state."""
+"""Evaluates the health of a broker group using only this member's local state.
+
+A probe that queried other servers would fail whenever they did, and would need credentials.
+"""
 
 from attrs import evolve
 

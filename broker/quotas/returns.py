@@ -10,7 +10,11 @@ delivered. They are charged to the receive quotas, as if this member had deliver
 
 Invariant: Every byte of credit has been charged to the receive quotas.
 
-See also: docs/decisions/quota-exemptions.md.
+A consumer that cannot return a message cannot commit its offset. The presumption is needed because
+Java consumers send a copy precisely when a send-back has failed, often after a leader change. A
+copy costs a third of its size, because those consumers add properties and compress the body again.
+It must look like a retry, or a producer could use the retry topic as a free topic. It is not
+compared with the original, which would need a search of the log and may be in another broker group.
 """
 
 from collections.abc import Iterable, Iterator

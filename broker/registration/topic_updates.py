@@ -11,7 +11,9 @@ A table that does not fit in one frame is sent in parts. All parts but the first
 Invariant: a full registration is sent if the last full one is at least one period old. This ensures
 that a name server recovers a lost route, no matter how often topics change.
 
-See also: `docs/decisions/partial-registrations.md`.
+A frame holds about 85,000 topics with short names. With `deleteTopicWithBrokerRegistration`, the
+routes of a larger table are incomplete between its parts, and Apache's name server keeps only the
+last part.
 """
 
 import math

@@ -3,6 +3,11 @@
 Invariants: A conditional send is checked against the applied messages and those in flight, and is
 batched without yielding, so no other write of its key can come between the check and the message.
 
+The check adds no command to the log. A command that required an unchanged end of the queue would
+never succeed on a busy queue, and holding all writes during the check would delay other producers.
+A key that is written in another broker group is not noticed, but compaction is per queue, so that
+value is not replaced.
+
 See also: `resend_rules` and `fingerprints` compute the responses.
 """
 

@@ -6,6 +6,12 @@ Invariants:
 - The reader consumes nothing beyond the header, so the rest of the stream is read as on any other
   connection.
 
+The header is optional for a trusted address, although the specification says that a port should
+always or never require it. HAProxy usually shares its machine with members and tools, which send no
+header, and an optional header can be enabled without an outage. A separate port would double the
+number of client ports. The header cannot be confused with remoting, TLS or HTTP/2. However, the
+clients of a trusted load balancer that sends no header can forge one.
+
 See also: `wire.proxy_header` defines the format, and docs/guide/operations/access-control.md
 describes the setting.
 """

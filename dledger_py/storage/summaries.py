@@ -30,6 +30,14 @@ Invariants:
    log, all its summaries are removed (`remove_all_summaries`), so that the next startup reads
    everything.
 
+A scan takes at least 0.6 s per GiB, which is too long for a large log. A summary is a separate file
+because it needs about 16 KiB, which the segment's header does not have, and because recovery could
+mistake an appended summary for a torn write.
+
+Damage inside a full segment is therefore found only by a reader or the scrubber. That is safe,
+because unverified data is never delivered or replicated, the log is never truncated because of
+corruption, and elections compare only the end of the log, which startup verifies.
+
 See also: `appender` decides when a segment is full, `recovery` uses summaries at startup, and
 `ledger.repair.scrubber` verifies the segments in the background.
 """

@@ -7,7 +7,11 @@ Invariants:
 - The highest version in any group applies. A group that has lost steps is given it again.
 - No group reopens until its list has been in all routes for `route_wait_s`.
 
-See also: docs/decisions/resizing-with-a-pause.md.
+Sends must pause, because producers cache their routes and a broker cannot tell which queue list a
+send has followed. Draining comes before publishing because it is the step that usually fails, and
+until then the way back is immediate. The pause is not a permission, because a read-only topic
+leaves the queue list, which moves keys, and producers do not retry that error. It has no expiry,
+because a group that reopened by itself could do so while the others publish a different list.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence

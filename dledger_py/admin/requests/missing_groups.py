@@ -7,6 +7,10 @@ Invariants:
 - Outside `partial_results`, a missing group raises an error. Code that ignores the subject
   therefore fails, instead of returning a wrong total.
 - The command line and the console open one such block around each command and each page.
+
+Always failing would disable the tools during an outage, and a field in every result could be
+ignored. A block probes each group once, so a frozen group costs one timeout, whereas catching the
+error of each request would wait for it repeatedly.
 """
 
 from collections.abc import Iterator, Mapping

@@ -4,6 +4,12 @@ Invariants: Nothing is sent unless the whole file is valid. A topic's messages a
 all its broker groups have responded. A message is sent only after the previous one was
 acknowledged, so the order is kept and one line number describes the progress.
 
+The stored messages are the only record of a resend, so it can be repeated from any machine, but
+every run reads what the topics have stored since the promotion. A broker group that does not
+respond causes a skip, because the operator can send messages later but cannot take them back. A
+trimmed log does not, because a duplicate does less harm than a loss. A topic without consumer
+groups is not skipped as a broadcast, because a permanent record may have none either.
+
 See also: `resend_plan` records what to do with each line.
 """
 

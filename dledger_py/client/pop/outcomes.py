@@ -8,7 +8,10 @@ Invariants:
 * A report that has failed for `REPORT_TIMEOUT_S` is *stalled*. It does not occupy a slot of the
   consumer, so a broker group that is down does not stop the messages of the others.
 
-See also: docs/decisions/pop-retry-delays.md.
+After each failure without a chosen delay, the consumer requests the group's retry policy and
+computes the delay itself. Letting the broker choose would need a protocol extension, which Apache's
+brokers lack. The policy is not cached, because a change would then take effect after a delay in
+real time, which a test's virtual clock cannot skip.
 """
 
 import random

@@ -9,7 +9,13 @@ Invariants:
 * A failure to read or write the topic is reported, and the known bindings stay in use.
 * Each operation ends within the client's timeout, which includes waiting for other threads.
 
-See also: docs/decisions/celery-routing-and-prefetch.md.
+When Celery retries a task, it publishes to the original exchange but declares only the default
+queue, so a publisher needs the bindings of other processes. A topic needs no broker feature and no
+further permission. With one topic for all exchanges, a worker polls once, and an operator has only
+one topic to create.
+
+A binding is stored only if it has no recent record, so the topic stays small however many processes
+start.
 """
 
 import json

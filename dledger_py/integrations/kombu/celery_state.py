@@ -2,7 +2,17 @@
 
 Celery's modules are looked up instead of imported, because a Kombu program may not have Celery.
 
-See also: docs/decisions/celery-routing-and-prefetch.md.
+Celery cannot return a task that it has reserved, so the transport has no buffer, and receives a
+message only when the pool has a free slot. The prefetch count cannot express that limit, because it
+ignores running tasks that were acknowledged early. No signal reports a completion to the main
+process, so the pool's callbacks are wrapped. A due task must skip Celery's timer, which raises the
+prefetch count and would give one worker all the tasks that become due together.
+
+Celery does not declare a `Broadcast` queue when it sends, so the message alone does not distinguish
+a broadcast from a task that cannot be routed.
+
+Each queue's thread waits for a message without receiving it, so two queues never take the same
+slot.
 """
 
 import sys

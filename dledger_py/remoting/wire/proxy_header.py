@@ -5,6 +5,9 @@ the version and command, one byte for the address family and transport, and the 
 a u16. The addresses, ports and extensions (TLVs) follow. The extensions are skipped, including the
 optional checksum.
 
+The `proxy-protocol` package would replace little of this code. It leaves the header's end and size
+limit to its caller, and raises `struct.error` if the address block is too short.
+
 Source: "The PROXY protocol, versions 1 & 2" (HAProxy's doc/proxy-protocol.txt), section 2.
 
 See also: `dledger_py.remoting.proxy_protocol`, which reads the header from a socket.
