@@ -23,7 +23,7 @@ sys.path.insert(0, str(ROOT))
 from tests.released.surface import MODULES as PUBLIC_MODULES  # noqa: E402
 
 SECTIONS = {
-    "Getting started": ["docs/guide/tutorial", "docs/guide/concepts"],
+    "Getting started": ["docs/README", "docs/guide/tutorial", "docs/guide/concepts"],
     "Guide: applications": [
         "docs/guide/applications/worker",
         "docs/guide/applications/client",

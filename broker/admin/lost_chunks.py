@@ -2,7 +2,7 @@
 
 Invariants: A chunk is never given up if a copy is intact, or if the bucket does not respond.
 
-See also: `archive.examination` finds the intact messages, and docs/decisions/lost-chunks.md
+See also: `archive.examination` finds the intact messages, and docs/decisions/archive.md
 explains the design.
 """
 

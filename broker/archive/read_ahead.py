@@ -16,7 +16,7 @@ holds its current block, because a pull usually ends inside a block and the next
 for verification. Guesses let one request serve consumers that pull all queues concurrently. They
 are limited by credit, because pop consumers visit the queues at random.
 
-See also: `block_cache` holds the blocks, and docs/decisions/archive-read-ahead.md has the reasons.
+See also: `block_cache` holds the blocks, and docs/decisions/archive.md has the reasons.
 """
 
 import threading

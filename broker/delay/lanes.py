@@ -3,7 +3,8 @@
 Invariant: Only the common lane is used until every member orders it with the other lanes, and until
 the timer topic has their queues.
 
-See also: `state.timer_wheel` defines the lanes, and docs/decisions/timer-lanes.md explains them.
+See also: `state.timer_wheel` defines the lanes, and docs/decisions/delayed-message-storage.md
+explains them.
 """
 
 from collections.abc import Iterator

@@ -5,7 +5,7 @@ record of a deletion. A group that finds no older one keeps looking, because a n
 just restarted proves nothing. It stops when a younger group has finished: that group has met the
 older ones, if there are any, and makes them known even while they are down.
 
-See also: docs/decisions/definitions-across-groups.md.
+See also: docs/decisions/peer-reports.md.
 """
 
 from collections.abc import Iterator, Mapping, Sequence

@@ -10,7 +10,7 @@ Invariants: A queue starts after the last message of every earlier topic with th
 table is bounded. When it is full, the oldest deletion is evicted. If that topic is re-created
 later, its queues start at offset 0.
 
-See also: `docs/decisions/recreated-topic-offsets.md` explains the reasons.
+See also: `docs/decisions/gaps-after-a-loss.md` explains the reasons.
 """
 
 from collections.abc import Mapping

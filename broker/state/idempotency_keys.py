@@ -6,8 +6,8 @@ nothing per key. A key is stored as a 96-bit hash of its topic and its text.
 Invariant: A key is recorded by the entry that stores its message, so neither exists without the
 other, on any member.
 
-See also: `produce.idempotent_sends` consults the table, and docs/decisions/idempotency-keys.md
-explains the design.
+See also: `produce.idempotent_sends` consults the table, and
+docs/decisions/log-based-deduplication.md explains the design.
 """
 
 import struct

@@ -1,6 +1,6 @@
 """Returns a task that this worker does not know, so that a newer worker can receive it.
 
-The module is not part of the public API. See docs/decisions/unknown-tasks.md.
+The module is not part of the public API. See docs/decisions/worker-consumers.md.
 """
 
 import random

@@ -7,7 +7,7 @@ Invariants:
 - Before each step, all due work has been applied, and clients have had time to react (see
   `reactions`).
 
-See also: docs/decisions/virtual-time.md.
+See also: docs/decisions/injected-environment.md.
 """
 
 import time

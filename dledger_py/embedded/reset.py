@@ -4,7 +4,7 @@ A new broker would start its queues at offset 0, so a connected consumer would s
 reset therefore deletes each topic and re-creates it immediately. The new queues continue at the old
 offsets, and the connections, routes and long polls of all clients stay valid.
 
-See also: docs/decisions/virtual-time.md and docs/decisions/recreated-topic-offsets.md.
+See also: docs/decisions/injected-environment.md and docs/decisions/gaps-after-a-loss.md.
 """
 
 from collections.abc import Iterator

@@ -2,7 +2,7 @@
 
 Each embedded broker gets these subclasses from `components`, and `Clock` controls them.
 
-See also: docs/decisions/virtual-time.md.
+See also: docs/decisions/injected-environment.md.
 """
 
 import math

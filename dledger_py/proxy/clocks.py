@@ -4,7 +4,7 @@ Receipt handles and delivery times refer to a broker group's clock. The proxy st
 between that clock and the local monotonic clock. Errors and jumps in the proxy's own wall clock
 therefore have no effect.
 
-See also: docs/decisions/proxy-clock.md.
+See also: docs/decisions/stateless-grpc-proxy.md.
 """
 
 import time

@@ -2,7 +2,7 @@
 
 A new broker group, `dledger health` and `dledger admin repairDefinitions` all use these rules.
 
-See also: docs/decisions/definitions-across-groups.md.
+See also: docs/decisions/peer-reports.md.
 """
 
 from collections.abc import Awaitable, Callable, Mapping

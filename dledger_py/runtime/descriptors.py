@@ -11,7 +11,7 @@ Invariants:
 There is one budget per event loop, and it is unlimited until a program calls `reserve`. An embedded
 server does not call it, because the descriptors belong to the application.
 
-See also: docs/decisions/reserved-file-descriptors.md.
+See also: docs/decisions/fair-shares.md.
 """
 
 import resource

@@ -28,7 +28,9 @@ def test_links_point_to_existing_files_and_headings(page: Page) -> None:
 
 
 def test_broken_links_and_anchors_are_detected() -> None:
-    text = "# A title\n[a](no.md) [b](client.md#no) [c](#a-title) [d](client.md#handle-errors) [e](#b)"
+    text = (
+        "# A title\n[a](no.md) [b](client.md#no) [c](#a-title) [d](client.md#handle-errors) [e](#b)"
+    )
 
     assert ["no.md", "client.md#no", "#b"] == broken_links(
         Page("docs/guide/applications/x.md", text)

@@ -3,7 +3,7 @@
 Invariant: The texts stay in the log entry. The table of pops holds only their positions, which
 disappear with the deliveries, so errors need no table, no limit and no cleanup of their own.
 
-See also: docs/decisions/last-errors.md.
+See also: docs/decisions/pop-retry-topics.md.
 """
 
 from attrs import frozen

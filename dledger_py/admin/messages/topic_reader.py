@@ -1,7 +1,7 @@
 """Reads a topic's messages without a consumer group, so that no consumer is affected.
 
 See also: `queue_browser` looks up individual messages, and
-docs/decisions/reading-without-a-group.md explains the difference.
+docs/decisions/original-topic-permissions.md explains the difference.
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

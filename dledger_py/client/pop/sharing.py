@@ -6,7 +6,7 @@ Invariants:
   that is alone therefore keeps its messages, and their order.
 * There are no timers and no requests while no message is waiting.
 
-See also: docs/decisions/prefetched-pop-renewal.md.
+See also: docs/decisions/prefetch-limit.md.
 """
 
 from collections.abc import Callable, Sequence

@@ -3,7 +3,7 @@
 Celery rejects such a task and stores a failure as its result before it sends any signal, so this
 module wraps the method that does so.
 
-See also: docs/decisions/unknown-tasks.md.
+See also: docs/decisions/worker-consumers.md.
 """
 
 import logging

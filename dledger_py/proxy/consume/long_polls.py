@@ -8,7 +8,7 @@ Invariants:
 - Receives that are waiting for the same messages share one wait list. However many receives it
   contains, a wait list has at most one outstanding notification request per broker group.
 
-See also: docs/decisions/grpc-receive-notifications.md.
+See also: docs/decisions/stateless-grpc-proxy.md.
 """
 
 import math
