@@ -16,15 +16,25 @@ INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --editable
 # Tests start hundreds of processes. Without cached bytecode, each process would compile every module.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup dev cluster check pytest pytest-pure test test-all test-console test-integrations image test-container
-.PHONY: manifest deploy-files test-kubernetes monitoring sanitize fuzz dist test-wheel sim chaos bench bench-scale bench-versus
-.PHONY: bench-forwarding bench-client bench-dev bench-console bench-peers test-stable-clients interop interop-grpc clean
-.PHONY: docs bench-work-queues bench-worker bench-migration test-migration test-archive bench-archive
-.PHONY: bench-calls bench-cpu bench-quotas bench-bad-jobs bench-timers bench-standby bench-groups
-.PHONY: test-slow test-awkward release-check freeze base-image test-quotas test-django test-celery
+# The comment after a target is its line in `make help`. With the prefix "suite:" or "bench:", it is instead a line in
+# the list of `make suite` or `make bench`, which select the target by its name without "test-" or "bench-".
+described  = sed -n 's/^\([a-z-]*\):[^\#]*\#\# $1/\1\t/p' Makefile
+SUITES     := $(shell $(call described,suite: ) | cut -f 1)
+BENCHMARKS := $(shell $(call described,bench: ) | cut -f 1)
 
-help:            ## List the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
+.PHONY: help setup dev cluster check pytest pytest-pure test test-slow suite sim chaos bench docs clean
+.PHONY: release-check freeze dist image base-image manifest deploy-files bench-work-queues $(SUITES) $(BENCHMARKS)
+
+help:            ## List the main targets
+	@$(call described,) | grep -Ev '\s(suite|bench): ' | expand -t 15
+	@echo
+	@echo "docs/internals/testing.md and benchmarks.md describe all options, and what each target needs."
+
+# NAME counts only on the command line, because some systems set it in the environment.
+CHOSEN := $(if $(filter command,$(origin NAME)),$(NAME))
+select  = $(if $(word 2,$(CHOSEN)),,$(filter $1,$2))
+refuse  = @{ echo "Usage: make $@ NAME=..., with one of these names:"; \
+	$(call described,$@: ) | sed -E 's/^(test-|bench-)?/  /' | sort | expand -t 18; } >&2; exit 2
 
 BUILD_INPUTS := pyproject.toml $(wildcard dledger_py/native/*.[ch])
 $(BIN)/pip:
@@ -54,7 +64,7 @@ dev: $(DLEDGER)  ## Run an in-memory development broker in one process until Ctr
 	@$(DLEDGER) dev
 
 GROUPS ?= 1
-cluster: $(DLEDGER)  ## Run three brokers and a name server on this machine until Ctrl-C. Options: GROUPS
+cluster: $(DLEDGER)  ## Run three brokers and a name server until Ctrl-C. Options: GROUPS
 	@$(DLEDGER) cluster up --data data/cluster$(if $(filter-out 1,$(GROUPS)),-$(GROUPS)) --groups $(GROUPS)
 
 # Parallel type checking uses a quarter more CPU time, so `make test`, which keeps the cores busy, turns it off.
@@ -77,31 +87,34 @@ pytest-pure: $(READY)
 	DLEDGER_PURE=1 $(BIN)/python -m pytest --quiet $(PYTEST_OPTIONS) tests/broker/produce/test_fast_*.py \
 		tests/broker/consume/test_pull_handler.py tests/ledger/test_peer_frames.py
 
-test: $(READY)   ## Run the checks and the first tier of tests, with a sample of the crash points and simulation seeds
+test: $(READY)   ## Run the checks and the first tier of tests
 	@$(MAKE) --no-print-directory --jobs 2 check pytest pytest-pure MYPY_OPTIONS= \
 		TIER=$(if $(filter --exhaustive,$(PYTEST_OPTIONS)),all,first)
 
 test-slow:       ## Run the second tier of tests, which `make test` leaves out
 	@$(MAKE) --no-print-directory pytest TIER=second
 
-test-all:        ## Run the checks and both tiers of tests at full size, with every crash point and simulation seed
+suite: $(call select,$(SUITES),test-$(CHOSEN) $(CHOSEN))  ## Run a long test suite, such as NAME=celery. Without NAME, list the suites
+	$(if $^,,$(refuse))
+
+test-all:        ## suite: The checks and both tiers of tests, with every crash point and simulation seed
 	@$(MAKE) --no-print-directory test PYTEST_OPTIONS=--exhaustive
 
 SITUATIONS ?= follower,gap
-test-awkward: $(READY)  ## Run a sample of the tests of clients and tools on an awkward cluster. Options: SITUATIONS=follower,groups,gap,slow-link; PYTEST_OPTIONS=--exhaustive
+test-awkward: $(READY)  ## suite: A sample of the tests of clients and tools, on an awkward cluster
 	@$(MAKE) --no-print-directory pytest PYTEST_OPTIONS="--awkward $(SITUATIONS) $(PYTEST_OPTIONS)"
 
-release-check: $(READY)  ## Run every long check on this commit, or resume, and print the results. Options: PARTS, INSTALL_ONLY=1
+release-check: $(READY)  ## Run or resume every long check on this commit. Options: PARTS, INSTALL_ONLY=1
 	@$(BIN)/python -m release $(if $(INSTALL_ONLY),--install-only) $(PARTS)
 
-freeze: $(READY)  ## Record the interface and a data set of a release in tests/released. Options: COMMIT
+freeze: $(READY)  ## Record a release's interface and a data set in tests/released. Options: COMMIT
 	$(BIN)/python -m tests.released.freeze $(COMMIT)
 
-test-console: $(READY)  ## Test the console in Chromium and save screenshots in build/console (needs chromium, chromedriver)
+test-console: $(READY)  ## suite: The console in Chromium
 	$(INSTALL) '.[browser]' --quiet
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/console/browser/check_*.py
 
-test-integrations: $(READY)  ## Test the examples with the released frameworks, and the worker on imitations of Windows and macOS
+test-integrations: $(READY)  ## suite: The examples with released frameworks, and imitations of Windows and macOS
 	$(INSTALL) '.[integrations]' --quiet
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/check_*.py
 
@@ -116,20 +129,20 @@ $(DJANGO_BIN)/django-admin: $(BUILD_INPUTS)
 		--editable '.[test,django]' 'django>=6' gunicorn hypothesis
 	@touch $@
 
-test-django: $(DJANGO_BIN)/django-admin  ## Test the Django integration and its task backend with Django 6 (needs Python 3.12). Options: DJANGO_PYTHON, PYTEST_OPTIONS
+test-django: $(DJANGO_BIN)/django-admin  ## suite: The Django integration and its task backend, with Django 6
 	$(DJANGO_BIN)/python -m pytest $(PYTEST_OPTIONS) tests/integrations/django/check_*.py tests/integrations/django/test_*.py
 
-test-celery: $(READY)  ## Run Celery's and Kombu's own integration suites against the transport (needs root, ip, redis-server). Options: SUITE=celery or kombu; PYTEST_OPTIONS
+test-celery: $(READY)  ## suite: Celery's and Kombu's own integration suites, against the transport
 	$(BIN)/python -m tests.integrations.upstream $(SUITE) $(PYTEST_OPTIONS)
 
-test-migration: $(READY)  ## Test migration from Apache's real servers, and our client against them (needs a JDK and mvn). Options: CHECKS, PYTEST_OPTIONS
+test-migration: $(READY)  ## suite: Migration from Apache's real servers, and our client against them
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) \
 		$(foreach name,$(or $(CHECKS),*),tests/migration/apache/check_$(name)*.py)
 
-test-quotas: $(READY)  ## Check how Apache's Java clients react to quotas (needs a JDK and mvn)
+test-quotas: $(READY)  ## suite: The reaction of Apache's Java clients to quotas
 	$(BIN)/python -m pytest tests/interop/quotas/check_java.py
 
-test-archive: $(READY)  ## Test the archive with a real S3 server and Apache's Java client (needs a JDK, mvn, and seaweedfs from conda-forge). Options: WEED, PYTEST_OPTIONS
+test-archive: $(READY)  ## suite: The archive, with a real S3 server and Apache's Java client
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) tests/archive/check_*.py
 
 # Always build from scratch, because an incremental build does not check the links of unchanged pages.
@@ -142,10 +155,10 @@ IMAGE ?= dledger-py
 image:           ## Build the container image (needs buildah). Options: IMAGE, BASE
 	buildah build --layers --file deploy/Containerfile --tag $(IMAGE) $(if $(BASE),--build-arg BASE=$(BASE)) .
 
-base-image:      ## Build localhost/debian-base, a base image that needs no registry (needs root, buildah, debootstrap)
+base-image:      ## Build localhost/debian-base without a registry (needs root, buildah, debootstrap)
 	deploy/build-base-image.sh localhost/debian-base
 
-test-container: $(READY) image  ## Test the container image with clients in other network namespaces (needs root, ip, curl). Options: BASE
+test-container: $(READY) image  ## suite: The container image, with clients in other network namespaces
 	IMAGE=$(IMAGE) $(BIN)/python -m pytest tests/dev/check_container.py
 
 manifest: $(READY)  ## Generate deploy/kubernetes/dledger.yaml from the Helm chart (needs helm)
@@ -154,15 +167,15 @@ manifest: $(READY)  ## Generate deploy/kubernetes/dledger.yaml from the Helm cha
 deploy-files: $(READY)  ## Generate the load balancer's and Prometheus's files in deploy/ from their templates
 	$(BIN)/python -m chaos.machines.guide
 
-test-kubernetes: $(READY)  ## Test the Helm chart on a real control plane, running pods as processes (needs root, nft, and helm, Kubernetes and etcd from conda-forge)
+test-kubernetes: $(READY)  ## suite: The Helm chart on a real control plane, with pods as processes
 	$(BIN)/python -m tests.kubernetes $(PYTEST_OPTIONS)
 
-monitoring: $(READY)  ## Test the alerts and dashboard queries against a live cluster (needs prometheus). Options: DASHBOARD
+monitoring: $(READY)  ## suite: The alerts and dashboard queries, against a live cluster
 	$(BIN)/python -m tests.monitoring.live $(if $(DASHBOARD),--dashboard $(DASHBOARD))
 
 SANITIZED  := build/sanitized
 SANITIZERS := -fsanitize=address,undefined -fno-sanitize-recover=all
-sanitize: $(READY)  ## Test the C extension with AddressSanitizer and UndefinedBehaviorSanitizer (needs gcc)
+sanitize: $(READY)  ## suite: The C extension, with AddressSanitizer and UndefinedBehaviorSanitizer
 	rm -rf $(SANITIZED) && mkdir -p $(SANITIZED) && cp -rL dledger_py pyproject.toml $(SANITIZED)
 	tar -c --exclude=interop tests chaos/__init__.py chaos/doubles chaos/nemesis bench/*.py | tar -xC $(SANITIZED)
 	gcc $(SANITIZERS) -O1 -g -Wall -Wextra -Werror -shared -fPIC dledger_py/native/*.c \
@@ -174,18 +187,18 @@ sanitize: $(READY)  ## Test the C extension with AddressSanitizer and UndefinedB
 
 FUZZ_SECONDS ?= 600
 CLANG ?= clang
-fuzz: $(READY)   ## Run coverage-guided fuzzers on the network parsers (needs clang). Options: TARGETS, FUZZ_SECONDS, INPUT, CLANG
+fuzz: $(READY)   ## suite: Coverage-guided fuzzers for the network parsers
 	$(INSTALL) '.[fuzz]' --quiet
 	$(BIN)/python -m tests.fuzz --seconds $(FUZZ_SECONDS) --clang $(CLANG) $(if $(INPUT),--input $(INPUT)) $(TARGETS)
 
-dist: $(READY)   ## Build the source archive and a wheel for this platform (Python 3.11 or newer) in dist/
+dist: $(READY)   ## Build the source archive and a wheel for this platform in dist/
 	rm -rf dist && $(BIN)/python -m build
 	$(BIN)/python -m zipfile --list dist/*.whl | grep _hot_path
 
 NEWEST_PYTHON ?= python3.14
 OLDEST_PYTHON ?= python3.11
 WHEEL := build/wheel
-test-wheel: $(READY)  ## Build the wheel with one Python version and test it with another. Options: NEWEST_PYTHON, OLDEST_PYTHON
+test-wheel: $(READY)  ## suite: A wheel that is built with one Python version and used with another
 	@for python in $(NEWEST_PYTHON) $(OLDEST_PYTHON); do $$python -c '$(CAN_BUILD)' || { \
 		echo "$$python was not found, or its venv module or C headers are missing. Set NEWEST_PYTHON and OLDEST_PYTHON."; exit 1; }; done
 	rm -rf $(WHEEL) && $(BIN)/python -m build --sdist --outdir $(WHEEL)
@@ -199,7 +212,7 @@ SEED ?= 1
 RUNS ?= 200
 WHOLE_RUNS ?= 10
 SIM_LENGTH = $(if $(HOURS),--hours $(HOURS),--runs $(RUNS))
-sim: $(READY)    ## Simulate clusters with injected faults. Options: SEED, RUNS or HOURS, WHOLE=1, ALL_PAIRS=1, MUTANTS=1
+sim: $(READY)    ## Simulate clusters with injected faults. Options: SEED, RUNS, HOURS and others
 	$(if $(WHOLE),,$(BIN)/python -m chaos.sim --seed $(SEED) --profile all --members 3 5 $(SIM_LENGTH))
 	$(BIN)/python -m chaos.sim.nodes --seed $(SEED) $(if $(ALL_PAIRS),--all-pairs) \
 		$(if $(WHOLE),$(SIM_LENGTH),--runs $(WHOLE_RUNS))
@@ -213,7 +226,7 @@ CHAOS = $(if $(TIMES),--times $(TIMES)) $(if $(NODES),--nodes $(NODES)) \
 	$(if $(FAULT),--fault $(FAULT)) $(if $(filter 0,$(STABLE)),--no-stable-address) \
 	$(if $(filter-out 0,$(WRITE_ONLY_NAMES)),--write-only-names) $(if $(filter 0,$(BUILD)),--no-build) \
 	$(if $(filter-out file,$(origin SEED)),--seed $(SEED)) $(if $(filter-out 0,$(SECURE)),--secure)
-chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENARIO, TIMES, NODES, GROUPS; for mixed: SEED, WEED; for sites: FAULT, SEED; for growth: SECURE=1, SEED; for Apache's clients: CLIENTS, FAULT, STABLE=0
+chaos: $(READY)  ## Inject faults into a real cluster under load. Options: SCENARIO, TIMES and others
 	$(BIN)/python -m chaos $(SCENARIO) $(CHAOS)
 	$(if $(strip $(CHAOS) $(filter-out file,$(origin SCENARIO))),,$(BIN)/python -m chaos group-outages)
 
@@ -223,78 +236,98 @@ BENCH_OPTIONS = $(if $(SCALE),--scale $(SCALE)) $(if $(FLUSH),--flush $(FLUSH)) 
 	$(if $(OUT),--out $(OUT))
 BENCH_WITH = $(if $(WITH),--with $(WITH))
 
-bench: $(READY)  ## Measure the throughput and latency of a local cluster with both flush policies
+bench: $(call select,$(BENCHMARKS) bench-work-queues,bench-$(or $(CHOSEN),throughput))  ## Measure throughput, or run a benchmark such as NAME=calls. NAME=help lists them
+	$(if $^,,$(refuse))
+
+bench-throughput: $(READY)  ## bench: The throughput and latency of a local cluster (the default)
 	$(BENCH) throughput $(BENCH_OPTIONS)
 
-bench-calls: $(READY)  ## Count the Python calls and bytecodes of a lone request. Options: LOAD=send, pop, grpc-send, grpc-receive, grpc-fifo or idle; TOP, FLUSH, WITH=../other
+bench-calls: $(READY)  ## bench: The Python calls and bytecodes of a lone request
 	$(BENCH) calls $(LOAD) $(if $(TOP),--top $(TOP)) $(BENCH_WITH) $(BENCH_OPTIONS)
 
-bench-cpu: $(READY)  ## Measure the members' CPU time and memory at 500 lone sends per second. Options: FLUSH, WITH=../other
+bench-cpu: $(READY)  ## bench: The members' CPU time and memory at 500 lone sends per second
 	$(BENCH) cpu $(BENCH_WITH) $(BENCH_OPTIONS)
 
 RUN ?= queues
-bench-scale: $(READY)  ## Measure how performance changes with scale (needs cc). Options: RUN=queues, connections, log, snapshot or soak
+bench-scale: $(READY)  ## bench: The cost of many queues, many connections and a large log
 	$(BENCH) scale $(RUN) $(BENCH_OPTIONS)
 
-bench-versus: $(READY)  ## Compare the performance of this checkout with another that is already set up (needs cc). Options: WITH=../other, SIGNED=1, POPS=1
+bench-versus: $(READY)  ## bench: This checkout against another, which WITH names
 	$(BENCH) versus $(WITH) $(if $(SIGNED),--signed) $(if $(POPS),--loads pops) $(BENCH_OPTIONS)
 
-bench-work-queues: $(READY)  ## Measure order per key, priorities and lite topics against their goals. Options: LOAD=keys, priority or lite; SCALE, FLUSH, WITH=../other (needs cc)
-	$(BENCH) work-queues $(LOAD) $(BENCH_WITH) $(BENCH_OPTIONS)
+bench-pop-modes: $(READY)  ## bench: Order per key, priorities and lite topics
+	$(BENCH) pop-modes $(LOAD) $(BENCH_WITH) $(BENCH_OPTIONS)
 
-bench-archive: $(READY)  ## Measure the archive against its goals (needs cc). Options: LOAD=sends, reads, history or downloads (needs WEED); GB="1 10", FLUSH, WITH=../other
+bench-work-queues: bench-pop-modes
+
+bench-archive: $(READY)  ## bench: The cost of the archive
 	$(BENCH) archive $(LOAD) $(if $(GB),--gb $(GB)) $(BENCH_WITH) $(BENCH_OPTIONS)
 
-bench-worker: $(READY)  ## Compare the worker with a plain consumer loop, Celery and Dramatiq (needs rabbitmq-server). Options: SYSTEMS=ours, celery or dramatiq; SCALE
+bench-worker: $(READY)  ## bench: The worker against a plain consumer loop, Celery and Dramatiq
 	$(INSTALL) '.[bench-worker]' --quiet
 	$(BENCH) worker $(SYSTEMS) $(BENCH_OPTIONS)
 
-bench-quotas: $(READY)  ## Measure how producers, consumers and replays with a quota affect a neighbour's latency (under three minutes)
+bench-quotas: $(READY)  ## bench: The effect of a client with a quota on a neighbour
 	$(BENCH) quotas $(BENCH_OPTIONS)
 
-bench-bad-jobs: $(READY)  ## Measure how long healthy messages wait behind a hot key and behind retries (about ten minutes)
+bench-bad-jobs: $(READY)  ## bench: The wait of healthy messages behind a hot key and behind retries
 	$(BENCH) bad-jobs $(LOAD) $(BENCH_OPTIONS)
 
-bench-timers: $(READY)  ## Measure how a flood of timers delays the timers of other topics (about five minutes)
+bench-timers: $(READY)  ## bench: The effect of a flood of timers on other topics
 	$(BENCH) timers $(LOAD) $(BENCH_OPTIONS)
 
-bench-standby: $(READY)  ## Measure a standby site against its goals (needs root, cc and Java). Options: LOAD=sends, lag, switch or promotion; FLUSH
+bench-standby: $(READY)  ## bench: The cost, lag, switch and promotion of a standby site
 	$(BENCH) standby $(LOAD) $(BENCH_OPTIONS)
 
-bench-groups: $(READY)  ## Measure several groups, idle members and a move against their goals (needs cc, and 30 GB for a move). Options: LOAD=rate, idle, memory, projection, move or move-leader; SCALE, ROUNDS, FLUSH
+bench-groups: $(READY)  ## bench: Several groups on a machine, idle members, and moving a member
 	$(BENCH) groups $(LOAD) $(BENCH_OPTIONS)
 
-bench-forwarding: $(READY)  ## Measure sends through a follower, with TLS (needs cc and libssl-dev)
-	$(BENCH) forwarding $(BENCH_OPTIONS)
+bench-forwarding: $(READY)  ## bench: Sends through a follower, with access control and TLS
+	$(BENCH) forwarding $(LOAD) $(BENCH_OPTIONS)
 
-bench-client: $(READY)  ## Measure the client's CPU time per send under Trio and asyncio
+bench-client: $(READY)  ## bench: The client's CPU time per send under Trio and asyncio
 	$(BENCH) client $(BENCH_OPTIONS)
 
-bench-migration: $(READY)  ## Measure the offline import against a plain copy. Options: MEGABYTES, MEMBERS="1 3"
+bench-migration: $(READY)  ## bench: The offline import against a plain copy
 	$(BENCH) migration $(if $(MEGABYTES),--megabytes $(MEGABYTES)) $(if $(MEMBERS),--members $(MEMBERS)) $(BENCH_OPTIONS)
 
-bench-dev: $(READY)  ## Measure the startup time of `dledger dev`
+bench-dev: $(READY)  ## bench: The startup time of `dledger dev`
 	$(BENCH) dev $(BENCH_OPTIONS)
 
-bench-console: $(READY)  ## Measure the console's pages with 10,000 topics, and its effect on a loaded cluster (needs cc)
+bench-console: $(READY)  ## bench: The console with 10,000 topics, and its effect on a loaded cluster
 	$(BENCH) console $(BENCH_OPTIONS)
+
+bench-grpc: $(READY)  ## bench: The CPU time and memory of our gRPC proxy and Apache's
+	$(BENCH) grpc $(BENCH_OPTIONS)
+
+bench-tls: $(READY)  ## bench: The cost of TLS
+	$(BENCH) tls $(BENCH_OPTIONS)
+
+bench-scrape: $(READY)  ## bench: The cost of a metrics scrape
+	$(BENCH) scrape $(BENCH_OPTIONS)
+
+bench-ledger-path: $(READY)  ## bench: The ledger alone
+	$(BENCH) ledger-path $(BENCH_OPTIONS)
+
+bench-fixtures: $(READY)  ## bench: The cost of the pytest fixtures
+	$(BENCH) fixtures $(BENCH_OPTIONS)
 
 BENCH_PEERS = $(if $(PEERS),--peers $(PEERS)) \
 	$(if $(WORKLOADS),--workloads $(WORKLOADS)) \
 	$(if $(CACHE),--cache $(CACHE)) $(if $(WARM_UP),--warm-up $(WARM_UP))
-bench-peers: $(READY)  ## Compare performance with RocketMQ, Kafka, RabbitMQ and NATS. Options: ROUNDS, PEERS, WORKLOADS (names, java or generator), SCALE, WARM_UP, OUT, WITH=../other
+bench-peers: $(READY)  ## bench: A comparison with RocketMQ, Kafka, RabbitMQ and NATS
 	$(BENCH) peers $(BENCH_PEERS) $(BENCH_WITH) $(BENCH_OPTIONS)
 
 INTEROP = $(if $(CLIENTS),--clients $(CLIENTS)) $(if $(SCENARIOS),--scenarios $(SCENARIOS)) \
 	$(if $(CHECKS),--checks $(CHECKS)) $(if $(filter-out 0,$(SECURE)),--secure) \
 	$(if $(filter 0,$(STABLE)),--no-stable-address) $(if $(filter 0,$(BUILD)),--no-build) $(if $(JOBS),--jobs $(JOBS))
-test-stable-clients: $(READY)  ## Test the Python client and mqadmin through a stable address (needs haproxy; run `make interop` first)
+test-stable-clients: $(READY)  ## suite: The Python client and mqadmin, through a stable address
 	$(BIN)/python -m pytest -n0 -o "pythonpath=. tests/interop" tests/e2e/check_stable_address_client.py tests/interop/mqadmin_round_robin.py
 
-interop: $(READY)  ## Test unmodified Apache clients against a cluster (needs go, node, mvn, cargo). Options: GROUPS, CLIENTS, SCENARIOS, CHECKS, SECURE=1, STABLE=0, JOBS, BUILD=0
+interop: $(READY)  ## suite: Unmodified Apache clients against a cluster
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) $(INTEROP)
 
-interop-grpc: $(READY)  ## Test only Apache's gRPC clients, and compare our proxy with Apache's (needs go, node, mvn, cargo). Options: CLIENTS, CHECKS, SECURE=1
+interop-grpc: $(READY)  ## suite: Only Apache's gRPC clients, and a comparison of our proxy with Apache's
 	$(BIN)/python tests/interop/run.py --groups $(GROUPS) --scenarios grpc $(INTEROP)
 
 clean:           ## Remove caches, build output and the virtual environment, but keep data/

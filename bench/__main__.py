@@ -10,10 +10,11 @@ from typing import Final
 from bench.runner import NOT_RUN, Benchmark
 
 NAMES: Final = (
-    "throughput", "calls", "cpu", "versus", "peers", "scale", "work-queues", "archive", "worker",
+    "throughput", "calls", "cpu", "versus", "peers", "scale", "pop-modes", "archive", "worker",
     "quotas", "bad-jobs", "timers", "forwarding", "client", "migration", "dev", "console", "grpc",
     "standby", "groups", "tls", "scrape", "ledger-path", "fixtures",
 )  # fmt: skip
+ALIASES: Final = {"work-queues": "pop-modes"}
 
 
 def find(name: str) -> Benchmark:
@@ -32,6 +33,7 @@ def main(arguments: list[str]) -> int:
         )
         return 0
     name = NAMES[0] if not arguments or arguments[0].startswith("-") else arguments.pop(0)
+    name = ALIASES.get(name, name)
     if name not in NAMES:
         print(f"unknown benchmark {name!r} (expected one of {', '.join(NAMES)})", file=sys.stderr)
         return NOT_RUN

@@ -179,9 +179,10 @@ def test_the_parts_cover_every_check_in_the_makefile() -> None:
     makefile = (ROOT / "Makefile").read_text()
     targets = set(re.findall(r"^([a-z-]+):.*## ", makefile, re.MULTILINE))
     checks = {target for target in targets if target.startswith(("test-", "interop"))}
+    checks |= set(re.findall(r"^([a-z-]+):.*## suite: ", makefile, re.MULTILINE))
     checks -= {"interop-grpc"}  # It is a selection of the scenarios of `interop`.
     checks -= {"test-slow"}  # `test-all` runs both tiers.
-    checks |= {"sim", "chaos", "monitoring", "sanitize", "fuzz", "docs"}
+    checks |= {"sim", "chaos", "docs"}
     commands = [command for part in PARTS for command in part.targets]
 
     assert checks == {command.split()[0] for command in commands}

@@ -11,9 +11,9 @@ import trio
 from bench import versus
 from bench.checkouts import checkouts
 from bench.cluster import open_bench
+from bench.pop_modes import keys, lite, priority
 from bench.report import print_progress
 from bench.runner import Benchmark, Run
-from bench.work_queues import keys, lite, priority
 
 LOADS: Final = {"keys": keys.measure, "priority": priority.measure, "lite": lite.measure}
 
@@ -32,7 +32,7 @@ async def _run_load(run: Run, name: str) -> None:
 
 
 BENCHMARK = Benchmark(
-    "work-queues", __doc__, measure, flush="sync", rounds=5, loads=LOADS, can_compare=True
+    "pop-modes", __doc__, measure, flush="sync", rounds=5, loads=LOADS, can_compare=True
 )
 
 if __name__ == "__main__":

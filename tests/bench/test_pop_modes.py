@@ -1,4 +1,4 @@
-"""Tests the checks and measurements of the work queue benchmarks."""
+"""Tests the checks and measurements of the benchmark `pop-modes`."""
 
 from pathlib import Path
 
@@ -8,11 +8,11 @@ from bench.cluster import open_bench
 from bench.errors import LoadFailed
 from bench.load import numbered_send
 from bench.pop_load import pop_and_ack
+from bench.pop_modes import priority
+from bench.pop_modes.keys import KEYS, OrderCheck
+from bench.pop_modes.metrics import Delays
 from bench.report import Report
 from bench.runner import Run
-from bench.work_queues import priority
-from bench.work_queues.keys import KEYS, OrderCheck
-from bench.work_queues.metrics import Delays
 
 
 @pytest.mark.parametrize(

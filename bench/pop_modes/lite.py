@@ -18,8 +18,8 @@ from bench.cluster import Bench
 from bench.errors import LoadFailed
 from bench.load import FIRST_OPAQUE, NUMBER, Template, numbered_send, send_request
 from bench.measure import PROC
+from bench.pop_modes.metrics import Delays, metric, scrape, wait_metric
 from bench.runner import Run
-from bench.work_queues.metrics import Delays, metric, scrape, wait_metric
 from dledger_py.admin import groups
 from dledger_py.broker.pop import lite_cleanup
 from dledger_py.broker.settings.config import LedgerSettings
