@@ -1,6 +1,6 @@
 """Presents the results of the comparison with other systems as a report and as a chart.
 
-    python -m bench.peers.report results.jsonl              # docs/internals/benchmark-results.md
+    python -m bench.peers.report results.jsonl              # the report of one run
     python -m bench.peers.report a.jsonl b.jsonl --out DIR  # one report and chart for both runs
 
 Values are medians over the rounds. A ratio is our result divided by the other system's result in

@@ -2,5 +2,5 @@
 
 `loads` defines the loads, and `src/` contains the Java programs, which `driver` builds and
 controls. `bursts` measures one burst, `rounds` alternates between the systems, and `report`
-presents the results. docs/internals/java-benchmark.md describes the method.
+presents the results. docs/internals/benchmarks.md describes the method.
 """
