@@ -12,7 +12,7 @@ Invariants:
 
 The module is pure, so that replicated tables can use it.
 
-See also: docs/decisions/fair-shares.md, and the list of limits in docs/guide/operations/sizing.md.
+See also: docs/decisions/fair-shares.md, and the list of limits in docs/reference/limits.md.
 
 **Source**: Choudhury and Hahne, "Dynamic queue length thresholds for shared-memory packet
 switches" (1998).

@@ -29,7 +29,7 @@ from dledger_py.limits import has_room
 ROWS_MAX: Final = 1_000_000
 """The limit on rows, counting one per chunk and one per span.
 
-docs/guide/operations/sizing.md translates it into bytes. The limit affects the results of commands,
+docs/reference/limits.md translates it into bytes. The limit affects the results of commands,
 so raising it requires a new feature level.
 
 Archiving cannot refuse a topic's messages, so any topic may use the table's reserve. The leader
