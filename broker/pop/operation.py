@@ -14,7 +14,7 @@ Pops use callbacks to avoid the cost of starting a task for each request.
 Invariants: A pop has at most one pending callback, and it receives exactly one response unless its
 connection closes. Messages are sent only after their claim has been committed.
 
-See also: docs/guide/features/pop.md has the full diagram.
+See also: docs/internals/pop.md has the full diagram.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -3,7 +3,7 @@
 Invariants: The first group keeps its name, ports and directory, so the count can be raised. No
 limit that deletes messages depends on the count.
 
-See also: docs/guide/operations/several-groups.md lists what is derived.
+See also: docs/reference/membership.md lists what is derived.
 """
 
 from collections.abc import Collection, Iterator, Mapping

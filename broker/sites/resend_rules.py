@@ -4,7 +4,7 @@ Invariants: A reason contains nothing that varies between the messages of a topi
 can count the messages by reason.
 
 See also: `dledger_py.admin.sites.resend_plan` adds the rules that compare messages with each other,
-and docs/guide/operations/site-export.md lists all rules.
+and docs/reference/recovery.md lists all rules.
 """
 
 from attrs import frozen

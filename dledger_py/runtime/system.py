@@ -8,7 +8,7 @@ Invariant: outside this module, only `dledger_py.cluster` and `supervisor` requi
 systems get an error. The modules that read /proc or /sys (`owner_lookup`, `interfaces`,
 `machine_memory`) also work without these file systems.
 
-See also: `docs/guide/applications/dev.md` describes the differences for users.
+See also: `docs/reference/testing.md` describes the differences for users.
 """
 
 import errno

@@ -17,7 +17,7 @@ class GetEvents(Request[None]):
 class Event:
     """An event that may need an operator's attention.
 
-    docs/guide/operations/monitoring.md lists the keys.
+    docs/reference/monitoring.md lists the keys.
     """
 
     at_ms: int
