@@ -1,4 +1,4 @@
-"""Sends each request about a topic or group with exactly the permissions in permissions.md."""
+"""Sends each request about a topic or group with exactly the permissions in requests.md."""
 
 import json
 from contextlib import suppress

@@ -91,10 +91,10 @@ def test_sighup_reloads_the_console_certificate(tmp_path, reserved_port):
 def test_sighup_does_not_kill_a_server_whose_modules_are_still_being_loaded():
     program = """
 import os, runpy, signal
-from dledger_py.cli import server_commands
+from dledger_py.cli.processes import servers
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 runpy.run_module = lambda *_, **__: os.kill(os.getpid(), signal.SIGHUP)
-server_commands.namesrv([])
+servers.namesrv([])
 """
 
     assert 0 == subprocess.run([sys.executable, "-c", program], check=False).returncode
