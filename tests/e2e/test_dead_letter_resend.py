@@ -49,6 +49,24 @@ async def test_an_ordered_consumer_counts_a_failure_against_the_failed_message(
     assert [(b"bad", 0), (b"bad", 1), (b"bad", 2), (b"good", 0)] == seen
 
 
+@pytest.mark.slow
+async def test_an_ordered_consumer_counts_the_failures_of_a_resent_dead_letter(rocketmq) -> None:
+    attempts = []
+    with trio.fail_after(DEADLINE_S):
+        async with connect(rocketmq.address) as mq:
+            await mq.send("Orders", b"bad")
+            async with mq.pop_consumer("shop", "Orders", from_="first", ordered=True) as messages:
+                (await anext(messages)).reject()
+                letter = await rocketmq.assert_dead_letter("shop")
+                await resend_dead_letter(mq, letter, "shop", None)
+                for _ in range(3):
+                    message = await anext(messages)
+                    attempts.append(message.delivery_attempt)
+                    message.nack(retry_after=0.001)
+
+    assert [1, 2, 3] == attempts
+
+
 async def test_a_resent_dead_letter_does_not_displace_waiting_ordered_messages(rocketmq) -> None:
     with trio.fail_after(DEADLINE_S):
         async with connect(rocketmq.address) as mq:

@@ -232,7 +232,7 @@ def parse_handles(
             )
         text = record.property(property_text.POP_CK)
         if text is not None:
-            handles.append((decode_handle(text), 0))
+            handles.append((decode_handle(text), record.reconsume_times))
             continue
         key = (_origin(record.topic, queue.topic), record.queue_id)
         index = indexes[key] = indexes.get(key, -1) + 1
