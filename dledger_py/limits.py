@@ -107,7 +107,7 @@ class ReachedLimits:
     _recent: dict[tuple[str, str], None] = field(factory=dict)
 
     def record(self, limit: str, owner: str) -> None:
-        """Count one occasion. `limit` is a name from the sizing page, such as `half_messages`.
+        """Count one occasion. `limit` is a name from the page on limits, such as `half_messages`.
 
         `owner` names the kind of owner too, as in `topic Orders` or `group billing`.
         """

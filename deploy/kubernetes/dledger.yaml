@@ -1,5 +1,5 @@
 # One group of three brokers, and two name servers: see docs/guide/operations/kubernetes.md.
-# `make manifest` generates this file from deploy/helm/dledger (digest 456b51d032fa).
+# `make manifest` generates this file from deploy/helm/dledger (digest a2e8006af339).
 apiVersion: v1
 kind: Namespace
 metadata: {name: dledger}

@@ -14,7 +14,7 @@ Invariants:
    also responds with 404. HEAD is never used, because its response has no room for a code.
 6. Every request has a time limit and a few retries. The caller retries for longer.
 
-See also: docs/guide/operations/object-storage.md lists the assumptions about S3 and their sources.
+See also: docs/reference/deployment.md lists the assumptions about S3 and their sources.
 """
 
 from __future__ import annotations

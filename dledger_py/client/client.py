@@ -5,7 +5,7 @@
 
 The client keeps one connection per server, and can be shared by all tasks in a program. Its
 background tasks run only for the duration of the `async with` block. See
-docs/guide/applications/client.md for the guarantees.
+docs/reference/client.md for the guarantees.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

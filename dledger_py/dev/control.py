@@ -4,7 +4,7 @@ Invariant: a web page cannot change anything. Browsers add an `Origin` header to
 and such requests are rejected. In addition, a POST request must have a JSON content type, which a
 browser sends to another origin only after a preflight request, and this server approves none.
 
-See also: docs/guide/applications/dev.md describes the requests.
+See also: docs/reference/testing.md describes the requests.
 """
 
 import json

@@ -7,7 +7,7 @@ Invariants:
 * An expired lock is never renewed. The consumer acquires a new lock
   and resumes from the committed offset, because another consumer may have read the queue meanwhile.
 
-Source: docs/guide/features/ordering.md; request codes 41 and 42.
+Source: docs/reference/consuming.md; request codes 41 and 42.
 """
 
 import logging
