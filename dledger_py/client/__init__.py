@@ -2,7 +2,7 @@
 
 The client runs on Trio and asyncio. It depends on anyio, attrs and msgspec, and loads no server
 code. Programs without an event loop use `dledger_py.client.sync`. See
-docs/guide/applications/client.md for the guide and the guarantees.
+docs/guide/applications/client.md for the guide.
 """
 
 from importlib import import_module

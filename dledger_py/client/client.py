@@ -647,7 +647,7 @@ class Client:
         - *group*: the consumer group. Its attribute `lite.bind.topic` must name *parent*.
         - *parent*: the parent topic, which has the type LITE.
         - *names*: the lite topics to subscribe to on entry. A single string counts as one name.
-        - *concurrency*, *invisible_s*, *prefetch_bytes_max*: the same as for `pop.consumer`.
+        - *concurrency*, *invisible_s*, *prefetch_bytes_max*: the same as for `pop_consumer`.
 
         **Raises** the same errors as `consumer`, and on entry those of `LiteConsumer.subscribe`.
         """
