@@ -50,4 +50,4 @@ def retry_message(
         store_host=broker.store_host,
         origin_digest=origin_digest(record),
     )
-    return (*queue, code, copy)
+    return Message(*queue, code, copy)

@@ -140,7 +140,7 @@ class SendBackHandler:
             message = self._copy(record, topic, queue_id, delay, request)
         user = broker.quotas.user_of(context)
         if not broker.quotas.returns.exempt(user, group.name, [record.topic], len(encoded_record)):
-            broker.quotas.charge_write(context, len(message[3]))
+            broker.quotas.charge_write(context, len(message.record))
 
         finish = partial(self._repeated.finish, request, deferred)
 

@@ -47,7 +47,6 @@ from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.feature_level import ARCHIVE, LOST_CHUNKS
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
-from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.recalls import MINUTE_MS
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.timer_wheel import (
@@ -58,6 +57,7 @@ from dledger_py.broker.state.timer_wheel import (
 )
 from dledger_py.broker.store.passed_over import PassedOver
 from dledger_py.broker.store.units import Units
+from dledger_py.native.interface import MessageTuple
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record, decode_record, tags_code
 
@@ -417,7 +417,7 @@ class MoveBuilder:
 
     machine: ReplicatedState
     now_ms: int
-    messages: list[Message] = field(factory=list)
+    messages: list[MessageTuple] = field(factory=list)
     rescheduled: int = 0
     times_ms: list[int] = field(factory=list)
     """The explicit delivery times of the messages that this move delivers."""

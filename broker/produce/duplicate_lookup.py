@@ -138,16 +138,16 @@ class DuplicateLookup:
         """
         if _BROKER_ORIGIN_MARKER in sent_properties or props.UNIQ_KEY not in sent_properties:
             return 0
-        topic, _queue_id, _code, record = message
-        destination = destination_topic(record, 0, len(record), topic)
+        record = message.record
+        destination = destination_topic(record, 0, len(record), message.topic)
         if destination is None or not self.is_checked(destination):
             return 0
         return identity_of(record, 0, len(record), destination)
 
     def remaining_identities(self, messages: Sequence[Message]) -> Sequence[int]:
         """Return the identities of all but the first message of a deduplicated batch."""
-        topic = messages[0][0]
-        return self.cache.identities_of(topic, [message[3] for message in messages[1:]])
+        topic = messages[0].topic
+        return self.cache.identities_of(topic, [message.record for message in messages[1:]])
 
     def look_up(
         self, identity: int, send: IncomingSend, *, skip: PayloadLocation | None = None
@@ -187,7 +187,7 @@ class DuplicateLookup:
                 lambda: self._read(location, identity, send.messages),
                 on_read,
                 send.failed,
-                f"topic {send.messages[0][0]}",
+                f"topic {send.messages[0].topic}",
             )
         else:
             on_read(candidates)
@@ -196,7 +196,7 @@ class DuplicateLookup:
         self, identity: int, pending_messages: Sequence[Message], send: IncomingSend
     ) -> None:
         """If the send duplicates the pending messages, wait for them. Otherwise, store it."""
-        originals = [decode_record(message[3]) for message in pending_messages]
+        originals = [decode_record(message.record) for message in pending_messages]
         if not _are_same(originals, send.messages):
             send.store(0)
             return
@@ -226,7 +226,7 @@ class DuplicateLookup:
             payload = bytes(self.broker.log_reader.read_bytes(position, size, nowait=nowait))
         except LookupError:  # Retention has removed the entry.
             return []
-        first = messages[0][3]
+        first = messages[0].record
         unique_id = unique_id_in(first, 0, len(first))
         candidates = []
         for record_identity, offset in identified_records(payload, unique_id):
@@ -283,7 +283,7 @@ class DuplicateLookup:
 
 def _are_same(originals: Sequence[Record], messages: Sequence[Message]) -> bool:
     return len(originals) == len(messages) and all(
-        _is_same(original, decode_record(message[3]))
+        _is_same(original, decode_record(message.record))
         for original, message in zip(originals, messages, strict=True)
     )
 

@@ -51,5 +51,5 @@ def fast_batch(
     if not native.compiled:
         return None
     return native.compiled.encode_batch(
-        batch, fields, _SLOW_PATH_MARKERS, messages_max, records_bytes_max
+        batch, fields, _SLOW_PATH_MARKERS, messages_max, records_bytes_max, Message
     )

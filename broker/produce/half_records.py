@@ -107,7 +107,7 @@ def expired_message(
     copy = copy_record(
         record, EXPIRED_TOPIC.name, 0, properties.encode(), now_ms=now_ms, store_host=store_host
     )
-    return EXPIRED_TOPIC.name, 0, records.tags_code(tag) if tag else 0, copy
+    return Message(EXPIRED_TOPIC.name, 0, records.tags_code(tag) if tag else 0, copy)
 
 
 def with_check_count(text: str, half: PendingHalfMessage) -> str:

@@ -184,7 +184,7 @@ class MessageEncoder:
         record = self._record(request, topic, queue, request.flag, born_host, *content, now_ms)
         return EncodedMessages(
             placement.unique_id,
-            ((*queue, placement.code, record),),
+            (Message(*queue, placement.code, record),),
             placement.recall_handle,
             placement.is_lite,
             placement.destination_queue_id,
@@ -368,7 +368,7 @@ class MessageEncoder:
                 item.properties,
                 broker.now_ms(),
             )
-            messages.append((*queue, _tag_code(properties), record))
+            messages.append(Message(*queue, _tag_code(properties), record))
             size += len(record)
             if size > BATCH_RECORDS_BYTES_MAX:
                 raise IllegalMessage(

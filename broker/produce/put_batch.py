@@ -21,6 +21,7 @@ from dledger_py.broker.state.put_messages import Message, encode_put_messages, w
 from dledger_py.broker.state.replies import MessageReply
 from dledger_py.broker.state.topics import TopicConfig
 from dledger_py.broker.statistics.durations import Durations
+from dledger_py.native.interface import MessageTuple
 from dledger_py.remoting.router import ResponseWriter
 
 MESSAGES_MAX: Final = 512  # Per entry. Even 64 messages give 80% of peak throughput.
@@ -66,12 +67,12 @@ class PutBatch:
     _deduplication_cache: DeduplicationCache | None = None
     _durations: Durations | None = None
     """Records how long messages take to be stored."""
-    pending: dict[int, list[Message] | Message] = field(factory=dict, init=False)
+    pending: dict[int, list[MessageTuple] | MessageTuple] = field(factory=dict, init=False)
     """The messages that are batched or in flight, keyed by identity."""
     _fast_responder: FastResponder = field(init=False)
 
     # The following fields contain the batch for the next entry.
-    messages: list[Message] = field(factory=list, init=False)
+    messages: list[MessageTuple] = field(factory=list, init=False)
     record_bytes: int = field(default=0, init=False)
     _sends: list[tuple[int, int, Completed, Failed]] = field(factory=list, init=False)
     """For each send, the index of its first message, its message count, and its callbacks."""
@@ -112,7 +113,7 @@ class PutBatch:
         the first message, and must not already be pending. `others` contains the known identities
         of the remaining messages.
         """
-        size = sum([len(message[3]) for message in messages])
+        size = sum([len(message.record) for message in messages])
         batch = self.messages
         if batch and (
             len(batch) + len(messages) > MESSAGES_MAX or self.record_bytes + size > BYTES_MAX
@@ -202,6 +203,6 @@ class PutBatch:
         ]
 
 
-def as_messages(pending: list[Message] | Message) -> Sequence[Message]:
-    """Return a value from `PutBatch.pending` as a sequence of messages."""
-    return pending if isinstance(pending, list) else (pending,)
+def as_messages(pending: list[MessageTuple] | MessageTuple) -> Sequence[Message]:
+    """Return a value from `PutBatch.pending` as a sequence of messages with named fields."""
+    return [*map(Message._make, pending if isinstance(pending, list) else (pending,))]

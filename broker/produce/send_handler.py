@@ -116,7 +116,7 @@ class SendHandler:
             return 0
         sent_properties = request.properties
         if request.batch:  # The properties of messages in a batch are stored unchanged.
-            record = messages[0][3]
+            record = messages[0].record
             sent_properties = records.properties_of(record, 0, len(record))
         return self.duplicates.identity_of(messages[0], sent_properties)
 
@@ -148,7 +148,7 @@ class _Send:
         self.create_missing()
         completed: Completed = self.stored
         failed: Failed = self.failed
-        if messages[0][0] == names.HALF_TOPIC:
+        if messages[0].topic == names.HALF_TOPIC:
             completed, failed = broker.half_messages.count_until_stored(completed, failed)
         others: Sequence[int] = ()
         if identity and self.is_batch and handler.duplicates is not None:
@@ -175,7 +175,7 @@ class _Send:
         rates = broker.rates
         rates.put.total += len(replies)
         rates.put_bytes.total += self.body_bytes
-        rates.stored(encoded_messages.messages[0][0], len(replies), self.body_bytes)
+        rates.stored(encoded_messages.messages[0].topic, len(replies), self.body_bytes)
         if names.is_dead_letter_topic(target.topic.name):
             group = target.topic.name.removeprefix(names.DEAD_LETTER_PREFIX)
             rates.dead_letters_by_group.of((names.retry_topic_name(group), group)).total += 1

@@ -18,14 +18,15 @@ from typing import Final
 from dledger_py.broker.state import put_messages
 from dledger_py.broker.state.cbor import Primitives, decode, encode
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
-from dledger_py.broker.state.put_messages import Message, encode_put_messages
+from dledger_py.broker.state.put_messages import encode_put_messages
+from dledger_py.native.interface import MessageTuple
 
 _SIZE_BYTES: Final = 4
 _HEAD_OFFSET: Final = 2 + _SIZE_BYTES
 
 
 def encode_conditional_put(
-    tag: int, version: int, head: Primitives, stamped_ms: int, messages: Sequence[Message]
+    tag: int, version: int, head: Primitives, stamped_ms: int, messages: Sequence[MessageTuple]
 ) -> bytes:
     """Encode the payload of a command from its header and its messages."""
     encoded_head = encode(head)

@@ -18,12 +18,13 @@ decoder inspects the records.
 
 import struct
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import Struct
 
 from dledger_py import native
 from dledger_py.broker.state.errors import MalformedCommand, UnknownCommand
+from dledger_py.native.interface import MessageTuple
 
 TAG: Final = 1
 VERSION: Final = 1
@@ -47,8 +48,15 @@ MESSAGES_MAX: Final = 65_536
 practice, a proposal reaches its byte limit first.
 """
 
-Message = tuple[str, int, int, bytes]
-"""(topic, queue id, tag code, record). A plain tuple is used because it is fast to create."""
+
+class Message(NamedTuple):
+    """A message to store. The compiled code depends on the order of the fields."""
+
+    topic: str
+    queue_id: int
+    tags_code: int
+    """The hash of the tag, or the due time of a delayed message."""
+    record: bytes
 
 
 class PutMessages(Struct, frozen=True, kw_only=True):
@@ -66,7 +74,7 @@ class PutMessages(Struct, frozen=True, kw_only=True):
     is_idempotent: bool = False
 
 
-def encode_put_messages(stamped_ms: int, messages: Sequence[Message]) -> bytes:
+def encode_put_messages(stamped_ms: int, messages: Sequence[MessageTuple]) -> bytes:
     """Encode the payload of a `PutMessages` command.
 
     Messages for the same queue are assigned offsets in the order given.

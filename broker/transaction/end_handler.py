@@ -253,7 +253,7 @@ class EndTransactionHandler:
         record = committed_record(
             stored.data, name, queue_id, properties, sys_flag, now_ms, broker.store_host, position
         )
-        return name, queue_id, code, record
+        return Message(name, queue_id, code, record)
 
     def _delayed(
         self, topic: str, queue_id: int, text: str, now_ms: int

@@ -158,7 +158,7 @@ class HalfMessages:
         `topic`, unless that is empty. `body_bytes` is the size of the message's body.
         """
         assert position not in self._verdicts_in_flight
-        size = 0 if message is None else len(message[3])
+        size = 0 if message is None else len(message.record)
         if self.waiting >= MESSAGES_MAX or self._batch_bytes + size > BYTES_MAX:
             self.propose()
         ending = _Ending(position, verdict, message, [done], topic, body_bytes)
@@ -226,7 +226,12 @@ class HalfMessages:
     def _count(self, ended: list[_Ending]) -> None:
         rates = self.rates
         kinds = [
-            (ending.verdict, ending.topic, ending.message and ending.message[0], ending.body_bytes)
+            (
+                ending.verdict,
+                ending.topic,
+                ending.message and ending.message.topic,
+                ending.body_bytes,
+            )
             for ending in ended
         ]
         for (verdict, topic, stored_topic, body_bytes), count in Counter(kinds).items():

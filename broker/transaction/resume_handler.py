@@ -81,7 +81,7 @@ class ResumeHandler:
             raise NoLeader  # The leader may have changed during the disk read.
         broker.disk.admit()
         message = self._as_half(context, position, encoded_record)
-        broker.quotas.charge_write(context, len(message[3]))
+        broker.quotas.charge_write(context, len(message.record))
 
         def completed(replies: Sequence[MessageReply]) -> None:
             if isinstance(replies[0], Reason):
@@ -117,4 +117,4 @@ class ResumeHandler:
             now_ms=self.broker.now_ms(),
             store_host=self.broker.store_host,
         )
-        return HALF_TOPIC.name, 0, tags_code(tag) if tag else 0, half
+        return Message(HALF_TOPIC.name, 0, tags_code(tag) if tag else 0, half)

@@ -27,15 +27,34 @@ bool take_plain_item(Span *rest, PyObject *slow_words, Record *record, int *tags
            find_tags_code(record->properties, tags_code);
 }
 
+/* Store `value` in a new tuple. This steals the reference to `value`, which may be NULL. */
+static bool set_field(PyObject *tuple, Py_ssize_t index, PyObject *value) {
+    return value && PyTuple_SetItem(tuple, index, value) == 0;
+}
+
+/* Create a `Message`. It is filled in place, because `tuple.__new__` would make a batch 60% slower.
+ * This leaves the cached hash of a Python 3.14 tuple at 0, so the result must not be hashed. */
+static PyObject *new_message(PyTypeObject *type, PyObject *topic, int code, Record *record) {
+    PyObject *message = PyType_GenericAlloc(type, 4);
+    if (message && !(set_field(message, 0, Py_NewRef(topic)) &&
+                     set_field(message, 1, PyLong_FromLongLong(record->queue_id)) &&
+                     set_field(message, 2, PyLong_FromLong(code)) &&
+                     set_field(message, 3, encode_record(record))))
+        Py_CLEAR(message);
+    return message;
+}
+
 PyObject *encode_batch(PyObject *Py_UNUSED(module), PyObject *arguments) {
     Span rest;
     Record r;
     PyObject *topic, *slow_words;
+    PyTypeObject *message_type;
     Py_ssize_t messages_left, bytes_left;
-    if (!PyArg_ParseTuple(arguments, "y#(ULLLy#Ly#L)O!nn", &rest.at, &rest.size, &topic,
+    if (!PyArg_ParseTuple(arguments, "y#(ULLLy#Ly#L)O!nnO!", &rest.at, &rest.size, &topic,
                           &r.queue_id, &r.sys_flag, &r.born_ms, &r.born_host.at, &r.born_host.size,
                           &r.stored_ms, &r.store_host.at, &r.store_host.size, &r.reconsume_times,
-                          &PyTuple_Type, &slow_words, &messages_left, &bytes_left) ||
+                          &PyTuple_Type, &slow_words, &messages_left, &bytes_left, &PyType_Type,
+                          &message_type) ||
         !(r.topic.at = PyUnicode_AsUTF8AndSize(topic, &r.topic.size)))
         return NULL;
     PyObject *messages = PyList_New(0);
@@ -48,9 +67,9 @@ PyObject *encode_batch(PyObject *Py_UNUSED(module), PyObject *arguments) {
         bytes_left -= RECORD_OVERHEAD + r.body.size + r.topic.size + r.properties.size;
         if (--messages_left < 0 || bytes_left < 0)
             return result_of(DECLINED, messages);
-        if ((r.body_crc = body_crc(r.body)) < 0 ||
-            !append_new(messages,
-                        Py_BuildValue("OLiN", topic, r.queue_id, code, encode_record(&r))))
+        if ((r.body_crc = body_crc(r.body)) < 0)
+            return result_of(FAILED, messages);
+        if (!append_new(messages, new_message(message_type, topic, code, &r)))
             return result_of(FAILED, messages);
     } while (rest.size);
     return messages;

@@ -4,9 +4,15 @@ from collections.abc import Callable, Sequence
 from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
-Message = tuple[str, int, int, bytes]
 Run = tuple[int, int, Sequence[int]]
 PublisherSecret = Callable[[Any, str, str, str], bytes | None]
+
+MessageTuple = tuple[str, int, int, bytes]
+"""The fields of a `put_messages.Message`, in a tuple that may lack their names.
+
+The fast path creates plain tuples, because a named tuple makes `read_sends` about 3.5% slower.
+Python code that needs to read such a message converts it with `Message._make`.
+"""
 
 Originals = dict[int, tuple[int, int, bytes]]
 """For the new id of each forwarded send: the first id of its run, the client's id and the frame."""
@@ -112,11 +118,14 @@ class HotPath(Protocol):
         slow_words: tuple[bytes, ...],
         messages_max: int,
         bytes_max: int,
+        message_type: type[T],
         /,
-    ) -> list[Message] | None:
+    ) -> list[T] | None:
         """Encode the messages of a batch, like `MessageEncoder._encode_batch`. (batches.c)"""
 
-    def encode_put_messages(self, stamped_ms: int, messages: Sequence[Message], /) -> bytes | None:
+    def encode_put_messages(
+        self, stamped_ms: int, messages: Sequence[MessageTuple], /
+    ) -> bytes | None:
         """Encode a `PutMessages` command, like `put_messages.encode_put_messages`. (puts.c)"""
 
     def apply_put_messages(
@@ -139,7 +148,7 @@ class HotPath(Protocol):
         records: memoryview,
         now_ms: int,
         rules: tuple[Any, ...],
-        messages: list[Message],
+        messages: list[MessageTuple],
         times_ms: list[int],
         /,
     ) -> tuple[int, int]:

@@ -154,7 +154,7 @@ typedef struct {
     Py_ssize_t count, bytes;
 } Encoded;
 
-/* Encode the current record as a message, unless that would make the entry too large. */
+/* Encode the current record as a `MessageTuple`, unless that would make the entry too large. */
 static Outcome encode_message(Reader *reader, PyObject *topic_name, long long code,
                               Encoded *encoded, PyObject **message) {
     Record *r = &reader->record;

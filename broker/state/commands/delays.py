@@ -15,11 +15,12 @@ from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import LIFECYCLES, LOST_CHUNKS
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import TIMER_TOPIC
-from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
+from dledger_py.broker.state.put_messages import PutMessages, decode_put_messages
 from dledger_py.broker.state.replies import Declined, Done, Reason
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import earliest_delivery_ms
 from dledger_py.ledger.machine import Applied
+from dledger_py.native.interface import MessageTuple
 
 MOVE_TAG: Final = 13
 MOVE_VERSION: Final = 1
@@ -84,7 +85,7 @@ def _all_delivered_up_to_ms(tables: Tables, move: Move) -> int:
     return min(times_ms)
 
 
-def encode_move(move: Move, messages: Sequence[Message]) -> bytes:
+def encode_move(move: Move, messages: Sequence[MessageTuple]) -> bytes:
     """Encode the payload of a `MoveMessages` command."""
     head = _MOVE.to_primitives(move)
     return encode_conditional_put(MOVE_TAG, MOVE_VERSION, head, move.stamped_ms, messages)

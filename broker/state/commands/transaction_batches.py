@@ -103,7 +103,7 @@ class EndTransactions:
             if start + offset not in declined_puts:
                 record = bytes(messages.payload[offset : offset + size])
                 topic, queue_id = messages.queues[queue_number]
-                message = (topic, queue_id, tags_code, record)
+                message = Message(topic, queue_id, tags_code, record)
                 put = decode_put_messages(encode_put_messages(messages.stamped_ms, [message]))
                 yield put, start + offset - put.records_at
             offset += size

@@ -67,7 +67,7 @@ def convert(source: SourceRecord) -> list[Message]:
         kept = (pair for pair in record.properties.split("\x02") if not pair.startswith(dropped))
         return [_encode(record, "\x02".join(kept))]
     blanked = raw[: message.QUEUE_OFFSET_AT] + _BLANK_OFFSETS + raw[_OFFSETS_END:]
-    return [(record.topic, record.queue_id, _tags_code(record.properties), blanked)]
+    return [Message(record.topic, record.queue_id, _tags_code(record.properties), blanked)]
 
 
 def _encode(record: Record, properties: str) -> Message:
@@ -85,7 +85,7 @@ def _encode(record: Record, properties: str) -> Message:
         reconsume_times=record.reconsume_times,
         prepared_offset=record.prepared_offset,
     )
-    return record.topic, record.queue_id, _tags_code(properties), encoded
+    return Message(record.topic, record.queue_id, _tags_code(properties), encoded)
 
 
 def _tags_code(properties: str) -> int:

@@ -34,6 +34,7 @@ from dledger_py.migration.offline.commit_log import (
 from dledger_py.migration.offline.plan import Plan
 from dledger_py.migration.offline.selection import Selection
 from dledger_py.migration.offline.target import GroupWriter
+from dledger_py.native.interface import MessageTuple
 from dledger_py.remoting.wire.message import Record
 from dledger_py.runtime.progress import ProgressReporter
 from dledger_py.storage.formats import End
@@ -87,14 +88,14 @@ class EntryPacker:
     """Collects messages, and passes each full entry's payload to `emit`."""
 
     emit: Callable[[bytes], object]
-    messages: list[Message] = field(factory=list, init=False)
+    messages: list[MessageTuple] = field(factory=list, init=False)
     size_bytes: int = field(default=0, init=False)
     stamped_ms: int = field(default=0, init=False)
     _is_lite: bool | None = field(default=None, init=False)
 
     def add(self, message: Message, stored_ms: int, is_lite: bool | None = None) -> None:
         """Add a message. If it names a lite topic, `is_lite` says whether it is added to that."""
-        size = len(message[3])
+        size = len(message.record)
         if (
             self.size_bytes + size > ENTRY_BYTES
             or abs(stored_ms - self.stamped_ms) > ENTRY_SPAN_MS

@@ -185,7 +185,7 @@ class Delays:
             now_ms=record.store_timestamp_ms,
             store_host=record.store_host,
         )
-        return waiting.topic, waiting.queue_id, waiting.due_ms, copy
+        return Message(waiting.topic, waiting.queue_id, waiting.due_ms, copy)
 
     def _placement(self, record: Record) -> tuple[DelayQueue, int | None]:
         """Return a record's delay queue, and its delivery time if that queue is in the wheel."""

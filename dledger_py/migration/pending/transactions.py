@@ -164,7 +164,7 @@ class Transactions:
             sys_flag=record.sys_flag & ~TRANSACTION_MASK,
         )
         tag = properties.get(props.TAGS)
-        return names.HALF_TOPIC, 0, tags_code(tag) if tag else 0, copy
+        return Message(names.HALF_TOPIC, 0, tags_code(tag) if tag else 0, copy)
 
 
 def _send_of(record: Record) -> tuple[str | int, int, int]:
