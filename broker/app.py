@@ -215,7 +215,7 @@ class Broker:
         context.ledger.on_members_change(self._members_changed)
         context.leadership.on_handover = self._leading_changed
         context.leadership.on_forwarding_ended = self._check_readiness
-        context.registrar.claim.on_change = self._claim_changed
+        context.registrar.reservation.on_change = self._reservation_changed
         context.watch.on_change = self._members_changed
         context.ledger.after_turn(context.flush)
         context.ledger.apply_in_groups(unless=self._is_state_awaited)
@@ -346,7 +346,7 @@ class Broker:
         self._client_listener.check_admission()
         self.context.registrar.members_changed()
 
-    def _claim_changed(self) -> None:
+    def _reservation_changed(self) -> None:
         self._client_listener.check_admission()
         self.context.registrar.changed(())
         self._check_readiness()

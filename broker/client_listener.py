@@ -148,13 +148,13 @@ class ClientListener:
             self._end_long_polls()
 
     def _restrictions(self) -> tuple[str | None, str | None]:
-        """Return the reason to serve only operators, and the reason to serve nobody."""
+        """Return the reason to serve only operators, and the reason to refuse all clients."""
         broker, config, refusal = self.broker, self.broker.config, None
         if broker.ledger.sites.is_fenced:
             refusal = f"a site was promoted, and the log of {config.node} is outdated"
         elif broker.watch.is_waiting:
             refusal = f"{config.node} is not a member of {config.broker_name}"
-        return refusal, broker.registrar.claim.conflict
+        return refusal, broker.registrar.reservation.conflict
 
     def _use_routes(self) -> None:
         routes = self.broker.routes

@@ -324,7 +324,7 @@ class BrokerContext:
             self.clock.initialised
             and (loader is None or loader.loaded)
             and not self.leadership.in_flight
-            and self.registrar.claim.is_granted
+            and self.registrar.reservation.is_granted
         ):
             return view
         return evolve(view, ready=False)

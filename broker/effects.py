@@ -73,7 +73,7 @@ class EffectPerformer:
         if committed.payload[:2] == _PLAIN_PUT:
             broker.half_messages.put_applied(committed)
             # A plain put only indexes messages, unless it is the first entry after a loss. A pop
-            # that wakes up claims messages from all queues. If any pops are waiting, index the
+            # that wakes up leases messages from all queues. If any pops are waiting, index the
             # queues one at a time, so that the first pop does not take all the messages.
             if not broker.held_pops.polls.busy and type(effects[0]) is not LossCovered:
                 self._index(effects)

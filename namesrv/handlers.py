@@ -43,8 +43,6 @@ from dledger_py.remoting.commands.routes import (
 )
 from dledger_py.remoting.commands.routing import (
     BrokerHeartbeat,
-    ClaimName,
-    ClaimNameReply,
     DeleteSetting,
     DeleteTopicRoute,
     GetAllTopicNames,
@@ -64,6 +62,8 @@ from dledger_py.remoting.commands.routing import (
     RegisterBroker,
     RegisterReply,
     RegisterTopicRoute,
+    ReserveName,
+    ReserveNameReply,
     SettingReply,
     UnregisterBroker,
 )
@@ -190,8 +190,10 @@ class RegistrationHandler:
         later = self._compare_epochs(request, request.term, context.connection)
         return Response(RegisterReply(ledger_promoted_term=later))
 
-    @handles(ClaimName)
-    def claim_name(self, request: ClaimName, context: RequestContext) -> Response[ClaimNameReply]:
+    @handles(ReserveName)
+    def reserve_name(
+        self, request: ReserveName, context: RequestContext
+    ) -> Response[ReserveNameReply]:
         origin = RegistrationOrigin.of(
             request.ledger_cluster, request.ledger_folders, request.ledger_members
         )
@@ -199,7 +201,7 @@ class RegistrationHandler:
         objection = self._objection(request.broker_name, origin)
         self._remove_when_closed(context.connection)
         self._note_conflict(request, context, objection if origin.directory_ids else None)
-        return Response(ClaimNameReply(objection=objection))
+        return Response(ReserveNameReply(objection=objection))
 
     @handles(RemoveBrokerGroup)
     def release_name(self, request: RemoveBrokerGroup, context: RequestContext) -> Response[None]:
@@ -250,7 +252,7 @@ class RegistrationHandler:
     def _objection(self, name: str, origin: RegistrationOrigin) -> str | None:
         if self.table.owners.is_owned(name) and name in self.table.removed_groups():
             self.table.owners.release(name)
-        return self.table.owners.claim(name, origin)
+        return self.table.owners.objection(name, origin)
 
     def _displace_empty_group(self, request: RegisterBroker | RegisterStandby) -> None:
         """Remove an empty group that has taken the name of a group with messages.
@@ -276,7 +278,7 @@ class RegistrationHandler:
             self.table.owners.record(name, origin)
 
     def _note_conflict(
-        self, request: RegisterBroker | ClaimName, context: RequestContext, reason: str | None
+        self, request: RegisterBroker | ReserveName, context: RequestContext, reason: str | None
     ) -> None:
         self.table.owners.conflicts.pop(context.connection.id, None)
         if reason is not None:

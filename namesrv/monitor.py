@@ -4,7 +4,7 @@ from attrs import frozen
 
 from dledger_py.monitoring.endpoint import collect_expiry, collect_server
 from dledger_py.monitoring.limit_reports import collect_limits
-from dledger_py.monitoring.samples import Pacer, Samples
+from dledger_py.monitoring.samples import Samples, Yielder
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.remoting.server import Server
 from dledger_py.runtime.client_tls import ClientTls
@@ -24,7 +24,7 @@ class NameServerMonitor:
         return [] if has_brokers else ["no broker is registered"]
 
     async def collect(self, samples: Samples) -> None:
-        writer, pacer = samples.labelled(node_type="nameserver"), Pacer()
+        writer, yielder = samples.labelled(node_type="nameserver"), Yielder()
         collect_server(writer, self.server.statistics(), ready=not self.why_not_ready())
         collect_limits(writer, self.table.reached)
         writer.gauge(
@@ -47,4 +47,4 @@ class NameServerMonitor:
             gauge(
                 "dledger_route_has_leader", "1 if sends are routed to the broker group.", 0 in ids
             )
-            await pacer.step(2)
+            await yielder.step(2)

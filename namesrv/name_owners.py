@@ -50,7 +50,7 @@ class NameOwners:
         if self._owners.pop(name, None) is not None:
             self._on_change(self._owners)
 
-    def claim(self, name: str, origin: RegistrationOrigin) -> str | None:
+    def objection(self, name: str, origin: RegistrationOrigin) -> str | None:
         """Return the reason why a member without messages may not use the name, if there is one."""
         owner = self._owners.get(name)
         if owner is None or origin.is_same_group(owner):

@@ -515,8 +515,8 @@ class RouteTable:
             ),
             None,
         )
-        claimed_version = registration.version.state_version
-        return incumbent is not None and incumbent.version.state_version > claimed_version
+        offered_version = registration.version.state_version
+        return incumbent is not None and incumbent.version.state_version > offered_version
 
     def _check_admission(self, registration: Registration, group: _Group | None) -> None:
         id_is_registered = group is not None and registration.broker_id in group.addresses

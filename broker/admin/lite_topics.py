@@ -30,7 +30,7 @@ from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.readers import lite_groups
 from dledger_py.broker.state.topics import TopicConfig
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands import lite_admin as wire
 from dledger_py.remoting.commands.attribute_names import LITE_EXPIRATION, LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -237,7 +237,7 @@ class LiteAdminHandler:
         self, group: str, parent: str, heap: list[tuple[int, str]]
     ) -> tuple[wire.LiteLag, ...]:
         """Describe the lite topics of a ranking that still have lag."""
-        lags, pacer = [], Pacer()
+        lags, yielder = [], Yielder()
         for _score, name in sorted(heap, key=lambda entry: (-entry[0], entry[1])):
             info = await self._progress(group, parent, name)
             if info.total_lag_count > 0:
@@ -248,7 +248,7 @@ class LiteAdminHandler:
                         earliest_unconsumed_timestamp=info.earliest_unconsumed_timestamp,
                     )
                 )
-            await pacer.step(2 * LOOKUP_STEPS)
+            await yielder.step(2 * LOOKUP_STEPS)
         return tuple(lags)
 
     async def _stored_ms(self, row: LiteTopic, offset: int) -> int:

@@ -26,7 +26,7 @@ from dledger_py.broker.state.archive import Chunk
 from dledger_py.broker.state.commands import lost_chunks as commands
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.lost_chunks import (
     EXAMINATION_TIMEOUT_S,
@@ -118,7 +118,7 @@ class LostChunkHandler:
 
     async def _loss(self, examination: Examination) -> ChunkLoss:
         """Find out how many of the lost messages are pending, and who has not consumed them."""
-        state, topic, pacer = self.broker.state, examination.chunk.topic, Pacer()
+        state, topic, yielder = self.broker.state, examination.chunk.topic, Yielder()
         losses = self.retention.losses
         readers = await losses.find_readers()
         counted, unread = [], Counter[str]()
@@ -134,7 +134,7 @@ class LostChunkHandler:
                 unread[group] += self._count(topic, part, unread_ranges)
             pending = needs.pending_ranges(state, *queue, offsets, self.broker.now_ms())
             counted.append(evolve(part, pending=self._count(topic, part, pending)))
-            await pacer.step(100)
+            await yielder.step(100)
         return ChunkLoss(
             chunk=self._describe(examination.chunk),
             copies=examination.copies,

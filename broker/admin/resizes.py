@@ -101,7 +101,7 @@ class ResizeHandler:
     def _lag(self, group: str, topic: str, delayed: DelayedCounts) -> int:
         """Count from the committed offsets, which stay at messages in flight and ordered retries.
 
-        Pop retries count too, because nobody pops from a broker group that has left the list.
+        Pop retries count too, because no consumer pops from a broker group that has left the list.
         """
         state = self.broker.state
         if state.groups.options(group).lite_parent == topic:

@@ -77,11 +77,11 @@ class BlockCache:
                     return
                 if nowait:
                     raise BlockingIOError(errno.EAGAIN, "the data must be fetched from the bucket")
-                claimed = self._claim(name, range(first, max(numbers.stop, until)), guess_until)
-                if not claimed:
+                reserved = self._reserve(name, range(first, max(numbers.stop, until)), guess_until)
+                if not reserved:
                     self._changed.wait()
                     continue
-            found.update(self._download(source, claimed))
+            found.update(self._download(source, reserved))
 
     def discard(self, name: str, numbers: range) -> None:
         with self._changed:
@@ -89,17 +89,19 @@ class BlockCache:
                 self._blocks.pop((name, number), None)
                 self._guesses.discard((name, number))
 
-    def _claim(self, name: str, wanted: range, guess_until: int) -> list[int]:
+    def _reserve(self, name: str, wanted: range, guess_until: int) -> list[int]:
         """Return the leading blocks that this thread has to download, followed by its guesses."""
         affordable = min(int(self._credit), self.blocks_max // GUESSES_SHARE - len(self._guesses))
         end = max(wanted.stop, min(guess_until, wanted.stop + affordable))
-        claimed = list(takewhile(lambda number: self.lacks(name, number), range(wanted.start, end)))
-        guesses = claimed[len(wanted) :]
-        earned = (len(claimed) - len(guesses)) * CREDIT_PER_DOWNLOAD
+        reserved = list(
+            takewhile(lambda number: self.lacks(name, number), range(wanted.start, end))
+        )
+        guesses = reserved[len(wanted) :]
+        earned = (len(reserved) - len(guesses)) * CREDIT_PER_DOWNLOAD
         self._credit = min(self._credit + earned - len(guesses), self.blocks_max)
         self._guesses.update((name, number) for number in guesses)
-        self._downloading.update((name, number) for number in claimed)
-        return claimed
+        self._downloading.update((name, number) for number in reserved)
+        return reserved
 
     def _download(self, source: ObjectSource, numbers: list[int]) -> Blocks:
         blocks: Blocks = {}

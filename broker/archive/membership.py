@@ -1,8 +1,9 @@
 """Keeps every local chunk on a majority of the voters while the voters change.
 
-A learner is promoted only when it has every local chunk. A voter is removed only when a majority of
-the remaining voters have every local chunk. A chunk that no responding member has is ignored, so
-that lost members can still be replaced. Indexes do not matter, because the bucket has a copy.
+A learner becomes a voter only when it has every local chunk. A voter is removed only when a
+majority of the remaining voters have every local chunk. A chunk that no responding member has is
+ignored, so that lost members can still be replaced. Indexes do not matter, because the bucket has a
+copy.
 """
 
 from collections.abc import Sequence
@@ -36,7 +37,7 @@ class ArchiveGuard:
     _objections: dict[str, tuple[float, str]] = field(factory=dict, init=False)
     """For each waiting learner, the time of the next check and the last objection."""
 
-    async def promotion_objection(self, learner: str) -> str | None:
+    async def new_voter_objection(self, learner: str) -> str | None:
         retry_at, objection = self._objections.get(learner, (float("-inf"), ""))
         if trio.current_time() < retry_at:
             return objection

@@ -18,7 +18,7 @@ from dledger_py.broker.message_states.counter import MessageCounter
 from dledger_py.broker.message_states.delayed import Timetable, state_for_group
 from dledger_py.broker.message_states.summaries import Stretch
 from dledger_py.broker.state import names
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.lite import split_lite_queue_name
 from dledger_py.remoting.commands.message_states import MessageState
 
@@ -54,7 +54,7 @@ class JobFinder:
     deadline: float
     """No message is summarised after this time."""
     is_complete: bool = field(default=True, init=False)
-    _pacer: Pacer = field(factory=Pacer, init=False)
+    _yielder: Yielder = field(factory=Yielder, init=False)
 
     async def places(self, state: MessageState, start: Place) -> Iterator[Place]:
         """Return the places of the jobs in one state, from `start` on."""
@@ -68,7 +68,7 @@ class JobFinder:
         for index, source in enumerate(sources):
             if (number := bisect_left(source, start)) < len(source):
                 heapq.heappush(heap, (source[number], index, number))
-            await self._pacer.step()
+            await self._yielder.step()
         return _merged(sources, heap)
 
     async def _delayed(self, topics: set[str], state: MessageState) -> list[_SortedPlaces]:
@@ -97,7 +97,7 @@ class JobFinder:
                 retries = sorted(leases.retries(queue, broker.now_ms()))
                 if retries and self.is_wanted(names.popped_topic(self.group, topic)):
                     sources.append([(ms, stored_topic, queue_id, offset) for ms, offset in retries])
-                await self._pacer.step(1 + queue.in_flight)
+                await self._yielder.step(1 + queue.in_flight)
         return sources
 
     async def _dead_letters(self, start: Place) -> Iterator[Place]:
@@ -128,7 +128,7 @@ class JobFinder:
         for first, end, origins in summaries.blocks(name, read_end):
             if any(self.is_wanted(origin or topic) for origin in origins.counts):
                 stretches.append(Stretch(topic, queue_id, first, end))
-            await self._pacer.step()
+            await self._yielder.step()
         unread = whole._replace(first=read_end).parts()
         return [*stretches, *(Stretch(topic, queue_id, *offsets) for offsets in unread)]
 

@@ -41,7 +41,7 @@ from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.timer_wheel import COMMON_LANE, lane_of_topic, slots_after
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.units import Units
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.job_ids import JobId, JobPlace, unique_id_digest
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 from dledger_py.remoting.commands.message_states import MessageState
@@ -158,7 +158,7 @@ class JobSearch:
     job_id: JobId
     owner: str
     """Who is charged for the reads."""
-    _pacer: Pacer = field(factory=Pacer, init=False)
+    _yielder: Yielder = field(factory=Yielder, init=False)
 
     async def find(self) -> PoppedJob | DelayedJob | None:
         """Return the job, or None if it is not waiting.
@@ -224,7 +224,7 @@ class JobSearch:
                         return DelayedJob(await self._read(units, number))
                 following = units.offsets[len(messages) - 1] + 1 if messages else units.next_offset
                 offset = max(offset + 1, following)
-                await self._pacer.step(1 + len(messages))
+                await self._yielder.step(1 + len(messages))
         return None
 
     def _is_delayed_job(self, units: Units, number: int, message: Properties) -> bool:

@@ -55,13 +55,13 @@ class MoveGuard:
             for name in table.keys() - set(ledger.members.names):
                 del table[name]
 
-    async def promotion_objection(self, learner: str) -> str | None:
+    async def new_voter_objection(self, learner: str) -> str | None:
         retry_at, objection = self._objections.get(learner, (-inf, None))
         if trio.current_time() < retry_at:
             return objection
         objection = (
             await self._serving_objection(learner)
-            or await self.archive.promotion_objection(learner)
+            or await self.archive.new_voter_objection(learner)
             or self._forwarding_objection(learner)
         )
         if objection is not None:

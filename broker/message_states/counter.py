@@ -29,7 +29,7 @@ from dledger_py.broker.message_states.unadmitted import UnadmittedMessages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.lite import lite_queue_name, split_lite_queue_name
 from dledger_py.remoting.commands.message_states import (
     COUNTED_STATES,
@@ -42,7 +42,7 @@ LITE_TOPICS_SCANNED_MAX: Final = 20_000
 """With more lite topics than this, the oldest ready message of a lite group is not searched for."""
 
 LOOKUP_STEPS: Final = 10
-"""The cost of looking up a message in a consume queue, in steps of a `Pacer`."""
+"""The cost of looking up a message in a consume queue, in steps of a `Yielder`."""
 
 Place = tuple[str, int, int]
 """(topic, queue id, offset)."""
@@ -76,7 +76,7 @@ class Count:
     counter: MessageCounter
     delayed: DelayedCounts
     deadline: float
-    pacer: Pacer = field(factory=Pacer, init=False)
+    yielder: Yielder = field(factory=Yielder, init=False)
 
     def of_topic(self, topic: str) -> MessageCounts:
         """Count the messages that are scheduled for a topic."""
@@ -133,7 +133,7 @@ class _GroupCount:
                 continue
             for queue_id in state.queues.queue_ids(topic):
                 await self._add_queue((group, topic, queue_id))
-                await self.count.pacer.step()
+                await self.count.yielder.step()
         dead_letters = names.dead_letter_topic_name(group)
         for queue_id in state.queues.queue_ids(dead_letters):
             offsets = self.broker.queues.bounds(dead_letters, queue_id)
@@ -196,7 +196,7 @@ class _GroupCount:
             row.counts[MessageState.BLOCKED] += later
         else:
             row.add_ready(later, (topic, queue_id, queue.next_offset))
-        await self.count.pacer.step(len(queue.checkpoints) + len(queue.order.held))
+        await self.count.yielder.step(len(queue.checkpoints) + len(queue.order.held))
 
     @staticmethod
     def _add_held(row: _Row, group_queue: GroupQueue, queue: PopQueue, now_ms: int) -> None:
@@ -277,7 +277,7 @@ class _GroupCount:
             with suppress(ArchiveUnavailable):
                 if unit := broker.queues.range(topic, queue_id, offset, 1):
                     candidates.append((unit.location()[0], (topic, queue_id, offset)))
-            await self.count.pacer.step(LOOKUP_STEPS)
+            await self.count.yielder.step(LOOKUP_STEPS)
         if candidates:
             with suppress(MessagesTrimmed):
                 stored_ms = await broker.stored_times.if_available(*min(candidates)[1])

@@ -24,7 +24,7 @@ from dledger_py.broker.state.timer_wheel import (
     lane_of_topic,
 )
 from dledger_py.broker.store.units import Units
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.message_states import MessageState
 from dledger_py.remoting.wire import properties as props
 
@@ -154,12 +154,12 @@ class DelayedMessages:
 
     async def count(self, deadline: float) -> DelayedCounts:
         """Return the counts. No message is read after `deadline`."""
-        broker, state, pacer = self.broker, self.broker.state, Pacer()
+        broker, state, yielder = self.broker, self.broker.state, Yielder()
         if broker.monotonic_ms() < self._cached_until_ms:
             return self._counts
         totals, is_complete, blocks = Counter[Destination](), True, 0
         last_due_ms = Counter[Destination]()
-        for stretch in await self._waiting(pacer):
+        for stretch in await self._waiting(yielder):
             summaries, end = await self.summaries.of(stretch[:2], stretch, deadline)
             is_complete &= end == stretch.end
             blocks += len(summaries)
@@ -168,7 +168,7 @@ class DelayedMessages:
                     totals[target] += len(entries)
                     due_ms = entries[-1] // BLOCK_MESSAGES_MAX
                     last_due_ms[target] = max(last_due_ms[target], due_ms)
-                await pacer.step(len(summary.entries))
+                await yielder.step(len(summary.entries))
         self._counts = counts = DelayedCounts({}, is_complete)
         for target, count in totals.items():
             if _is_still_valid(state, target):
@@ -183,8 +183,8 @@ class DelayedMessages:
     ) -> tuple[list[tuple[Destination, Timetable]], bool]:
         """Return the messages that `count` counts for these topics, and whether all were read."""
         lanes = {None, COMMON_LANE, *map(lane_of_topic, topics)}
-        timetables, is_complete, pacer = [], True, Pacer()
-        for stretch in await self._waiting(pacer, lanes):
+        timetables, is_complete, yielder = [], True, Yielder()
+        for stretch in await self._waiting(yielder, lanes):
             summaries, end = await self.summaries.of(stretch[:2], stretch, deadline)
             is_complete &= end == stretch.end
             for summary in summaries:
@@ -193,11 +193,11 @@ class DelayedMessages:
                     for target, entries in summary.entries.items()
                     if target.topic in topics and _is_still_valid(self.broker.state, target)
                 ]
-                await pacer.step(len(summary.entries))
+                await yielder.step(len(summary.entries))
         return timetables, is_complete
 
     async def _waiting(
-        self, pacer: Pacer, lanes: Container[int | None] | None = None
+        self, yielder: Yielder, lanes: Container[int | None] | None = None
     ) -> list[Stretch]:
         """Return the stretches, shortest first, so that a flood does not hide the others."""
         state, stretches = self.broker.state, []
@@ -207,7 +207,7 @@ class DelayedMessages:
                 if is_wanted and (cursor := state.moves.cursor(topic, queue_id)) < end:
                     moved = state.moves.ranges_ahead(topic, queue_id)
                     stretches.append(Stretch(topic, queue_id, cursor, end, moved))
-                await pacer.step()
+                await yielder.step()
         return sorted(stretches, key=lambda stretch: stretch.end - stretch.first)
 
     def _summarise(self, units: Units, messages: Sequence[Properties]) -> _DelayedBlock:

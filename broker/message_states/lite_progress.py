@@ -12,11 +12,11 @@ from typing import Final
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.tables import Tables
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 
 ROWS_PER_STEP: Final = 4
-"""How many rows of a table count as one step of a `Pacer`. A row takes about a microsecond."""
+"""How many rows of a table count as one step of a `Yielder`. A row takes about a microsecond."""
 
 LOOKUP_STEPS: Final = 20
 """The cost of finding a message in the lite index, which may follow 63 links."""
@@ -38,28 +38,28 @@ async def scan_lite_topics(
     state: Tables, parent: str, visit: Callable[[str, LiteTopic], int]
 ) -> None:
     """Call `visit` for each lite topic. It returns the number of extra steps that it took."""
-    pacer = Pacer()
+    yielder = Yielder()
     for number in state.lite_topics.rows.bucket_numbers():
         rows = state.lite_topics.in_bucket(parent, number)
         extra_steps = sum(visit(name, row) for name, row in rows.items())
-        await pacer.step(1 + len(rows) // ROWS_PER_STEP + extra_steps)
+        await yielder.step(1 + len(rows) // ROWS_PER_STEP + extra_steps)
 
 
 async def count_in_flight(state: Tables, groups: Iterable[str]) -> tuple[int, int]:
     """Return the numbers of lite topics and messages that these groups have in flight."""
-    topics, messages, pacer = 0, 0, Pacer()
+    topics, messages, yielder = 0, 0, Yielder()
     for group in groups:
         for key in state.pops.queues_of_group(group):
             if key[1].startswith(QUEUE_NAME_PREFIX) and (queue := state.pops.get(key)):
                 topics += 1
                 messages += queue.in_flight
-            await pacer.step()
+            await yielder.step()
     return topics, messages
 
 
 async def has_subscribed_lag(broker: BrokerContext, group: str, parent: str) -> bool:
     """Check whether any lite topic with a subscriber in the group has unconsumed messages."""
-    state, pacer = broker.state, Pacer()
+    state, yielder = broker.state, Yielder()
     if state.groups.options(group).is_wildcard:
         return state.lite_topics.lag(group, parent) > 0
     for client in state.lite_subscriptions.clients_of_group(group):
@@ -67,5 +67,5 @@ async def has_subscribed_lag(broker: BrokerContext, group: str, parent: str) -> 
             row = state.lite_topics.get(parent, name)
             if row is not None and offset_in(state, group, parent, row) < row.next_offset:
                 return True
-            await pacer.step(2)
+            await yielder.step(2)
     return False

@@ -17,7 +17,7 @@ from attrs import define, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.store.cold_reads import wait_for_read
 from dledger_py.broker.store.units import Units
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import Ranges, outside
 from dledger_py.remoting.router import Refused
 
@@ -34,7 +34,7 @@ MESSAGE_BYTES: Final = 8 * 1024
 
 CATCH_UP_S: Final = 0.5
 UNUSED_MS_MAX: Final = 600_000
-"""Summaries that nobody has requested for this long are forgotten."""
+"""Summaries that have not been requested for this long are forgotten."""
 
 Properties = Mapping[str, str]
 
@@ -92,7 +92,7 @@ class Summaries(Generic[SummaryT]):
     _unfinished: dict[Hashable, Stretch] = field(factory=dict, init=False)
     _allowance: float = field(default=BURST_MESSAGES, init=False)
     _allowance_ms: int = field(default=0, init=False)
-    _pacer: Pacer = field(factory=Pacer, init=False)
+    _yielder: Yielder = field(factory=Yielder, init=False)
 
     async def of(
         self, name: Hashable, stretch: Stretch, deadline: float
@@ -111,7 +111,7 @@ class Summaries(Generic[SummaryT]):
             if offset >= end:
                 (offset, end), previous = next(parts, (stretch.end, stretch.end)), None
                 continue
-            await self._pacer.step()
+            await self._yielder.step()
             block = old.get(offset)
             if not block or block.next_offset > end or not self.is_current(block.summary):
                 later = starts[bisect_right(starts, offset) :][:1]
@@ -185,7 +185,7 @@ class Summaries(Generic[SummaryT]):
             self._allowance -= 1 + count + sum(units.sizes()[:count]) / MESSAGE_BYTES
             if next_offset > first:
                 block = _Block(min(next_offset, end), count, self.summarise(units, properties))
-                await self._pacer.step(count)
+                await self._yielder.step(count)
                 return block
         return None
 

@@ -16,7 +16,7 @@ from dledger_py.broker.pop.key_scan import key_of
 from dledger_py.broker.pop.keyed_selection import admission_room
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.store.units import Units
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 
 MESSAGES_MAX: Final = 1_000_000
 """The number of messages whose keys are remembered, which takes 16 MB."""
@@ -57,7 +57,7 @@ class UnadmittedMessages:
         (group, topic, queue_id), queues = group_queue, self.broker.state.queues
         blocked, deferred = blocked_keys(queue.order, now_ms), dict(queue.order.deferred)
         next_offset, end = queue.next_offset, queues.next_offset(topic, queue_id)
-        gaps, result, pacer = queues.gaps(topic, queue_id), Unadmitted(), Pacer()
+        gaps, result, yielder = queues.gaps(topic, queue_id), Unadmitted(), Yielder()
         if is_unreachable(self.broker, group, queue):
             result.blocked, end = gaps.count(next_offset, end), next_offset
         first = min([next_offset, *deferred.values()])
@@ -72,7 +72,7 @@ class UnadmittedMessages:
                 else:
                     result.first_ready = result.first_ready if result.ready else offset
                     result.ready += 1
-            await pacer.step(1 + len(summary) // MESSAGES_PER_STEP)
+            await yielder.step(1 + len(summary) // MESSAGES_PER_STEP)
         result.is_complete = read_end == stretch.end
         if unread := gaps.count(max(read_end, next_offset), end):
             result.first_ready = result.first_ready if result.ready else max(read_end, next_offset)

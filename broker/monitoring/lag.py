@@ -24,7 +24,7 @@ from dledger_py.broker.monitoring.events import Events
 from dledger_py.broker.pop.priorities import shown_priority
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.state.pops import PopQueue
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.lite_admin import ALL_LITE_TOPICS
 
 OTHER: Final = "(other)"
@@ -124,18 +124,18 @@ class LagSurvey:
                 self._cached_until_ms = broker.monotonic_ms() + cache_ms
 
     async def _survey(self) -> None:
-        broker, pacer = self.broker, Pacer()
+        broker, yielder = self.broker, Yielder()
         top_lags: list[_RankedLag] = []
         others: Lag | None = None
         backlogs, stuck_groups = {}, {}
         full: set[tuple[str, str]] = set()
         for group in current_groups(broker):
-            await pacer.step()
+            await yielder.step()
             for topic in current_topics(broker, group):
                 if topic == broker.state.groups.options(group).lite_parent:
                     lag = await self._measure_lite(group, topic)
                 else:
-                    lag = await self._measure(group, topic, pacer)
+                    lag = await self._measure(group, topic, yielder)
                 if lag.full_queues:
                     full.add((group, topic))
                 if lag.queues:
@@ -160,7 +160,7 @@ class LagSurvey:
         self._report(stuck_groups)
         self._report_full(full)
 
-    async def _measure(self, group: str, topic: str, pacer: Pacer) -> Lag:
+    async def _measure(self, group: str, topic: str, yielder: Yielder) -> Lag:
         broker, state = self.broker, self.broker.state
         now_ms = broker.monotonic_ms()
         old_backlogs = {queue.queue_id: queue for queue in self._backlogs.get((group, topic), ())}
@@ -204,10 +204,10 @@ class LagSurvey:
                 now_ms - lag.queues[0].since_ms >= broker.config.metrics.consumer_stuck_s * 1000
             )
         self._queues_seen += max(1, len(ends))
-        await pacer.step(2 + len(ends))
+        await yielder.step(2 + len(ends))
         for queue_id, pop_queue in keyed_queues:
             self._count_blocked(lag, queue_id, pop_queue)
-            await pacer.step(len(pop_queue.order.by_key))
+            await yielder.step(len(pop_queue.order.by_key))
         return lag
 
     def _count_blocked(self, lag: Lag, queue_id: int, queue: PopQueue) -> None:

@@ -24,7 +24,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.timer_wheel import DELAY_TOPICS
 from dledger_py.broker.statistics.rates import Tally
 from dledger_py.broker.statistics.totals import Totals
-from dledger_py.monitoring.samples import STEPS_MAX, Pacer, Samples
+from dledger_py.monitoring.samples import STEPS_MAX, Samples, Yielder
 from dledger_py.remoting.commands.message_states import COUNTED_STATES, StateCounts
 from dledger_py.remoting.wire.codes import LanguageCode
 
@@ -49,7 +49,7 @@ class NameMetrics:
 
     broker: BrokerContext
     out: Samples
-    _pacer: Pacer = field(factory=Pacer)
+    _yielder: Yielder = field(factory=Yielder)
 
     async def add_topics(self) -> None:
         rates = self.broker.rates
@@ -67,7 +67,7 @@ class NameMetrics:
                     kind, system = self._type_of(topic), self._is_system(topic)
                     labels = {"topic": topic, "message_type": kind, "is_system": system}
                     self.out.counter(name, help_text, count, **labels)
-                await self._pacer.step(SERIES_STEPS)
+                await self._yielder.step(SERIES_STEPS)
         for name, help_text, tally in (
             ("rocketmq_commit_messages_total", "Transactions committed.", rates.committed_by_topic),
             (
@@ -78,7 +78,7 @@ class NameMetrics:
         ):
             for key, count in await self._totals(tally):
                 self.out.counter(name, help_text, count, topic=key or OTHER)
-                await self._pacer.step()
+                await self._yielder.step()
 
     async def add_groups(self) -> None:
         rates = self.broker.rates
@@ -98,7 +98,7 @@ class NameMetrics:
         ):
             for key, count in await self._totals(tally):
                 self._group_samples(*key or (OTHER, OTHER)).counter(name, help_text, count)
-                await self._pacer.step(SERIES_STEPS)
+                await self._yielder.step(SERIES_STEPS)
 
     async def add_quotas(self) -> None:
         labels = ("kind", "name", "direction", "outcome")
@@ -109,7 +109,7 @@ class NameMetrics:
                 "Requests that a quota delayed or rejected.",
                 count,
             )
-            await self._pacer.step(SERIES_STEPS)
+            await self._yielder.step(SERIES_STEPS)
 
     async def add_lags(self, lags: Sequence[Lag]) -> None:
         for lag in lags:
@@ -134,8 +134,8 @@ class NameMetrics:
                 "1 if the group's offset in a queue has stopped advancing.",
                 lag.stuck,
             )
-            self._add_work_queue_lags(lag)
-            await self._pacer.step((8 + len(lag.by_priority)) * SERIES_STEPS)
+            self._add_priority_and_blocked_lags(lag)
+            await self._yielder.step((8 + len(lag.by_priority)) * SERIES_STEPS)
 
     async def add_states(self, rows: Sequence[tuple[str, StateCounts]], is_complete: bool) -> None:
         """Add the counts of each consumer group in each topic."""
@@ -159,7 +159,7 @@ class NameMetrics:
                     "The age of the oldest ready message.",
                     (counts.oldest_ready_ms or 0) / 1000,
                 )
-            await self._pacer.step(7 * SERIES_STEPS)
+            await self._yielder.step(7 * SERIES_STEPS)
 
     def add_lite_totals(self) -> None:
         state, gauge = self.broker.state, self.out.gauge
@@ -175,7 +175,7 @@ class NameMetrics:
             state.lite_subscriptions.count,
         )
 
-    def _add_work_queue_lags(self, lag: Lag) -> None:
+    def _add_priority_and_blocked_lags(self, lag: Lag) -> None:
         gauge = self._group_samples(lag.topic, lag.group).gauge
         for priority, count in lag.by_priority.items():
             gauge(
@@ -233,7 +233,7 @@ class NameMetrics:
                 "The age of the oldest undelivered message.",
                 queueing_ms,
             )
-            await self._pacer.step(2 * SERIES_STEPS)
+            await self._yielder.step(2 * SERIES_STEPS)
 
     async def add_clients(self) -> None:
         table, names_max = self.broker.client_table, self.broker.config.metrics.names_max
@@ -255,7 +255,7 @@ class NameMetrics:
             language = client.language if client.language in LanguageCode.__members__ else "other"
             protocol = "grpc" if client.behind_proxy else "remoting"
             totals.add((language.lower(), version_text(client.version), protocol, *labels))
-            await self._pacer.step()
+            await self._yielder.step()
 
     async def _add_counts(
         self, name: str, totals: Totals[tuple[str, ...]], labels: tuple[str, ...]
@@ -263,17 +263,17 @@ class NameMetrics:
         for key, count in totals.counts.items():
             values = dict(zip(labels, key, strict=True)) if key else dict.fromkeys(labels, OTHER)
             self.out.gauge(name, "The number of connected clients.", count, **values)
-            await self._pacer.step()
+            await self._yielder.step()
 
     async def _totals(self, tally: Tally[KeyT]) -> list[tuple[KeyT | None, int]]:
         active_keys = tuple(tally.meters)
         for start in range(0, len(active_keys), STEPS_MAX):
             tally.update_totals(active_keys[start : start + STEPS_MAX])
-            await self._pacer.step(STEPS_MAX)
+            await self._yielder.step(STEPS_MAX)
         return list(tally.totals.counts.items())
 
     async def _age_ms(self, topic: str, queue_id: int, offset: int) -> int:
-        await self._pacer.step(READ_STEPS)
+        await self._yielder.step(READ_STEPS)
         broker, stored_ms = self.broker, None
         with suppress(MessagesTrimmed):
             offset = max(offset, broker.queues.min_offset(topic, queue_id))

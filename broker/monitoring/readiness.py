@@ -28,7 +28,7 @@ def why_not_ready(broker: BrokerContext, ledger: LedgerStatistics) -> list[str]:
         return _why_not_ready_while_waiting(broker)
     if sites.state in ("fenced", "superseded"):
         return [f"{config.node} of {config.broker_name} {describe_outdated(sites.state)}"]
-    if conflict := broker.registrar.claim.conflict:
+    if conflict := broker.registrar.reservation.conflict:
         return [conflict]
     if config.node not in broker.ledger.members.names:
         return [f"{config.node} is joining or leaving {config.broker_name}"]

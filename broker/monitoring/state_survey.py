@@ -58,7 +58,7 @@ class StateSurvey:
                 group = remaining.pop()
                 self._counted += [(group, row) for row in counts.topics]
                 self._has_read_all &= counts.is_complete
-                await count.pacer.step(1 + len(counts.topics))
+                await count.yielder.step(1 + len(counts.topics))
             self._publish(broker.config.metrics.names_max)
             if (took_s := trio.current_time() - started) > QUICK_S:
                 self._cached_until = trio.current_time() + CACHE_RATIO * took_s

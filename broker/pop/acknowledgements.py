@@ -30,7 +30,7 @@ from dledger_py.broker.pop.relayed_connections import RelayedConnections
 from dledger_py.broker.request_checks import known_topic
 from dledger_py.broker.state import names
 from dledger_py.broker.state.commands.pops import HandleChange
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LAST_ERRORS, WORK_QUEUES
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, LAST_ERRORS, POP_FAILURES
 from dledger_py.broker.state.handles import PopHandle, PopId
 from dledger_py.broker.state.replies import Reason
 from dledger_py.remoting.commands.json_bodies import decode_body
@@ -249,7 +249,7 @@ class AckHandler:
         outcome, level = request.outcome, self.broker.state.feature_level
         if outcome is Outcome.UNSTATED and self._is_java_push_consumer(request, connection):
             outcome = Outcome.FAIL  # That consumer changes the time only after a failure.
-        if outcome is Outcome.FAIL and level.has(WORK_QUEUES):
+        if outcome is Outcome.FAIL and level.has(POP_FAILURES):
             return outcome
         if outcome is Outcome.RELEASE and level.has(EXACT_ATTEMPTS):
             return outcome

@@ -14,7 +14,6 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.proposing.proposer import Proposer
-from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
 from dledger_py.broker.state.commands.pops import (
@@ -30,19 +29,20 @@ from dledger_py.broker.state.commands.pops import (
     ReleaseMessages,
 )
 from dledger_py.broker.state.handles import PopHandle
+from dledger_py.broker.state.lease_requests import offsets_to_runs
 from dledger_py.broker.state.pops import MESSAGES_MAX
 from dledger_py.broker.state.replies import Completed, Popped, Reason
 from dledger_py.remoting.commands.pop import Outcome
 
 POPS_MAX: Final = 256  # Per entry. A full entry blocks the event loop for 1 to 2 ms.
-# The maximum number of claims per entry. A full entry is typically 0.3 MB, and at most 1.2 MB.
-CLAIMS_MAX: Final = 4_096
+# The limit on lease requests per entry. A full entry is typically 0.3 MB, and at most 1.2 MB.
+LEASE_REQUESTS_MAX: Final = 4_096
 ACKS_MAX: Final = 1_024  # acknowledgements and invisible time changes per entry
 
-ClaimResults = tuple[Reason | tuple[int, ...], ...]
+LeaseResults = tuple[Reason | tuple[int, ...], ...]
 
-PopCallback = Callable[[int, ClaimResults], None]
-"""A callback that receives the timestamp of a pop and the result of each of its claims."""
+PopCallback = Callable[[int, LeaseResults], None]
+"""A callback that receives the timestamp of a pop and the result of each of its lease requests."""
 
 ChangeCallback = Callable[[Reason | int], None]
 """A callback that receives the pop time for the new handle, or the reason why the change failed."""
@@ -70,8 +70,8 @@ class PopBatch:
     waiting: int = field(default=0, init=False)
     """The number of requests in the batch."""
     _pops: list[tuple[Pop, PopCallback, ErrorCallback]] = field(factory=list, init=False)
-    _claims: int = field(default=0, init=False)
-    """The total number of claims and admitted messages in the batched pops."""
+    _lease_requests: int = field(default=0, init=False)
+    """The total number of lease requests and admitted messages in the batched pops."""
     _acks: defaultdict[PopHandle, list[int]] = field(factory=lambda: defaultdict(list), init=False)
     """The acknowledged offsets. Most clients acknowledge each message separately, but a row of the
     command costs every member much more than an additional offset.
@@ -86,13 +86,14 @@ class PopBatch:
         """Add a pop to the batch. `on_error` is called if it fails or its outcome is unknown."""
         self.waiting += 1
         self._pops.append((pop, on_popped, on_error))
-        self._claims += len(pop.claims)
+        self._lease_requests += len(pop.lease_requests)
         if isinstance(pop, DeferringPop):
-            self._claims += sum(
-                len(claim.admitted) + sum(1 + len(refill.offsets) for refill in claim.refills)
-                for claim in pop.claims
+            self._lease_requests += sum(
+                len(lease_request.admitted)
+                + sum(1 + len(refill.offsets) for refill in lease_request.refills)
+                for lease_request in pop.lease_requests
             )
-        if len(self._pops) >= POPS_MAX or self._claims >= CLAIMS_MAX:
+        if len(self._pops) >= POPS_MAX or self._lease_requests >= LEASE_REQUESTS_MAX:
             self._propose_pops()
 
     def ack(
@@ -155,7 +156,7 @@ class PopBatch:
             self._propose_pops()
 
     def _propose_pops(self) -> None:
-        pops, self._pops, self._claims = self._pops, [], 0
+        pops, self._pops, self._lease_requests = self._pops, [], 0
         self.waiting -= len(pops)
         stamped_ms = self._now_ms()
         if plain := [item for item in pops if not isinstance(item[0], DeferringPop)]:
@@ -165,7 +166,9 @@ class PopBatch:
             keyed = [item for item in pops if isinstance(item[0], DeferringPop)]
             keyed_pops = tuple(pop for pop, *_ in keyed if isinstance(pop, DeferringPop))
             defers = any(
-                claim.passed or claim.refills for pop in keyed_pops for claim in pop.claims
+                lease_request.passed or lease_request.refills
+                for pop in keyed_pops
+                for lease_request in pop.lease_requests
             )
             command_type = PopDeferringMessages if defers else PopKeyedMessages
             self._propose_pop_command(command_type(stamped_ms=stamped_ms, pops=keyed_pops), keyed)

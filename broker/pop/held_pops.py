@@ -1,10 +1,10 @@
 """Suspends pops until a message arrives in the topic or the group's retry topic.
 
 Each pop waits on two keys (see `consume.long_polls`), one for its topic and one for its retries.
-When either key wakes the pop, both waits end. A new message completes only the pop that claims it.
+When either key wakes the pop, both waits end. A new message completes only the pop that leases it.
 The other pops keep waiting.
 
-Invariant: A pop never claims a message after its consumer has left the consumer group or
+Invariant: A pop never leases a message after its consumer has left the consumer group or
 unsubscribed from the topic, even if the connection stays open.
 """
 
@@ -153,7 +153,7 @@ class HeldPops:
         """Check whether an equivalent search has found nothing since messages last arrived.
 
         When many pops are waiting and one message arrives, only two have to search: the first
-        claims the message, and the second finds nothing.
+        leases the message, and the second finds nothing.
         """
         group_queue = (request.consumer_group, request.topic, request.queue_id)
         return self._empty_searches.get(group_queue) == self.arrivals

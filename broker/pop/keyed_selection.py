@@ -11,7 +11,7 @@ fill the queue's places. When such a key has no admitted messages left, the sele
 Invariants: The look-ahead never passes a message unless the filter excludes the message or its key
 is deferred. At the limits below, a queue delivers only the keys that it has already admitted.
 
-See also: `state.ordered_pops` defines the terms and checks the claims, and
+See also: `state.ordered_pops` defines the terms and checks the lease requests, and
 docs/decisions/order-per-message-group.md explains the design.
 """
 
@@ -35,8 +35,8 @@ from dledger_py.broker.pop.selected import (
     leading_offsets,
     spans_of,
 )
-from dledger_py.broker.state.claims import DeferringClaim, offsets_to_runs
-from dledger_py.broker.state.feature_level import WORK_QUEUES
+from dledger_py.broker.state.feature_level import POP_FAILURES
+from dledger_py.broker.state.lease_requests import DeferringLeaseRequest, offsets_to_runs
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState, Refill
 from dledger_py.broker.state.pops import KEYED_MESSAGES_MAX
 from dledger_py.broker.store.message_reader import MessageReader
@@ -79,7 +79,7 @@ class KeyedSelection:
     query: QueueQuery
     order: OrderedQueue
     proposed: Sequence[SelectedMessages]
-    """The claims that are in flight for this queue. Their keys count as blocked."""
+    """The lease requests that are in flight for this queue. Their keys count as blocked."""
     first_offset: int
     """The first offset that has not been admitted, including by the proposals in flight."""
     limit: int
@@ -101,7 +101,7 @@ class KeyedSelection:
             self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
 
     def select(self, bytes_max: int) -> SelectedMessages | QueueBlocked | None:
-        """Return the messages to claim. The claim may only admit or skip messages.
+        """Return the messages to lease. The lease request may only admit or skip messages.
 
         **Raises** `BlockingIOError` if records must be read from disk first.
         """
@@ -121,7 +121,7 @@ class KeyedSelection:
         return QueueBlocked(min(self._blocked_ms)) if self._blocked_ms else None
 
     def select_refill(self) -> SelectedMessages:
-        """Return a claim that only refills keys, for a pop that is not keyed."""
+        """Return a lease request that only refills keys, for a pop that is not keyed."""
         self._refill()
         self._free.clear()
         return evolve(self._selected(0), follows_failure=True)  # It cannot share a log entry.
@@ -173,16 +173,20 @@ class KeyedSelection:
             self._free[key] = deliverable_prefix(sequence, list(islice(sequence.held, self.limit)))
 
     def _room(self) -> int:
-        """Return how many more messages the queue may admit, after the claims in flight."""
-        claims = [part.claim for part in self.proposed if isinstance(part.claim, DeferringClaim)]
-        refills = chain(self._refills, *(claim.refills for claim in claims))
-        pending = sum(len(claim.admitted) for claim in claims)
+        """Return how many more messages the queue may admit, after the lease requests in flight."""
+        lease_requests = [
+            part.lease_request
+            for part in self.proposed
+            if isinstance(part.lease_request, DeferringLeaseRequest)
+        ]
+        refills = chain(self._refills, *(lease_request.refills for lease_request in lease_requests))
+        pending = sum(len(lease_request.admitted) for lease_request in lease_requests)
         pending += sum(len(refill.offsets) for refill in refills)
         return admission_room(self.broker, self.query.group_queue[0], self.order) - pending
 
     def _share(self, room: int) -> float:
         """Return how many admitted messages one key may have."""
-        if not self.broker.state.feature_level.has(WORK_QUEUES):
+        if not self.broker.state.feature_level.has(POP_FAILURES):
             return math.inf
         return KEY_SHARE if room > KEYED_MESSAGES_MAX // 2 else 1
 
@@ -232,9 +236,9 @@ class KeyedSelection:
             return
         by_key, deferred, counts = self.order.by_key, set(self.order.deferred), Counter[int]()
         for part in self.proposed:
-            if isinstance(part.claim, DeferringClaim):
-                deferred.update(key for _offset, key in part.claim.passed)
-                counts.update(key for _offset, key in part.claim.admitted)
+            if isinstance(part.lease_request, DeferringLeaseRequest):
+                deferred.update(key for _offset, key in part.lease_request.passed)
+                counts.update(key for _offset, key in part.lease_request.admitted)
         share, scan = self._share(room), self._scan(self.first_offset)
         for offset, key, properties in scan:
             is_known = key in by_key
@@ -274,7 +278,7 @@ class KeyedSelection:
         )
         offsets = sorted(leading)
         _group, topic, queue_id = query.group_queue
-        claim = DeferringClaim(
+        lease_request = DeferringLeaseRequest(
             topic=topic,
             queue_id=queue_id,
             first_offset=self.first_offset,
@@ -284,11 +288,11 @@ class KeyedSelection:
             passed=tuple((offset, key) for key, offset in self._passed.items()),
             refills=self._refills,
         )
-        spans = spans_of(index, query.group_queue, claim.runs)
+        spans = spans_of(index, query.group_queue, lease_request.runs)
         return SelectedMessages(
             group_queue=query.group_queue,
             origin=query.origin,
-            claim=claim,
+            lease_request=lease_request,
             spans=spans,
             count=0 if are_missing else len(offsets),
             are_missing=are_missing,

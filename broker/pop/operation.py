@@ -1,18 +1,18 @@
 """One pop, from its request to its response.
 
-    SEARCHING ─┬─► CLAIMING ─► READING ─► DONE     the usual path
+    SEARCHING ─┬─► LEASING ──► READING ─► DONE     the usual path
                ├─► WAITING                         no message is available
-               ├─► LOADING                         records must be read before the claim
+               ├─► LOADING                         records must be read before the lease request
                ├─► THROTTLED                       a quota allows no message yet
                ├─► SUBSCRIBING                     the group has not read the topic before
                └─► PAUSED                          the search has used up its time slice
 
-The last five states lead back to SEARCHING, and so does CLAIMING if the pop receives no message.
+The last five states lead back to SEARCHING, and so does LEASING if the pop receives no message.
 Each state has one method that enters it. The `_on_*` methods are the callbacks that end a state.
 Pops use callbacks to avoid the cost of starting a task for each request.
 
 Invariants: A pop has at most one pending callback, and it receives exactly one response unless its
-connection closes. Messages are sent only after their claim has been committed.
+connection closes. Messages are sent only after their lease request has been committed.
 
 See also: docs/internals/pop.md has the full diagram.
 """
@@ -32,13 +32,13 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, GroupNotFound, MessagesTrimmed
 from dledger_py.broker.message_access import check_popped_access, filter_for_pop
 from dledger_py.broker.pop import suspects
-from dledger_py.broker.pop.batch import ClaimResults
-from dledger_py.broker.pop.claims import propose_claims
+from dledger_py.broker.pop.batch import LeaseResults
+from dledger_py.broker.pop.leasing import propose_leases
 from dledger_py.broker.pop.lite_requests import LitePop
 from dledger_py.broker.pop.owners import PopOwners
 from dledger_py.broker.pop.queues import PopQueues
 from dledger_py.broker.pop.responses import PopResponse, build_response, empty_response
-from dledger_py.broker.pop.search import CLAIMS_MAX, Search, SearchResult
+from dledger_py.broker.pop.search import LEASE_REQUESTS_MAX, Search, SearchResult
 from dledger_py.broker.pop.selected import RECHECK_MS, QueueQuery, SelectedMessages, spans_of
 from dledger_py.broker.pop.sequences import PopSequences
 from dledger_py.broker.pop.suspects import SuspectGate
@@ -55,9 +55,10 @@ LOST_RACES_MAX: Final = 16
 """How many times a pop may repeat its search after losing its messages to other pops."""
 
 LATE_MS: Final = 2_000
-"""How long after its poll time a pop may claim messages for which it had to wait for the bucket.
+"""How long after its poll time a pop may lease messages for which it had to wait for the bucket.
 
-Clients give up a few seconds after that time, and a later claim would use up a delivery attempt.
+Clients give up a few seconds after that time, and a later lease request would use up a delivery
+attempt.
 """
 
 
@@ -70,7 +71,7 @@ class PopState(Enum):
     LOADING = auto()
     WAITING = auto()
     THROTTLED = auto()
-    CLAIMING = auto()
+    LEASING = auto()
     READING = auto()
     DONE = auto()
 
@@ -114,7 +115,7 @@ class PopOperation:
     # --- SEARCHING, SUBSCRIBING, PAUSED and LOADING ----------------------------------------------
 
     def search(self) -> None:
-        """Claim messages, wait for messages, or respond that there are none."""
+        """Lease messages, wait for messages, or respond that there are none."""
         if self._consumer_has_left():
             self._respond_empty("the consumer has left")
         elif not self._run_search():
@@ -156,7 +157,7 @@ class PopOperation:
                 self._is_alone = self.gate.must_be_alone(self._search.parts[0])
                 if self._is_alone and not self.gate.isolate(request):
                     return self._withhold(suspects.RECHECK_MS)
-                self._claim()
+                self._lease()
             case SearchResult.NOT_CACHED:
                 self._load()
             case SearchResult.INTERRUPTED:
@@ -213,8 +214,8 @@ class PopOperation:
         """
         selection = self.queues.selection
         skips = map(selection.skipped, self.queues.queries(self.request, self.message_filter))
-        if parts := [*islice(filter(None, skips), CLAIMS_MAX)]:
-            propose_claims(selection, self.request, parts)
+        if parts := [*islice(filter(None, skips), LEASE_REQUESTS_MAX)]:
+            propose_leases(selection, self.request, parts)
 
     def _pause(self) -> None:
         self.state = PopState.PAUSED
@@ -305,7 +306,7 @@ class PopOperation:
             )
 
     def _on_arrival(self) -> bool:
-        """Try to claim new messages without giving up the wait. Return whether the wait is over."""
+        """Try to lease new messages without giving up the wait. Return whether the wait is over."""
         broker = self.broker
         if not self._is_waiting() or self.request.order or self._consumer_has_left():
             return True  # An ordered pop must recompute how long its queue is blocked.
@@ -371,27 +372,27 @@ class PopOperation:
         self.broker.quotas.reads.wait(group, self._user, self.deferred, self._on_resumed)
 
     def _charge(self, part: SelectedMessages, sign: int) -> None:
-        """Charge the quotas before a claim commits, so that concurrent pops see the charge."""
+        """Charge the quotas before a lease is committed, so that concurrent pops see the charge."""
         group = self.request.consumer_group
         if not part.are_missing:
             self.broker.quotas.reads.charge(group, self._user, sign * part.count, sign * part.size)
 
-    # --- CLAIMING --------------------------------------------------------------------------------
+    # --- LEASING ---------------------------------------------------------------------------------
 
-    def _claim(self) -> None:
-        self.state = PopState.CLAIMING
+    def _lease(self) -> None:
+        self.state = PopState.LEASING
         selection, parts = self.queues.selection, self._search.parts
         for part in parts:
             self._charge(part, +1)
-        self.gate.claims.append(parts[0])
-        propose_claims(selection, self.request, parts, self._on_claimed, self._on_claim_lost)
+        self.gate.lease_requests.append(parts[0])
+        propose_leases(selection, self.request, parts, self._on_leased, self._on_lease_failed)
 
-    def _on_claim_lost(self, error: Exception) -> None:
-        self.gate.claims.remove(self._search.parts[0])
+    def _on_lease_failed(self, error: Exception) -> None:
+        self.gate.lease_requests.remove(self._search.parts[0])
         self._fail(error)
 
-    def _on_claimed(self, stamped_ms: int, outcomes: ClaimResults) -> None:
-        self.gate.claims.remove(self._search.parts[0])
+    def _on_leased(self, stamped_ms: int, outcomes: LeaseResults) -> None:
+        self.gate.lease_requests.remove(self._search.parts[0])
         self._stamped_ms = stamped_ms
         results: list[PopResponse] = []
         lost_race = False
@@ -400,7 +401,7 @@ class PopOperation:
                 lost_race = True
                 self._charge(part, -1)
             elif part.are_missing:
-                # If this acknowledgement is lost, a later pop claims the messages again.
+                # If this acknowledgement is lost, a later pop leases the messages again.
                 ack = PopHandle(*part.group_queue, part.offsets[0], stamped_ms), part.offsets
                 self.broker.pop_batch.ack_all([ack], lambda: None, lambda _error: None)
             elif part.count:
@@ -426,7 +427,9 @@ class PopOperation:
     def _read(self) -> None:
         self.state = PopState.READING
         self._pops = pops = [
-            PopHandle(*result.part.group_queue, result.part.claim.runs[0][0], self._stamped_ms)
+            PopHandle(
+                *result.part.group_queue, result.part.lease_request.runs[0][0], self._stamped_ms
+            )
             for result in self._results
         ]
         if self.deferred.abandoned or self._consumer_has_left():
@@ -457,13 +460,13 @@ class PopOperation:
             self.broker.cold_reads.read(self._read_records, self._on_read, self._fail, self._owner)
 
     def _located_again(self, part: SelectedMessages) -> SelectedMessages:
-        spans = spans_of(self.broker.queues, part.group_queue, part.claim.runs)
+        spans = spans_of(self.broker.queues, part.group_queue, part.lease_request.runs)
         if sum(len(span.chosen) for span in spans) != part.count:
             raise MessagesTrimmed
         return evolve(part, spans=spans)
 
     def _read_records(self, *, nowait: bool) -> list[bytes]:
-        """Return the records of each claimed queue. This method may run in a worker thread."""
+        """Return the records of each leased queue. This method may run in a worker thread."""
         return [result.part.read(self.broker.reader, nowait=nowait) for result in self._results]
 
     def _on_read(self, bodies: list[bytes]) -> None:
@@ -495,7 +498,7 @@ class PopOperation:
         for part, _counts in self._results:
             messages += part.count
             if not isinstance(request, LitePop):
-                broker.client_table.pulled(*part.group_queue, part.claim.next_offset)
+                broker.client_table.pulled(*part.group_queue, part.lease_request.next_offset)
         broker.rates.pulls_found.total += 1
         broker.rates.count_delivered(request.topic, request.consumer_group, messages, size)
 

@@ -49,7 +49,7 @@ from dledger_py.broker.state.commands.pops import (
     ReleaseMessages,
     RenewPops,
 )
-from dledger_py.broker.state.feature_level import COHORTS, EXACT_ATTEMPTS, LIFECYCLES, WORK_QUEUES
+from dledger_py.broker.state.feature_level import COHORTS, EXACT_ATTEMPTS, LIFECYCLES, POP_FAILURES
 from dledger_py.broker.state.handles import PopHandle
 from dledger_py.remoting.commands.connection_reports import ReportedConsumer
 from dledger_py.remoting.commands.pop import HOLD_INTERVAL_FRACTION, ChangeInvisibleTime, PopMessage
@@ -216,7 +216,7 @@ class PopOwners(Scheduler[Owner]):
             self._prune(owned_pops)
             invisible_ms = owned_pops.invisible_ms
             owned_pops.silent_at_ms = now_ms + int(invisible_ms * SILENCE_FRACTION)
-            for rows in self._rows(owned_pops.pops, WORK_QUEUES):
+            for rows in self._rows(owned_pops.pops, POP_FAILURES):
                 command = RenewPops(stamped_ms=now_ms, invisible_ms=invisible_ms, pops=rows)
                 self.broker.proposer.propose(command)
         self.finish(owner)
@@ -238,7 +238,7 @@ class PopOwners(Scheduler[Owner]):
             if suspect is not None and self.is_leased(suspect):
                 self.release_undelivered([suspect])
             owned_pops = self._owned_pops.pop(owner).pops
-            for rows in self._rows(filter(self.is_leased, owned_pops), WORK_QUEUES):
+            for rows in self._rows(filter(self.is_leased, owned_pops), POP_FAILURES):
                 self.broker.proposer.propose(self._interruption(rows))
             pops = [pop for pop, is_renewed in owned_pops.items() if not is_renewed]
             if client := consumer_on(self.broker, connection, owner[1]):

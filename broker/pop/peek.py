@@ -2,7 +2,7 @@
 
 These queries report whether a pop would find messages, which messages it would get, and how many
 pops are waiting. Any member can answer them from its local state. No messages are
-claimed, and filters are ignored.
+leased, and filters are ignored.
 
 Source: docs/internals/protocol/transactions-delays-pop.md; NotificationProcessor.java,
 PeekMessageProcessor.java, PollingInfoProcessor.java.
@@ -135,7 +135,7 @@ class PeekHandler:
     def _select_next(
         self, request: PeekMessage, failures: list[ArchiveUnavailable]
     ) -> tuple[list[SelectedMessages], int]:
-        """Return the messages that a pop would claim, and the number that would remain."""
+        """Return the messages that a pop would lease, and the number that would remain."""
         messages_left, bytes_left = max(1, request.max_msg_nums), BYTES_MAX
         parts: list[SelectedMessages] = []
         remaining_count = 0

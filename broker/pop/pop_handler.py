@@ -1,10 +1,10 @@
 """The pop handler, which leases messages from any queue of a topic to one consumer in a group.
 
 The lease lasts for the invisible time that the consumer requests (see `invisible_time`). Only the
-leader hands out messages. It selects the messages (see `selection`) and responds once the claim is
-committed to the log. No later leader can therefore give the same messages to another consumer. If
-the response is lost, the messages are redelivered when their invisible time expires, or as soon as
-the consumer reports the loss (see `sequences`).
+leader hands out messages. It selects the messages (see `selection`) and responds once the lease
+request is committed to the log. No later leader can therefore give the same messages to another
+consumer. If the response is lost, the messages are redelivered when their invisible time expires,
+or as soon as the consumer reports the loss (see `sequences`).
 
 A pop that finds no messages is suspended until a message arrives or the client's timeout expires.
 Followers also suspend pops. A follower forwards a pop to the leader once a message seems to be

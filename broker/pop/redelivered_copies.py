@@ -22,7 +22,7 @@ from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECT
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.record_copies import DELAY_PROPERTIES
 from dledger_py.broker.state import names
-from dledger_py.broker.state.feature_level import WORK_QUEUES
+from dledger_py.broker.state.feature_level import POP_FAILURES
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
@@ -71,7 +71,7 @@ class RedeliveredCopies:
         self._has_queues = False
         if not names.is_retry_topic(self.original_topic):  # A group can pop one directly.
             self._retry_topic = pop_retry_topic(group, self.original_topic, level).name
-            self._has_queues = level.has(WORK_QUEUES)
+            self._has_queues = level.has(POP_FAILURES)
 
     def copy(self, record: Record, delivery: Delivery) -> Message:
         """Return the retry or the dead letter that replaces the message."""

@@ -40,11 +40,11 @@ from dledger_py.broker.pop.selected import Span, read_spans, spans_of
 from dledger_py.broker.produce.message_types import is_fifo
 from dledger_py.broker.state import names
 from dledger_py.broker.state.archive import ChunkId
-from dledger_py.broker.state.claims import offsets_to_runs
 from dledger_py.broker.state.commands.pops import DueCheckpoint, DueMessages, encode_redelivery
 from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, PutTopic
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.handles import PopId, StoredError
+from dledger_py.broker.state.lease_requests import offsets_to_runs
 from dledger_py.broker.state.pops import Checkpoint, GroupQueue, PopQueue
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (

@@ -41,7 +41,7 @@ _REQUIRED_PROPERTIES: Final = (props.POP_CK, props.UNIQ_KEY)
 
 
 class PopResponse(NamedTuple):
-    """The messages that a pop claimed from one queue."""
+    """The messages that a pop leased from one queue."""
 
     part: SelectedMessages
     counts: tuple[int, ...]
@@ -58,7 +58,7 @@ def build_response(
     *,
     is_alone: bool,
 ) -> Response[PopReply]:
-    """Build the response from the claimed messages and their encoded records."""
+    """Build the response from the leased messages and their encoded records."""
     if results[0].part.is_suspect and request.order:
         bodies = [_with_deaths(bodies[0], results[0].part.deaths)]
     if isinstance(request, LitePop):

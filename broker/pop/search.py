@@ -26,7 +26,7 @@ from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 
-CLAIMS_MAX: Final = 1_024
+LEASE_REQUESTS_MAX: Final = 1_024
 """The maximum number of queues in one proposed pop.
 
 A pop reaches this limit only when it skips trimmed or non-matching messages in many queues. A topic
@@ -43,7 +43,7 @@ class SearchResult(Enum):
     """The reason why `Search.run` returned."""
 
     FOUND = auto()
-    """`Search.parts` contains the messages to claim."""
+    """`Search.parts` contains the messages to lease."""
     NOT_CACHED = auto()
     """The records of `Search.uncached` must be read from disk first."""
     INTERRUPTED = auto()
@@ -132,7 +132,7 @@ class Search:
             if part.deaths > query.deaths_max:
                 self.blocked_ms.append(self.selection.broker.now_ms() + RECHECK_MS)
                 return False
-            self.parts.clear()  # Nothing has been claimed yet.
+            self.parts.clear()  # Nothing has been leased yet.
             self._messages = self._bytes = 0
         # Previously failed messages get a separate response. Otherwise, a second failure would stop
         # the consumer before it reached the other queues' messages.
@@ -149,7 +149,7 @@ class Search:
             or (self.one_queue and self._messages > 0)
             or self._messages >= self.messages_max
             or self._bytes >= BYTES_MAX
-            or len(self.parts) >= CLAIMS_MAX
+            or len(self.parts) >= LEASE_REQUESTS_MAX
         )
 
     def _with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:

@@ -9,7 +9,12 @@ from typing import Final, NamedTuple, Protocol
 from attrs import define, field, frozen
 
 from dledger_py.broker.consume_checks import MessageFilter
-from dledger_py.broker.state.claims import Claim, Run, offsets_to_runs, runs_to_offsets
+from dledger_py.broker.state.lease_requests import (
+    LeaseRequest,
+    Run,
+    offsets_to_runs,
+    runs_to_offsets,
+)
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.store.message_reader import FetchedRecords, MessageReader
 from dledger_py.broker.store.units import Units
@@ -75,7 +80,7 @@ class SelectedMessages:
 
     group_queue: GroupQueue
     origin: Origin
-    claim: Claim
+    lease_request: LeaseRequest
     spans: Sequence[Span] = ()
     count: int = 0
     size: int = 0
@@ -88,9 +93,9 @@ class SelectedMessages:
     deaths: int = 0
     """The deaths of a suspect's consumers. An unordered suspect's record must be read first."""
     keys: frozenset[int] = frozenset()
-    """The keys of the messages that a keyed pop claims or admits."""
+    """The keys of the messages that a keyed pop leases or admits."""
     are_missing: bool = False
-    """Whether the claim is for messages in flight that have been deleted, for example by
+    """Whether the lease request is for messages in flight that have been deleted, for example by
     compaction. The broker acknowledges them itself, because they would block the later messages.
     """
 
@@ -108,7 +113,7 @@ class SelectedMessages:
     @property
     def offsets(self) -> Sequence[int]:
         """The queue offsets of the selected messages."""
-        return runs_to_offsets(self.claim.runs)
+        return runs_to_offsets(self.lease_request.runs)
 
 
 @frozen
@@ -129,7 +134,7 @@ class Cursor:
     next_offset: int
     """The group's predicted next offset. It is valid only while proposals are in flight."""
     proposed: list[SelectedMessages] = field(factory=list)
-    """The claims that are in flight, oldest first."""
+    """The lease requests that are in flight, oldest first."""
     scanned_to: int = 0
     """No message before this offset matches `message_filter`."""
     message_filter: MessageFilter = None
@@ -178,7 +183,7 @@ def read_spans(reader: MessageReader, spans: Sequence[Span], *, nowait: bool) ->
 def leading_offsets(
     index: QueueIndex, group_queue: GroupQueue, offsets: Sequence[int], bytes_max: int
 ) -> tuple[Sequence[int], bool]:
-    """Return the leading offsets to claim, and whether their messages are missing.
+    """Return the leading offsets to lease, and whether their messages are missing.
 
     If the first message exists, the result ends before the first message that is missing or does
     not fit in `bytes_max`. The first message always fits.

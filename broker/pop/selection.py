@@ -10,7 +10,7 @@ Messages that do not match the filter are skipped. Skipping advances the consume
 just as a pop does. However, the broker defers proposing a skip until a message matches, many
 messages have been skipped, or a suspended pop finishes.
 
-See also: `state.pops` defines which messages can be claimed. `operation` suspends pops, reads the
+See also: `state.pops` defines which messages can be leased. `operation` suspends pops, reads the
 messages and sends the response.
 """
 
@@ -40,8 +40,8 @@ from dledger_py.broker.pop.selected import (
     unit_sizes,
 )
 from dledger_py.broker.state import pops
-from dledger_py.broker.state.claims import Claim, KeyedClaim, offsets_to_runs
 from dledger_py.broker.state.commands.pops import next_admitted_offset, next_pop_offset
+from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest, offsets_to_runs
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.positions import history_end
@@ -64,7 +64,7 @@ FILTERING_MS_MAX: Final = 5
 """How long an SQL92 filter may run on the event loop for each queue."""
 
 OFFSET_SPREAD_MAX: Final = 8 * BATCH_BYTES_MAX
-"""How far apart the offsets of one claim may be, so that one bitmap can acknowledge them all."""
+"""How far apart the offsets of a lease request may be, so that one bitmap can acknowledge them."""
 
 CURSORS_MAX: Final = 100_000
 """The maximum number of cursors. At this limit, cursors without proposals in flight are dropped."""
@@ -72,7 +72,7 @@ CURSORS_MAX: Final = 100_000
 
 @define(eq=False)
 class PopSelection:
-    """Searches queues for messages that a pop can claim."""
+    """Searches queues for messages that a pop can lease."""
 
     broker: BrokerContext
     _cursors: dict[GroupQueue, Cursor] = field(factory=dict, init=False)
@@ -126,21 +126,21 @@ class PopSelection:
         part = self.select(query, limit, bytes_max)
         if (
             isinstance(part, SelectedMessages)
-            and not part.claim.runs
+            and not part.lease_request.runs
             and not _is_lite(query.group_queue)
         ):
-            offset, end = part.claim.next_offset, self._remaining(query)[1]
+            offset, end = part.lease_request.next_offset, self._remaining(query)[1]
             if offset < end:
                 return self._select_next(query, offset, end, limit, bytes_max)
         return part
 
     def with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:
-        """Read the records before they are claimed, so that a failed read costs no attempt.
+        """Read the records before they are leased, so that a failed read costs no attempt.
 
         **Raises** `BlockingIOError` if the records must be loaded first, or `ArchiveUnavailable`.
         """
         body = part.read(query.reader or self.broker.reader, nowait=True)
-        next_offset = part.claim.next_offset
+        next_offset = part.lease_request.next_offset
         return evolve(
             part, fetched=FetchedRecords(body=body, messages=part.count, next_offset=next_offset)
         )
@@ -215,7 +215,7 @@ class PopSelection:
         return self.broker.state.queues.gaps(*query.group_queue[1:]).count(offset, end)
 
     def skipped(self, query: QueueQuery) -> SelectedMessages | None:
-        """Return a claim that skips the non-matching messages scanned so far, if any."""
+        """Return a lease request that skips the non-matching messages scanned so far, if any."""
         cursor = self._cursors.get(query.group_queue)
         if cursor is None or cursor.message_filter != query.message_filter or not cursor.scanned_to:
             return None
@@ -227,7 +227,7 @@ class PopSelection:
     def mark_proposed(self, part: SelectedMessages) -> Cursor:
         """Record that these messages have been proposed. Return the cursor for `mark_completed`."""
         cursor = self._cursor(part.group_queue)
-        cursor.next_offset = part.claim.next_offset
+        cursor.next_offset = part.lease_request.next_offset
         cursor.proposed.append(part)
         cursor.scanned_to = 0
         return cursor
@@ -238,8 +238,8 @@ class PopSelection:
         is_obsolete = not succeeded or not (cursor.proposed or cursor.scanned_to)
         if is_obsolete and self._cursors.get(part.group_queue) is cursor:
             del self._cursors[part.group_queue]
-        if isinstance(part.claim, KeyedClaim) and not cursor.proposed:
-            # Other pops may have skipped the keys of the claims while they were in flight.
+        if isinstance(part.lease_request, KeyedLeaseRequest) and not cursor.proposed:
+            # Other pops may have skipped the keys of the lease requests while they were in flight.
             self.broker.held_pops.wake_unblocked(*part.group_queue)
 
     def forget(self) -> None:
@@ -287,15 +287,16 @@ class PopSelection:
         return cursor is not None and bool(cursor.proposed)
 
     def _must_wait_for_proposals(self, query: QueueQuery) -> bool:
-        """Check whether a pop that is not keyed must wait for the queue's claims in flight.
+        """Check whether a pop that is not keyed must wait for the queue's lease requests in flight.
 
-        A batch proposes its keyed claims last. If an unordered claim overtook one of them, a group
-        that has no offset yet would start after the keyed claim's messages.
+        A batch proposes its keyed lease requests last. If an unordered lease request overtook one
+        of them, a group that has no offset yet would start after the keyed lease request's
+        messages.
         """
         cursor = self._cursors.get(query.group_queue)
         if cursor is None or not cursor.proposed:
             return False
-        return query.ordered or isinstance(cursor.proposed[-1].claim, KeyedClaim)
+        return query.ordered or isinstance(cursor.proposed[-1].lease_request, KeyedLeaseRequest)
 
     def _cursor(self, group_queue: GroupQueue) -> Cursor:
         cursor = self._cursors.get(group_queue)
@@ -311,13 +312,15 @@ class PopSelection:
 
     def _skip_to(self, query: QueueQuery, first: int, next_offset: int) -> SelectedMessages:
         _group, topic, queue_id = query.group_queue
-        claim = Claim(
+        lease_request = LeaseRequest(
             topic=topic, queue_id=queue_id, first_offset=first, next_offset=next_offset, runs=()
         )
-        return SelectedMessages(group_queue=query.group_queue, origin=query.origin, claim=claim)
+        return SelectedMessages(
+            group_queue=query.group_queue, origin=query.origin, lease_request=lease_request
+        )
 
     def _skip_trimmed_lite(self, query: QueueQuery) -> SelectedMessages | QueueBlocked | None:
-        """Return a claim that skips a lite topic's trimmed messages, if the group has to.
+        """Return a lease request that skips a lite topic's trimmed messages, if the group has to.
 
         The replicated state does not know the first offset of a lite topic, so trimming the log
         cannot move the group's offset.
@@ -388,7 +391,7 @@ class PopSelection:
             cursor.scanned_to, cursor.message_filter = next_offset, query.message_filter
             return None
         offsets = pick(units.offsets, selected_indexes)
-        claim = Claim(
+        lease_request = LeaseRequest(
             topic=topic,
             queue_id=queue_id,
             first_offset=offset,
@@ -399,7 +402,7 @@ class PopSelection:
         return SelectedMessages(
             group_queue=query.group_queue,
             origin=query.origin,
-            claim=claim,
+            lease_request=lease_request,
             spans=(span,),
             count=len(offsets),
             size=span.size,
@@ -458,18 +461,18 @@ class PopSelection:
             return QueueBlocked(broker.now_ms() + RECHECK_MS)
         held = deliverable_prefix(order, held)
         offsets, are_missing = leading_offsets(index, query.group_queue, held, bytes_max)
-        claim = Claim(
+        lease_request = LeaseRequest(
             topic=topic,
             queue_id=queue_id,
             first_offset=offsets[0],
             next_offset=offsets[-1] + 1,
             runs=offsets_to_runs(offsets),
         )
-        spans = spans_of(index, query.group_queue, claim.runs)
+        spans = spans_of(index, query.group_queue, lease_request.runs)
         return SelectedMessages(
             group_queue=query.group_queue,
             origin=query.origin,
-            claim=claim,
+            lease_request=lease_request,
             spans=spans,
             count=0 if are_missing else len(offsets),
             are_missing=are_missing,

@@ -61,8 +61,8 @@ class SuspectGate:
 
     _owners: PopOwners
     _connection: Connection
-    claims: list[SelectedMessages] = field(factory=list, init=False)
-    """The first part of each pop whose claims are in flight."""
+    lease_requests: list[SelectedMessages] = field(factory=list, init=False)
+    """The first part of each pop whose lease requests are in flight."""
     _cohort: list[PopHandle] = field(factory=list, init=False)
     _drain: _Drain | None = field(default=None, init=False)
     _alone_since_ms: int | None = field(default=None, init=False)
@@ -74,7 +74,7 @@ class SuspectGate:
             return inf
         now_ms = self._owners.broker.monotonic_ms()
         self._cohort = list(filter(self._owners.is_leased_or_renewed, self._cohort))
-        size = len(self._cohort) + sum(part.is_suspect for part in self.claims)
+        size = len(self._cohort) + sum(part.is_suspect for part in self.lease_requests)
         if self._alone_since_ms is not None:
             alone_ms = now_ms - self._alone_since_ms
             if size:
@@ -94,20 +94,20 @@ class SuspectGate:
         return part.is_suspect and part.deaths >= self._alone_deaths
 
     def isolate(self, request: PopMessage) -> bool:
-        """Return whether a pop may claim a suspect that must be alone. If not, start to drain."""
+        """Return whether a pop may lease a suspect that must be alone. If not, start to drain."""
         if not is_tracked(self._connection):  # The pops may belong to many consumers.
             return True
         now_ms = self._owners.broker.monotonic_ms()
         drain = self._drain = self._drain or _Drain(_source(request), now_ms, now_ms)
         drain.found_ms = now_ms
-        is_busy = self.claims or self._owners.has_leases(self._connection)
+        is_busy = self.lease_requests or self._owners.has_leases(self._connection)
         if is_busy and now_ms < drain.started_ms + SUSPECT_DRAIN_MS_MAX:
             return False
         self._drain, self._alone_since_ms = None, now_ms
         return True
 
     def record_suspect(self, pop: PopHandle) -> None:
-        """Add a suspect to the cohort, once its claim has been applied."""
+        """Add a suspect to the cohort, once its lease request has been applied."""
         if is_tracked(self._connection):
             self._cohort.append(pop)
 

@@ -11,9 +11,9 @@ The leader registers as id 0, and each follower under its own id. The term is se
 
 The registration also contains the ids of the group's data directories. This project's name servers
 use these ids to detect two different broker groups with the same name. They reject the second group
-while the first is registered, and prefer a group with messages to an empty one (see `name_claim`).
-If the group has a stable address, the name servers give clients that address instead of the
-members' addresses.
+while the first is registered, and prefer a group with messages to an empty one (see
+`name_reservation`). If the group has a stable address, the name servers give clients that address
+instead of the members' addresses.
 
 A standby member registers with a request of its own, so that no name server can put it in a route.
 The response to either request tells a member if it has missed the promotion of another site.
@@ -37,7 +37,7 @@ from dledger_py.access.users import User
 from dledger_py.actors import Inbox
 from dledger_py.broker.dialer import Dialer
 from dledger_py.broker.leadership.forwarder import LocalMember
-from dledger_py.broker.registration.name_claim import NameClaim
+from dledger_py.broker.registration.name_reservation import NameReservation
 from dledger_py.broker.registration.name_server_addresses import (
     NameServerAddress,
     NameServerName,
@@ -57,10 +57,10 @@ from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body
 from dledger_py.remoting.commands.registrations import encode_registration, registration_crc
 from dledger_py.remoting.commands.routes import BrokerData, ClusterInfo
 from dledger_py.remoting.commands.routing import (
-    ClaimName,
     GetClusterInfo,
     RegisterBroker,
     RegisterReply,
+    ReserveName,
     UnregisterBroker,
 )
 from dledger_py.remoting.commands.sites import RegisterStandby
@@ -117,7 +117,7 @@ class Registrar:
     on_request: OnRequest | None = None
     """Handles the requests that name servers send."""
     is_member: Callable[[], bool] = lambda: True
-    claim: NameClaim = field(init=False)
+    reservation: NameReservation = field(init=False)
     _changes: int = 0
     _changed: trio.Event = field(factory=trio.Event)
     _active_servers: set[NameServerAddress] = field(
@@ -142,7 +142,7 @@ class Registrar:
     _was_member: bool = True
 
     def __attrs_post_init__(self) -> None:
-        self.claim = NameClaim(self.state, set(self.config.namesrv))
+        self.reservation = NameReservation(self.state, set(self.config.namesrv))
 
     def members_changed(self) -> None:
         """Register immediately if this member must enter or leave the routes, or its group changed.
@@ -242,7 +242,7 @@ class Registrar:
                 for entry in self.config.namesrv:
                     nursery.start_soon(self._track_addresses, NameServerName(entry), nursery)
                 if self.config.namesrv:
-                    nursery.start_soon(self.claim.wait_for_first_message)
+                    nursery.start_soon(self.reservation.wait_for_first_message)
                 nursery.start_soon(self._expire_waiters)
                 inbox.ready()
                 await inbox.wait_closed()
@@ -294,7 +294,7 @@ class Registrar:
         """Keep a task running for each address that the name resolves to."""
         while True:
             await name.resolve()
-            self.claim.resolved(name.entry, name.addresses)
+            self.reservation.resolved(name.entry, name.addresses)
             for name_server in name.addresses:
                 if name_server not in self._active_servers:
                     self._active_servers.add(name_server)
@@ -309,7 +309,7 @@ class Registrar:
         """
         while name_server in name.addresses:
             while not self.is_member():
-                self.claim.responded(name_server, None)
+                self.reservation.responded(name_server, None)
                 await self._changed.wait()
             try:
                 connection_manager = self.dialer.open_as_server(
@@ -323,7 +323,7 @@ class Registrar:
                     log_method = log.debug if name.is_alternative(name_server) else log.warning
                     log_method("registrar.failed", name_server=str(name_server), reason=str(error))
                 self._unreachable_servers.add(name_server)
-                self.claim.unreachable(name_server)
+                self.reservation.unreachable(name_server)
                 name.request_refresh()
             if (
                 self._accepted_changes.pop(name_server, None) is not None
@@ -340,7 +340,7 @@ class Registrar:
         self._unreachable_servers.discard(name_server)
         self._slow_servers.discard(name_server)
         self._rejection_reasons.pop(name_server, None)
-        self.claim.responded(name_server, None)
+        self.reservation.responded(name_server, None)
 
     async def _keep_registered(
         self, name_server: NameServerAddress, connection: Connection
@@ -352,12 +352,12 @@ class Registrar:
         sent_users: list[User] | None = None
         updates = TopicUpdates(self.state.topics, self.config.register_period_s)
         self._updates[name_server] = updates
-        is_claimed = False
+        is_reserved = False
         while not connection.closed and self.is_member():
             changes, changed = self._changes, self._changed
-            is_claimed = is_claimed or await self._claim_name(name_server, connection)
+            is_reserved = is_reserved or await self._reserve_name(name_server, connection)
             wait_s: float = self.config.register_period_s
-            if self._is_routed and (self.claim.conflict or not is_claimed):
+            if self._is_routed and (self.reservation.conflict or not is_reserved):
                 self._accepted_changes.pop(name_server, None)
                 await self._leave_routes(connection)
                 wait_s = RETRY_INTERVAL_S
@@ -372,7 +372,7 @@ class Registrar:
                 reply = await self._register(name_server, connection, request, body)
                 if reply is None:
                     updates.changed(None)
-                    is_claimed = False
+                    is_reserved = False
                     await trio.sleep(RETRY_INTERVAL_S)
                     continue
                 if is_routed and not updates.responded(
@@ -403,16 +403,16 @@ class Registrar:
                     nursery.start_soon(_wait_and_cancel, nursery, changed.wait)
                     nursery.start_soon(probe_silent, [connection], _may_be_apache, wait_period)
 
-    async def _claim_name(self, name_server: NameServerAddress, connection: Connection) -> bool:
+    async def _reserve_name(self, name_server: NameServerAddress, connection: Connection) -> bool:
         """Check whether this name server lets this member use its broker name."""
-        request = ClaimName(
+        request = ReserveName(
             broker_name=self.config.broker_name,
             broker_addr=self.config.advertised,
             ledger_cluster=self.config.cluster_id,
             ledger_folders=self.broker.ledger.members.fingerprint(),
             ledger_members=self._member_addresses(),
         )
-        return await self.claim.submit(name_server, connection, request)
+        return await self.reservation.submit(name_server, connection, request)
 
     async def _register_users(self, connection: Connection, users: list[User]) -> None:
         """Register the users.
@@ -487,7 +487,7 @@ class Registrar:
             ledger_cluster=self.config.cluster_id,
             ledger_folders=self.broker.ledger.members.fingerprint(),
             ledger_members=self._member_addresses(),
-            ledger_has_messages=self.claim.has_messages,
+            ledger_has_messages=self.reservation.has_messages,
         )
 
     def _expiry_ms(self) -> int:
@@ -519,7 +519,7 @@ class Registrar:
             ledger_closed=state.closure.is_closed if state.feature_level.has(PEERS) else None,
             ledger_folders=self.broker.ledger.members.fingerprint(),
             ledger_members=self._member_addresses(),
-            ledger_has_messages=self.claim.has_messages,
+            ledger_has_messages=self.reservation.has_messages,
         )
         return request, body
 

@@ -44,7 +44,7 @@ from dledger_py.broker.state.commands.trims import QueueTrim, TrimMessages, with
 from dledger_py.broker.state.names import LITE_INDEX, is_retry_topic
 from dledger_py.broker.state.needs import Range
 from dledger_py.broker.state.replies import Declined
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import joined
 from dledger_py.storage.formats import EMPTY, End
 
@@ -149,13 +149,13 @@ class Archiver:
 
     async def expire(self) -> None:
         """Delete what the rules do not keep, and archived messages that are no longer pending."""
-        state, pacer = self.broker.state, Pacer()
+        state, yielder = self.broker.state, Yielder()
         cuts = await self.unfinished.cuts_for_expiry()
         parts = []
         for topic in sorted({*cuts.by_topic, *state.archive.topics()}):
             if command := self._plan_expiry(topic, cuts):
                 parts.append(_Part(topic, command))
-            await pacer.step(5 * len(state.queues.by_topic.get(topic, ())))
+            await yielder.step(5 * len(state.queues.by_topic.get(topic, ())))
         readers = await self.losses.find_readers() if parts else {}
         for batch in _batches(parts):
             # Otherwise a merge could upload a chunk in vain, or be counted as a loss.
@@ -210,13 +210,13 @@ class Archiver:
 
         The whole range of the `contended` topics is copied. Expiry later deletes what is unneeded.
         """
-        broker, state, pacer = self.broker, self.broker.state, Pacer()
+        broker, state, yielder = self.broker, self.broker.state, Yielder()
         topics, first_copied = [], position
         for topic in sorted(state.queues.by_topic):
             cut, queue_ids = cuts.by_topic.get(topic), state.queues.queue_ids(topic)
             queues, pending_only, deletion_position = [], True, state.deletions.position(topic)
             for queue_id in queue_ids:
-                await pacer.step(10)
+                await yielder.step(10)
                 first = state.queues.min_offset(topic, queue_id)
                 end = broker.queues.first_at(
                     topic, queue_id, state.log_losses.position_of(position)

@@ -26,7 +26,7 @@ from dledger_py.broker.state.commands.log import QueueStart
 from dledger_py.broker.state.needs import consumed_offset
 from dledger_py.broker.state.retention_rules import rule_sources
 from dledger_py.broker.store.consume_queues import Boundary
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.retention_rules import RetentionRule
 from dledger_py.remoting.router import Refused
 
@@ -82,17 +82,17 @@ class Rules:
 
     async def cuts(self) -> Cuts:
         """Evaluate the rules of all topics."""
-        state, pacer = self.broker.state, Pacer()
+        state, yielder = self.broker.state, Yielder()
         version, rules = state.archive.rules_version, state.retention_rules()
         positions: ExpiredPositions = {}
         by_topic = {}
         for topic, rule in rules.items():
             by_topic[topic] = await self.cut(topic, rule, positions)
-            await pacer.step(10)
+            await yielder.step(10)
         for topic in list(filter(names.is_retry_topic, state.queues.by_topic)) if rules else ():
             if cut := await self.cut_retries(topic, rules, positions):
                 by_topic[topic] = cut
-            await pacer.step(10)
+            await yielder.step(10)
         return Cuts(rules_version=version, by_topic=by_topic)
 
     async def cut(self, topic: str, rule: RetentionRule, positions: ExpiredPositions) -> TopicCut:
@@ -178,11 +178,11 @@ class Rules:
         ends, chunks = broker.state.queues.ends(topic), broker.state.archive.of_topic(topic)
         kept_bytes = await self._log_bytes(topic, {}, ends)
         if kept_bytes < limit_bytes:
-            count, pacer = len(chunks), Pacer()
+            count, yielder = len(chunks), Yielder()
             while count and kept_bytes < limit_bytes:
                 count -= 1
                 kept_bytes += sum(span.size_bytes for span in chunks[count].spans)
-                await pacer.step()
+                await yielder.step()
             return ends_of(chunks[:count])
         offsets: Offsets = {}
         while high - low > max(1, limit_bytes // SIZE_PRECISION):
@@ -202,11 +202,11 @@ class Rules:
 
     async def offsets_at(self, topic: str, position: int) -> Offsets:
         """Return each queue's first offset in the log at or after a log position."""
-        offsets, pacer = {}, Pacer()
+        offsets, yielder = {}, Yielder()
         position = self.broker.state.log_losses.position_of(position)
         for queue_id in self.broker.state.queues.queue_ids(topic):
             offsets[queue_id] = self.broker.queues.first_at(topic, queue_id, position)
-            await pacer.step(20)  # A binary search reads about twenty units.
+            await yielder.step(20)  # A binary search reads about twenty units.
         return offsets
 
 

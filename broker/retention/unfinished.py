@@ -28,7 +28,7 @@ from dledger_py.broker.state import archive, names
 from dledger_py.broker.state.archive import FULL_SHARE, Chunk, count_rows
 from dledger_py.broker.state.feature_level import UNFINISHED
 from dledger_py.broker.state.retention_rules import can_have_rule, rule_sources
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import outside
 from dledger_py.storage.formats import End
 
@@ -49,7 +49,7 @@ class Unfinished:
 
     broker: BrokerContext
     rules: Rules
-    _pacer: Pacer = field(factory=Pacer, init=False)
+    _yielder: Yielder = field(factory=Yielder, init=False)
 
     def cut(self, topic: str, with_rule: Container[str]) -> TopicCut | None:
         """Return a cut that keeps a topic's unfinished messages, or None if that does not apply."""
@@ -87,7 +87,7 @@ class Unfinished:
         for topic in kept:
             by_rule = cuts.by_topic.get(topic) or TopicCut(unneeded=state.queues.ends(topic))
             spare[topic] = list(filter(by_rule.releases, state.archive.of_topic(topic)))
-            await self._pacer.step(len(spare[topic]))
+            await self._yielder.step(len(spare[topic]))
         if self.broker.keeps_unfinished:
             given_up = self._beyond_room(spare, kept) or self._beyond_limits(spare, age_ms=0)
         else:
@@ -159,7 +159,7 @@ class Unfinished:
         for topic in topics:
             if cut := self.cut(topic, rules):
                 cuts[topic] = cut
-            await self._pacer.step(10)
+            await self._yielder.step(10)
         return cuts
 
     def _excess_bytes(self, share: float, spare_bytes: int) -> int:

@@ -23,7 +23,7 @@ from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.names import LITE_INDEX, dead_letter_topic_name
 from dledger_py.broker.state.needs import Range, count_within
 from dledger_py.broker.state.readers import lite_groups
-from dledger_py.monitoring.samples import Pacer
+from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.offset_ranges import joined, outside
 
 log = structlog.get_logger()
@@ -56,7 +56,7 @@ class UnreadLosses:
 
     async def find_readers(self) -> Readers:
         """Find the consumer groups of each topic's queues, yielding to other tasks regularly."""
-        readers, pacer = defaultdict(list), Pacer()
+        readers, yielder = defaultdict(list), Yielder()
         for group in current_groups(self.broker):
             topics = current_topics(self.broker, group)
             for topic in topics:
@@ -64,7 +64,7 @@ class UnreadLosses:
                     readers[topic].append(group)
             if self._awaits(group, topic := dead_letter_topic_name(group)) and topic not in topics:
                 readers[topic].append(group)
-            await pacer.step(1 + len(topics))
+            await yielder.step(1 + len(topics))
         return readers
 
     def _awaits(self, group: str, topic: str) -> bool:

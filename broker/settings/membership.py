@@ -69,7 +69,7 @@ class Addresses:
 
 
 @frozen(kw_only=True)
-class _Claim:
+class _AddressUse:
     """An address, together with the setting that it comes from."""
 
     setting: str
@@ -112,7 +112,7 @@ def resolve(
     if peer_listen:
         parse_address(peer_listen, owner="ledger.listen")
     _check_own_ports(node, addresses, vip=vip)
-    _check_distinct(_claims(node, groups, addresses, derived=bool(default_peers), vip=vip))
+    _check_distinct(_address_uses(node, groups, addresses, derived=bool(default_peers), vip=vip))
     return addresses
 
 
@@ -306,17 +306,17 @@ def _check_own_ports(node: str, addresses: Addresses, *, vip: bool) -> None:
                 )
 
 
-def _claims(
+def _address_uses(
     node: str,
     groups: Sequence[GroupAddresses],
     addresses: Addresses,
     *,
     derived: bool,
     vip: bool,
-) -> Iterator[_Claim]:
+) -> Iterator[_AddressUse]:
     for group in groups:
         for name, address in group.members.items():
-            yield _Claim(setting=f"{group.error_prefix}members.{name}", address=address)
+            yield _AddressUse(setting=f"{group.error_prefix}members.{name}", address=address)
         own_address = group.members.get(node)
         vip_port_number = vip_port(_port(own_address)) if own_address is not None and vip else None
         # Behind a NAT, the VIP port of the advertised address is on another machine, so skip it.
@@ -325,23 +325,23 @@ def _claims(
             and vip_port_number
             and normalise_address(addresses.listen[group.name]) == normalise_address(own_address)
         ):
-            yield _Claim(
+            yield _AddressUse(
                 setting=f"{group.error_prefix}the vip port of members.{node} (port - 2)",
                 address=f"{own_address.rpartition(':')[0]}:{vip_port_number}",
             )
     origin = " (derived from members as port + 1)" if derived else ""
     for name, address in addresses.peers.items():
-        yield _Claim(setting=f"ledger.peers.{name}{origin}", address=address)
+        yield _AddressUse(setting=f"ledger.peers.{name}{origin}", address=address)
 
 
-def _check_distinct(claims: Iterator[_Claim]) -> None:
-    claims_by_endpoint: dict[tuple[str, int], _Claim] = {}
-    for claim in claims:
-        endpoint = normalise_address(claim.address)
-        other = claims_by_endpoint.setdefault(endpoint, claim)
-        if other is not claim and endpoint[1]:  # With port 0, the system chooses a free port.
+def _check_distinct(uses: Iterator[_AddressUse]) -> None:
+    uses_by_endpoint: dict[tuple[str, int], _AddressUse] = {}
+    for use in uses:
+        endpoint = normalise_address(use.address)
+        other = uses_by_endpoint.setdefault(endpoint, use)
+        if other is not use and endpoint[1]:  # With port 0, the system chooses a free port.
             raise ValueError(
-                f"{other.setting} = {other.address!r} and {claim.setting} = {claim.address!r} "
+                f"{other.setting} = {other.address!r} and {use.setting} = {use.address!r} "
                 f"are the same address; give each member its own, for example {EXAMPLE}. For "
                 "members on one machine, choose ports that are ten apart"
             )

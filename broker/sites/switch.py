@@ -72,7 +72,7 @@ async def _ready_members(broker: BrokerContext, voters: tuple[str, ...]) -> list
         elif not status.electable:
             objections[node] = "its disk is nearly full"
         elif objection := (
-            await guard.promotion_objection(node) or _archive_objection(broker, status, index)
+            await guard.new_voter_objection(node) or _archive_objection(broker, status, index)
         ):
             objections[node] = objection
     if 2 * len(objections) >= len(voters):

@@ -81,7 +81,7 @@ TRIMMED_ATTEMPTS: Final = 7
 TIMER_LANES: Final = 7
 """The timers of different topics wait in separate lanes (see `timer_wheel`)."""
 
-WORK_QUEUES: Final = 7
+POP_FAILURES: Final = 7
 """Pops record failures and deaths, defer long message groups, and have several retry queues."""
 
 FAIR_SHARES: Final = 7

@@ -7,7 +7,7 @@ message, and a *mark* with the index offset of every 64th message. Any message c
 found by following at most 63 links (see `store.lite_index`).
 
 Pops treat a lite topic as a queue named `%LMQ%$<parent>$<name>`. The queue id is the index offset
-of the first message, so a claim for an expired lite topic cannot apply to its successor.
+of the first message, so a lease request for an expired lite topic cannot apply to its successor.
 
 Invariants: Every lite message in the log has a unit in the lite index, even if the message was
 rejected, so the index can be rebuilt from a trimmed log. Rows refer to parents and consumer groups

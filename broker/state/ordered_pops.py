@@ -232,14 +232,14 @@ class OrderedQueue(OrderedState):
 
         `admitted` maps offsets to keys.
         """
-        claimed: dict[int | None, list[int]] = {}
+        leased: dict[int | None, list[int]] = {}
         for offset in offsets:
             key = self.held[offset].key if offset in self.held else admitted.get(offset)
-            claimed.setdefault(key, []).append(offset)
+            leased.setdefault(key, []).append(offset)
         added: dict[int, list[int]] = {}
         for offset, key in admitted.items():
             added.setdefault(key, []).append(offset)
-        for key, key_offsets in claimed.items():
+        for key, key_offsets in leased.items():
             if key is None:
                 return False
             sequence = self.by_key.get(key) or OrderedState()

@@ -91,7 +91,7 @@ class PackedTable(Generic[RowT]):
 
 def bucket_rows(buckets: Mapping[int, bytes]) -> Iterator[tuple[int, bytes]]:
     """Yield the number and the contents of each bucket, in ascending order."""
-    # Sorting all bucket numbers at once would stall the event loop.
+    # Sorting all bucket numbers in one step would stall the event loop.
     numbers = sorted(buckets) if len(buckets) < BUCKETS // 16 else range(BUCKETS)
     return ((number, buckets[number]) for number in numbers if number in buckets)
 

@@ -7,7 +7,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from dledger_py.broker.state.cbor import Primitives
-from dledger_py.broker.state.claims import offsets_to_runs
+from dledger_py.broker.state.lease_requests import offsets_to_runs
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED
 from dledger_py.broker.state.pops import Pops
 

@@ -45,16 +45,16 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.state.claims import (
-    Claim,
-    DeferringClaim,
-    KeyedClaim,
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
+from dledger_py.broker.state.handles import PopId, StoredError
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    KeyedLeaseRequest,
+    LeaseRequest,
     Run,
     count_offsets,
     runs_to_offsets,
 )
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
-from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.teams import Shares
@@ -333,27 +333,27 @@ class Pops:
     def pop(
         self,
         group_queue: GroupQueue,
-        claim: Claim,
+        request: LeaseRequest,
         shares: Shares,
         *,
         stamped_ms: int,
         invisible_ms: int,
     ) -> Reason | tuple[int, ...]:
-        """Put a validated claim's messages in flight, or return the reason for declining it."""
+        """Put a validated request's messages in flight, or return the reason for declining it."""
         queue = self._queues.get(group_queue)
-        count = count_offsets(claim.runs)
+        count = count_offsets(request.runs)
         if count and not self.has_room(group_queue[0], shares):
             return Reason.TABLE_FULL
         if queue is not None:
             if queue.in_flight + count > IN_FLIGHT_MAX:
                 return Reason.TABLE_FULL
             if queue.order.is_active:
-                return self._take_over(group_queue, queue, claim, stamped_ms, invisible_ms)
-            queue.next_offset = claim.next_offset
+                return self._take_over(group_queue, queue, request, stamped_ms, invisible_ms)
+            queue.next_offset = request.next_offset
         elif count:
-            queue = self._queues[group_queue] = PopQueue(claim.next_offset)
+            queue = self._queues[group_queue] = PopQueue(request.next_offset)
         if queue is not None and count:
-            offsets = runs_to_offsets(claim.runs)
+            offsets = runs_to_offsets(request.runs)
             checkpoint = Checkpoint(offsets, (1 << count) - 1, stamped_ms + invisible_ms)
             queue.add(PopId(offsets[0], stamped_ms), checkpoint)
             self.rows.add(group_queue[0], 1)
@@ -362,7 +362,7 @@ class Pops:
     def pop_in_order(
         self,
         group_queue: GroupQueue,
-        claim: Claim,
+        request: LeaseRequest,
         shares: Shares,
         *,
         stamped_ms: int,
@@ -371,11 +371,11 @@ class Pops:
     ) -> Reason | tuple[int, ...]:
         """Pop messages in order, and return the number of failed attempts for each message.
 
-        If the claim is declined, return the reason. At feature levels 1 and 2, every earlier pop of
-        a message counts as an attempt.
+        If the lease request is declined, return the reason. At feature levels 1 and 2, every
+        earlier pop of a message counts as an attempt.
         """
         queue = self._queues.get(group_queue)
-        offsets = runs_to_offsets(claim.runs)
+        offsets = runs_to_offsets(request.runs)
         if queue is not None and queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
         if not offsets:
@@ -383,7 +383,7 @@ class Pops:
         if not self.has_room(group_queue[0], shares):
             return Reason.TABLE_FULL
         if queue is None:
-            queue = self._queues[group_queue] = PopQueue(claim.next_offset)
+            queue = self._queues[group_queue] = PopQueue(request.next_offset)
             self.rows.add(group_queue[0], 1)
         messages = queue.order.held
         if queue.order.is_active:
@@ -401,7 +401,7 @@ class Pops:
                 messages[offset].count += not exact_attempts and not is_retry
                 messages[offset].deliver(stamped_ms, invisible_ms)
         else:
-            queue.next_offset = claim.next_offset
+            queue.next_offset = request.next_offset
             queue.in_flight = len(offsets)
             for offset in offsets:
                 messages[offset] = OrderedMessage(stamped_ms, stamped_ms + invisible_ms, 0)
@@ -416,7 +416,7 @@ class Pops:
     def pop_keyed(
         self,
         group_queue: GroupQueue,
-        claim: KeyedClaim,
+        request: KeyedLeaseRequest,
         shares: Shares,
         *,
         stamped_ms: int,
@@ -424,18 +424,20 @@ class Pops:
         attempt_id: str,
     ) -> Reason | tuple[int, ...]:
         """Admit and pop messages in order per key. The result is the same as for `pop_in_order`."""
-        queue = self._queues.get(group_queue) or PopQueue(claim.next_offset)
-        order, offsets = queue.order, runs_to_offsets(claim.runs)
+        queue = self._queues.get(group_queue) or PopQueue(request.next_offset)
+        order, offsets = queue.order, runs_to_offsets(request.runs)
         if queue.checkpoints:
             return Reason.OUTDATED  # The queue has in-flight messages from unordered pops.
         passed, refills = (
-            (claim.passed, claim.refills) if isinstance(claim, DeferringClaim) else ((), ())
+            (request.passed, request.refills)
+            if isinstance(request, DeferringLeaseRequest)
+            else ((), ())
         )
         added = {offset: refill.key for refill in refills for offset in refill.offsets}
-        added.update(claim.admitted)
+        added.update(request.admitted)
         if (
             not all(order.may_refill(refill, queue.next_offset) for refill in refills)
-            or any(key in order.deferred for _offset, key in claim.admitted)
+            or any(key in order.deferred for _offset, key in request.admitted)
             or not order.may_pop_keyed(offsets, added, stamped_ms, attempt_id)
         ):
             return Reason.OUTDATED
@@ -448,13 +450,13 @@ class Pops:
             self._queues[group_queue] = queue
         if refills:
             order.refill(refills, queue.next_offset)
-        for offset, key in claim.admitted:
+        for offset, key in request.admitted:
             order.admit(offset, key)
         for offset, key in passed:
             order.deferred.setdefault(key, offset)
         self.rows.add(group_queue[0], order.is_active - was_active)
         queue.in_flight += len(added)
-        queue.next_offset = claim.next_offset
+        queue.next_offset = request.next_offset
         return order.pop_keyed(
             offsets, stamped_ms=stamped_ms, invisible_ms=invisible_ms, attempt_id=attempt_id
         )
@@ -654,12 +656,12 @@ class Pops:
         self,
         group_queue: GroupQueue,
         queue: PopQueue,
-        claim: Claim,
+        request: LeaseRequest,
         stamped_ms: int,
         invisible_ms: int,
     ) -> Reason | tuple[int, ...]:
         """Let an unordered pop take over expired messages from an ordered pop."""
-        offsets = runs_to_offsets(claim.runs)
+        offsets = runs_to_offsets(request.runs)
         messages = queue.order.held
         if not offsets or not messages.keys() >= set(offsets):
             return Reason.OUTDATED

@@ -64,10 +64,10 @@ class LocksGranted:
 
 @frozen(kw_only=True)
 class Popped:
-    """The outcome of each claim, grouped by pop.
+    """The outcome of each lease request, grouped by pop.
 
-    The outcome is a `Reason` if the claim was declined, and a tuple otherwise. For an ordered pop,
-    the tuple contains the number of earlier attempts for each message.
+    The outcome is a `Reason` if the lease request was declined, and a tuple otherwise. For an
+    ordered pop, the tuple contains the number of earlier attempts for each message.
     """
 
     outcomes: tuple[tuple[Reason | tuple[int, ...], ...], ...]

@@ -10,12 +10,12 @@ from typing import NamedTuple
 from attrs import frozen
 
 from dledger_py.broker.state.archive import Chunk, ChunkId
-from dledger_py.broker.state.claims import Run, count_offsets, runs_to_offsets
 from dledger_py.broker.state.config_tables import DataVersion
 from dledger_py.broker.state.deletions import Deletion
 from dledger_py.broker.state.errors import MalformedCommand
 from dledger_py.broker.state.feature_level import FIRST, HIGHEST
 from dledger_py.broker.state.handles import PopId, StoredError
+from dledger_py.broker.state.lease_requests import Run, count_offsets, runs_to_offsets
 from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX

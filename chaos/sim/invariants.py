@@ -43,9 +43,9 @@ from dledger_py.raft.types import (
     Entry,
     Index,
     Kind,
+    MakeVoter,
     NodeId,
     Persist,
-    Promote,
     Remove,
     Replace,
     RequestVote,
@@ -269,7 +269,7 @@ class Checker:
         match change:
             case AddLearner(node=name):
                 is_done = name in after.learners
-            case Promote(node=name):
+            case MakeVoter(node=name):
                 is_done = name in after.voters
             case Remove(node=name):
                 is_done = name not in after.members

@@ -17,9 +17,9 @@ from dledger_py.raft.types import (
     Change,
     ClockStalled,
     ElectableChanged,
+    MakeVoter,
     NodeId,
     PeerUnreachable,
-    Promote,
     Remove,
     Replace,
     StandbysChanged,
@@ -161,7 +161,7 @@ class Nemesis:
         if configuration.learners and chance < 0.3:
             change = Replace(old=voter, new=pick(configuration.learners))
         elif configuration.learners and chance < 0.6:
-            change = Promote(node=pick(configuration.learners))
+            change = MakeVoter(node=pick(configuration.learners))
         elif others and (chance < 0.7 or len(configuration.voters) < 3):
             change = AddLearner(node=pick(others))
         elif chance < 0.95:

@@ -20,8 +20,8 @@ The class works under Trio and asyncio, and uses the same request codes as Rocke
 
 See also: several modules contain functions that take an `Admin`. They handle individual messages
 (`messages`), consumer group settings and offsets (`groups`), broker settings (`settings`),
-retention rules (`retention`), queues that no consumer reads (`topics`), and lite topics and
-message groups (`work_queues`).
+retention rules (`retention`), queues that no consumer reads (`topics`), lite topics
+(`consumers.lite_topics`), and blocked message groups (`consumers.message_groups`).
 """
 
 import logging

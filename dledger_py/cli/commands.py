@@ -13,7 +13,9 @@ from dledger_py.cli.admin import (
     dead_letters,
     job_actions,
     jobs,
+    lite_topics,
     members,
+    message_groups,
     message_states,
     messages,
     offsets,
@@ -25,7 +27,6 @@ from dledger_py.cli.admin import (
     retire,
     spread,
     topics,
-    work_queues,
 )
 from dledger_py.cli.admin.command_group import admin
 from dledger_py.cli.consume import consume

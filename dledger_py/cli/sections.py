@@ -24,7 +24,7 @@ JOBS: Final = (
     *("jobs", "showJob", "runJob", "cancelJob", "purgeQueue"),
     *("deadLetters", "resendDeadLetters", "discardDeadLetters"),
 )
-WORK_QUEUES: Final = (
+MESSAGE_GROUPS_AND_LITE_TOPICS: Final = (
     *("blockedMessageGroups", "getBrokerLiteInfo", "getParentTopicInfo"),
     *("getLiteTopicInfo", "getLiteClientInfo", "getLiteGroupInfo"),
 )
@@ -40,7 +40,7 @@ ADMIN_SECTIONS: Final[Mapping[str, Sequence[str]]] = {
     "Topics": TOPICS,
     "Consumer groups": GROUPS,
     "Jobs": JOBS,
-    "Message groups and lite topics": WORK_QUEUES,
+    "Message groups and lite topics": MESSAGE_GROUPS_AND_LITE_TOPICS,
     "Producers": PRODUCERS,
     "Quotas": ("quota",),
     "Archive": ("unreadableChunks", "giveUpChunk"),

@@ -106,7 +106,7 @@ class FixedPorts:
 
 @frozen(kw_only=True)
 class FreePorts:
-    """Lets the kernel choose the ports, so that any number of clusters can run at once."""
+    """Lets the kernel choose the ports, so that any number of clusters can run in parallel."""
 
 
 @frozen(kw_only=True)

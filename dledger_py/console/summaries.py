@@ -7,7 +7,7 @@ from typing import Final
 from attrs import frozen
 
 from dledger_py.admin import Admin, GroupProgress, QueueState, UnknownName, groups, message_states
-from dledger_py.admin.consumers import work_queues
+from dledger_py.admin.consumers import lite_topics, message_groups
 from dledger_py.admin.messages.dead_letters import DEAD_LETTER_PREFIX
 from dledger_py.admin.requests.config_tables import read_groups
 from dledger_py.admin.requests.missing_groups import GroupsMissing, partial_results
@@ -180,7 +180,7 @@ async def quotas_of(admin: Admin, kind: str, name: str) -> list[QuotaStatus]:
 async def parent_summary(admin: Admin, topic: str) -> Sequence[ParentTopicInfo]:
     """Return a parent's totals in each broker group, or nothing for any other topic."""
     try:
-        return list((await work_queues.parent_info(admin, topic)).values())
+        return list((await lite_topics.parent_info(admin, topic)).values())
     except ResponseError as error:
         if error.code in (ResponseCode.INVALID_PARAMETER, ResponseCode.REQUEST_CODE_NOT_SUPPORTED):
             return []
@@ -194,7 +194,7 @@ async def blocked_by_topic(admin: Admin, progress: GroupProgress) -> dict[str, B
     results = {}
     for topic in list(topics)[:BLOCKED_TOPICS_MAX]:
         with suppress(AccessDenied, NoRoute, ResponseError, UnknownName):
-            blocked = await work_queues.blocked_groups(admin, progress.group, topic)
+            blocked = await message_groups.blocked_groups(admin, progress.group, topic)
             if blocked.count:
                 results[topic] = blocked
     return results

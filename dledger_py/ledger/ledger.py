@@ -289,7 +289,7 @@ class Ledger:
         """Add a new member to the group, and wait until the change is committed.
 
         The new member must have an empty data directory and listen for its peers at `address`
-        (`host:port`). It joins as a learner and is promoted to a voter once it has caught up,
+        (`host:port`). It joins as a learner and becomes a voter once it has caught up,
         unless `stays_learner` is true or its `site` is not that of the voters. Sites require that
         all members run release 0.9.0 or later.
 
@@ -355,7 +355,7 @@ class Ledger:
             self._parts.driver.apply_postponed()
 
     def guard_membership(self, guard: MembershipGuard) -> None:
-        """Consult `guard` before each promotion and removal. Call this before the ledger runs."""
+        """Consult `guard` before adding or removing a voter. Call this before the ledger runs."""
         self._guard = guard
 
     def guard_standby(self, guard: StandbyGuard) -> None:

@@ -61,7 +61,7 @@ class Samples:
 
 
 @define(eq=False)
-class Pacer:
+class Yielder:
     """Yields to other tasks periodically during long computations.
 
     It counts steps instead of measuring time, so that simulations are reproducible.

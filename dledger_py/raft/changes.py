@@ -37,10 +37,10 @@ from dledger_py.raft.types import (
     Index,
     Kind,
     Lost,
+    MakeVoter,
     MembersChanged,
     NodeId,
     NotLeader,
-    Promote,
     Replace,
     Switch,
     Ticket,
@@ -76,7 +76,7 @@ def begin(raft: "Raft", event: ChangeMembers) -> None:
         return
     try:
         configuration = raft.configuration.changed(event.change)
-        if type(event.change) in (Promote, Replace):
+        if type(event.change) in (MakeVoter, Replace):
             newcomer = configuration.voters[-1]
             if not is_caught_up(raft, leader, newcomer):
                 raise membership.Forbidden(f"{newcomer} has not caught up with the leader yet")

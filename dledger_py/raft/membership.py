@@ -1,7 +1,7 @@
 """Cluster configurations, the changes between them, and their encoding (§6; thesis chapter 4).
 
 Adding a learner or updating member metadata (`AddLearner`, `Describe`) requires only one log entry,
-because it does not affect majorities. Changing the voters (`Promote`, `Remove`, `Replace`,
+because it does not affect majorities. Changing the voters (`MakeVoter`, `Remove`, `Replace`,
 `Switch`) requires two entries: a joint configuration of the old and the new voters, followed by the
 new configuration. The leader appends the second entry once the first is committed.
 
@@ -14,8 +14,8 @@ Invariants:
   so that neither set can decide alone.
 - A new voter is always a learner first, so it already has the log when its vote starts to count.
 - Learners receive entries, but their votes are neither requested nor counted. A learner does
-  respond to vote requests, however, because it may have been promoted by an entry that it has not
-  received yet.
+  respond to vote requests, however, because it may have been made a voter by an entry that it has
+  not received yet.
 
 See also: changes.py, which decides when a change may start and carries it out.
 """
@@ -31,8 +31,8 @@ from dledger_py.raft.types import (
     AddLearner,
     Change,
     Describe,
+    MakeVoter,
     NodeId,
-    Promote,
     Remove,
     Replace,
     Switch,
@@ -161,7 +161,7 @@ class Configuration:
                 _require(node in voters, f"{node} is not a member")
                 _require(len(voters) > 1, f"cannot remove {node}: it is the last voter")
                 return self._joint(_without(voters, node), learners)
-            case Promote(node=node):
+            case MakeVoter(node=node):
                 _require(node in learners, f"{node} is not a learner")
                 _require(
                     len(voters) < MEMBERS_MAX,

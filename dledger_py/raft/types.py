@@ -404,7 +404,7 @@ class AddLearner(Struct, frozen=True, kw_only=True):
     """The metadata of the new member (see `Describe`)."""
 
 
-class Promote(Struct, frozen=True, kw_only=True):
+class MakeVoter(Struct, frozen=True, kw_only=True):
     """Makes the learner `node` a voter. The learner must have caught up."""
 
     node: NodeId
@@ -441,7 +441,7 @@ class Describe(Struct, frozen=True, kw_only=True):
     details: tuple[tuple[NodeId, bytes], ...]
 
 
-Change: TypeAlias = AddLearner | Promote | Remove | Replace | Switch | Describe
+Change: TypeAlias = AddLearner | MakeVoter | Remove | Replace | Switch | Describe
 
 
 class ChangeMembers(Struct, frozen=True, kw_only=True):

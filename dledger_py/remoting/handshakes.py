@@ -43,7 +43,7 @@ from dledger_py.runtime.host import Host
 from dledger_py.runtime.tls import TlsError
 
 STEPS_MAX: Final = 32
-"""The maximum number of handshake steps to pass to the worker thread at once.
+"""The maximum number of handshake steps to pass to the worker thread in one batch.
 
 Steps are batched because, on a busy event loop, the round trip to the thread can take longer than a
 step.

@@ -27,7 +27,7 @@ from tests.proxy.harness import message, open_site
 # These requests return no messages. Other tests cover the messages that they copy, move or send to
 # other clients.
 WITHOUT_MESSAGES_IN_THE_RESPONSE = {
-    Code.GET_BLOCKED_MESSAGE_GROUPS,  # See test_work_queue_requests.
+    Code.GET_BLOCKED_MESSAGE_GROUPS,  # See test_lite_and_message_group_requests.
     Code.GET_RECORD_STATES,
     Code.LIST_JOBS,  # These two need arguments, so they have their own test.
     Code.GET_JOB,

@@ -11,15 +11,15 @@ from dledger_py.remoting.commands.message_groups import BlockedGroups, GetBlocke
 from dledger_py.remoting.commands.operations import GetConsumeStats, GetTopicStats
 from dledger_py.remoting.commands.statistics import ConsumeStats, TopicStats
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 from tests.broker.transaction.transaction_requests import prepared, stored, verdict
 
 
 @pytest.fixture
 def harness(tmp_path):
     """Return a broker with the messages a and b before a gap, and c and d after it."""
-    harness = WorkQueueHarness(tmp_path, deduplication_messages=100).populate()
+    harness = OrderingHarness(tmp_path, deduplication_messages=100).populate()
     harness.send(b"a", b"b")
     harness.advance(1000)
     harness.ledger.apply(LOSS_COMMAND)
@@ -44,7 +44,7 @@ def test_pops_continue_after_the_gap(harness, ordered):
 
 
 def test_keyed_pops_keep_the_order_of_each_message_group_across_gaps(tmp_path):
-    harness, bodies = WorkQueueHarness(tmp_path).populate(), []
+    harness, bodies = OrderingHarness(tmp_path).populate(), []
     for words in ("a1 b1", "a2 c1", "a3 b2"):
         harness.send_keyed(words)
         harness.ledger.apply(LOSS_COMMAND)
@@ -57,7 +57,7 @@ def test_keyed_pops_keep_the_order_of_each_message_group_across_gaps(tmp_path):
 
 async def test_a_gap_is_not_a_backlog_beyond_the_look_ahead(tmp_path, monkeypatch):
     monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MAX", 2)
-    harness, full_queues = WorkQueueHarness(tmp_path).populate(), []
+    harness, full_queues = OrderingHarness(tmp_path).populate(), []
     harness.send_keyed("a1 b1")
     harness.pop_keyed()
     harness.ledger.apply(LOSS_COMMAND)
@@ -71,7 +71,7 @@ async def test_a_gap_is_not_a_backlog_beyond_the_look_ahead(tmp_path, monkeypatc
 
 
 def test_messages_in_flight_are_redelivered_across_the_gap(tmp_path):
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     harness.send(b"a")
     assert [b"a"] == harness.pop().bodies
     harness.ledger.apply(LOSS_COMMAND)
@@ -102,7 +102,7 @@ async def test_a_search_by_time_never_lands_in_the_gap(harness):
 
 
 def test_a_topic_that_was_deleted_before_the_loss_starts_after_the_gap(tmp_path):
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     harness.send(b"a")
     harness.ask(DeleteTopic(topic="orders"))
     harness.ledger.apply(LOSS_COMMAND)
@@ -114,7 +114,7 @@ def test_a_topic_that_was_deleted_before_the_loss_starts_after_the_gap(tmp_path)
 
 
 def test_a_verdict_for_a_lost_half_message_does_not_end_another_transaction(tmp_path):
-    original, restored = (WorkQueueHarness(tmp_path / name).populate() for name in "ab")
+    original, restored = (OrderingHarness(tmp_path / name).populate() for name in "ab")
     original.ledger.data += bytes(40 + len(LOSS_COMMAND))  # The next entries start at one byte.
     restored.ledger.apply(LOSS_COMMAND)
     lost, new = prepared(original, b"old"), prepared(restored, b"new")
@@ -126,7 +126,7 @@ def test_a_verdict_for_a_lost_half_message_does_not_end_another_transaction(tmp_
 
 
 def test_the_handle_of_a_lost_message_does_not_acknowledge_another_message(tmp_path):
-    original, restored = (WorkQueueHarness(tmp_path / name).populate() for name in "ab")
+    original, restored = (OrderingHarness(tmp_path / name).populate() for name in "ab")
     restored.ledger.apply(LOSS_COMMAND)
     original.send(b"old")
     restored.send(b"new")

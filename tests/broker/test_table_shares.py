@@ -29,7 +29,7 @@ from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage
 from tests.broker.harness import BROKER, header
-from tests.broker.pop.work_queue_harness import PARENT, WorkQueueHarness
+from tests.broker.pop.ordering_harness import PARENT, OrderingHarness
 from tests.broker.transaction.transaction_requests import half_send, verdict
 
 LIMIT = 40
@@ -39,7 +39,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def harness(tmp_path):
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     for name in "ab":
         harness.create_topic(name, "", queues=2 * LIMIT)
         harness.apply(EnsureGroups(stamped_ms=1, groups=(GroupConfig(name=name),)))

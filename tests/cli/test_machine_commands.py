@@ -172,13 +172,13 @@ async def test_a_machine_that_lost_its_disk_is_filled_again(open_machines):
 async def test_a_blocked_move_says_why_and_is_cancelled_or_continued(
     open_machines, monkeypatch, sequel
 ):
-    async def object_to_promotion(self, learner):
+    async def object_to_new_voter(self, learner):
         return "the test holds it back"
 
     notes = []
     async with open_machines() as machines:
         with monkeypatch.context() as patch:
-            patch.setattr(move_guard.MoveGuard, "promotion_objection", object_to_promotion)
+            patch.setattr(move_guard.MoveGuard, "new_voter_objection", object_to_new_voter)
             first, second = [await machines.prepare("n2", new, notes) for new in ("n3", "n4")]
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(first.run)

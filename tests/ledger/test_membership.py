@@ -96,7 +96,7 @@ async def test_a_group_of_one_becomes_a_group_of_two(open_group):
         assert 6 == await leader.ledger.commit(b"both")
 
 
-async def test_learner_served_from_disk_is_promoted_without_further_writes(
+async def test_learner_served_from_disk_becomes_a_voter_without_further_writes(
     open_group,
 ):
     async with open_group(2) as group:
@@ -136,7 +136,7 @@ async def test_all_members_know_the_membership_after_a_restart(open_group):
         assert set(group.names) == set(members_of(leader).voters)
 
 
-async def test_permanent_learner_receives_the_log_but_is_not_promoted(open_group):
+async def test_permanent_learner_receives_the_log_but_never_becomes_a_voter(open_group):
     async with open_group(4, election_timeout_ms=400) as group:
         await start_initial_members(group)
         leader = await group.wait_leader()

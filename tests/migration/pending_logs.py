@@ -53,7 +53,7 @@ class Outcome:
             for command in self.summary.commands
             for pop in command.pops
             if pop.group == group
-            for first, count in pop.claims[0].runs
+            for first, count in pop.lease_requests[0].runs
             for offset in range(first, first + count)
         ]
 

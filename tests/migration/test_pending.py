@@ -52,7 +52,10 @@ def resume(old: OldBroker, outcome: Outcome, *, after_ms: int = 0) -> PopHarness
     for key, offset in {**old.offsets, **summary.offsets}.items():
         harness.machine.offsets.put(*key, offset)
     for command in summary.commands:
-        assert all(isinstance(claim, tuple) for (claim,) in apply(encode_command(command)).outcomes)
+        assert all(
+            isinstance(lease_request, tuple)
+            for (lease_request,) in apply(encode_command(command)).outcomes
+        )
     return harness
 
 

@@ -9,8 +9,8 @@ from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
 from dledger_py.broker.monitoring.name_metrics import version_text
 from dledger_py.broker.settings.config import BrokerMetricsSettings
-from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.statistics.rates import Rates
 from dledger_py.ledger.machine import RoleView
@@ -60,9 +60,11 @@ async def test_lag_consists_of_ready_and_in_flight_messages(member, survey_after
     member.machine.offsets.put("pulls", TOPIC, 0, 10)
     member.context.client_table.pulled("pulls", TOPIC, 0, 30)
     add_reader(member, "pops", 0)
-    claim = Claim(topic=TOPIC, queue_id=0, first_offset=0, next_offset=8, runs=((0, 5),))
+    lease_request = LeaseRequest(
+        topic=TOPIC, queue_id=0, first_offset=0, next_offset=8, runs=((0, 5),)
+    )
     member.machine.pops.pop(
-        ("pops", TOPIC, 0), claim, member.machine, stamped_ms=1, invisible_ms=1000
+        ("pops", TOPIC, 0), lease_request, member.machine, stamped_ms=1, invisible_ms=1000
     )
 
     assert {"pulls": (70, 20, False), "pops": (92, 5, False)} == await survey_after(1)

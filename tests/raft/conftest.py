@@ -27,12 +27,12 @@ from dledger_py.raft.types import (
     Event,
     HardState,
     Kind,
+    MakeVoter,
     Message,
     NodeId,
     PeerUnreachable,
     Persist,
     Persisted,
-    Promote,
     Propose,
     ReadBarrier,
     ReadEntries,
@@ -195,10 +195,10 @@ class Harness:
         self.step(name, TransferLeadership(ticket=next(self._tickets), to=NodeId(to)))
 
     def change(self, name: str, verb: str, *nodes: str) -> None:
-        """Ask a member to `add`, `promote`, `remove` or `replace` nodes."""
+        """Ask a member to `add`, `make-voter`, `remove` or `replace` nodes."""
         changes: dict[str, Callable[..., Change]] = {
             "add": lambda node: AddLearner(node=node),
-            "promote": lambda node: Promote(node=node),
+            "make-voter": lambda node: MakeVoter(node=node),
             "remove": lambda node: Remove(node=node),
             "replace": lambda old, new: Replace(old=old, new=new),
         }

@@ -25,10 +25,10 @@ from dledger_py.raft.types import (
     HardState,
     Kind,
     Lost,
+    MakeVoter,
     NodeId,
     Outcome,
     Persisted,
-    Promote,
     Received,
     Remove,
     Replace,
@@ -115,7 +115,7 @@ def test_joint_decision_needs_both_majorities_and_ignores_learners(
 
 CHANGES = [
     AddLearner(node=N5),
-    Promote(node=N4),
+    MakeVoter(node=N4),
     Remove(node=N1),
     Remove(node=N4),
     Replace(old=N2, new=N4),
@@ -147,7 +147,7 @@ def test_majorities_overlap_at_every_step_of_a_change(change: Change) -> None:
         (AddLearner(node=N1), "n1 is already a member"),
         (AddLearner(node=N4), "n4 is already a member"),
         (AddLearner(node=NodeId("")), "invalid member name ''"),
-        (Promote(node=N1), "n1 is not a learner"),
+        (MakeVoter(node=N1), "n1 is not a learner"),
         (Remove(node=N6), "n6 is not a member"),
         (Replace(old=N4, new=N4), "n4 is not a voter"),
         (Replace(old=N1, new=N5), "n5 is not a learner"),
@@ -199,7 +199,7 @@ def test_latest_configuration_in_the_log_applies_until_it_is_truncated() -> None
     log = LogView()
     log.set_initial_configuration(THREE)
     second = THREE.changed(AddLearner(node=N4))
-    third = second.changed(Promote(node=N4))
+    third = second.changed(MakeVoter(node=N4))
     log.append(Entry(index=1, term=1, kind=Kind.NOOP, payload=b""))
     log.append(config_entry(2, 1, second))
     log.append(config_entry(3, 1, third))
@@ -314,19 +314,19 @@ def test_votes_of_non_members_and_learners_do_not_count() -> None:
     assert (RoleName.CANDIDATE, RoleName.LEADER) == (before, raft.role.name)
 
 
-def test_a_learner_is_promoted_only_once_it_has_caught_up(led: Build) -> None:
+def test_a_learner_becomes_a_voter_only_once_it_has_caught_up(led: Build) -> None:
     """Thesis §4.2.1: Otherwise commits would have to wait for it."""
     harness = led()
     raft = harness.cores["n1"]
     added = harness.step("n1", ChangeMembers(ticket=1, change=AddLearner(node=N4)))
     harness.drop("n4")
     harness.run_until_idle()
-    early = harness.step("n1", ChangeMembers(ticket=2, change=Promote(node=N4)))
+    early = harness.step("n1", ChangeMembers(ticket=2, change=MakeVoter(node=N4)))
     harness.play("joiner n4")
     for _ in range(3):
         harness.play("tick n1 2")
         harness.run_until_idle()
-    late = harness.step("n1", ChangeMembers(ticket=3, change=Promote(node=N4)))
+    late = harness.step("n1", ChangeMembers(ticket=3, change=MakeVoter(node=N4)))
     harness.run_until_idle()
 
     assert [] == outcomes(added)

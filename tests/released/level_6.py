@@ -42,7 +42,7 @@ async def store_archive(mq, admin):
                 await wait_next_poll()
 
 
-async def store_work_queues(mq, admin, leader):
+async def store_lite_topics_and_message_groups(mq, admin, leader):
     """Store priorities, lite topics, a keyed pop in flight, a committed transaction and quotas."""
     kind = "+message.type=PRIORITY"
     await admin.update_topic("KeptJobs", read_queues=3, write_queues=3, attributes=kind)
@@ -79,7 +79,7 @@ async def check_archive(mq, admin):
     assert [b"from the archive"] == await _first(delayed, 1)
 
 
-async def check_work_queues(mq, admin, leader):
+async def check_lite_topics_and_message_groups(mq, admin, leader):
     assert [b"p2", b"p1", b"p0"] == await _first(mq.pop_consumer("kept-jobs", "KeptJobs"), 3)
     alice = mq.lite_consumer("kept-gateway", "KeptSessions", ["alice"])
     assert [b"s0", b"s2", b"s4"] == await _first(alice, 3)

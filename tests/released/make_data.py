@@ -82,7 +82,7 @@ async def store(cluster):
         await send_ordered(mq, admin)
         await update_group(admin, "kept-ordered", {}, cluster="DefaultCluster")
         await pop_one(admin, leader, "kept-ordered")
-        await level_6.store_work_queues(mq, admin, leader)
+        await level_6.store_lite_topics_and_message_groups(mq, admin, leader)
         await let_pops_expire(mq, admin)
         await delete_a_topic(mq, admin)
         transaction = mq.transaction("KeptHalf", b"half", keys=["half-1"])

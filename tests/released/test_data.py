@@ -195,7 +195,7 @@ async def test_all_data_stored_by_a_release_is_preserved(archive, ended, tmp_pat
                 if expected.get("feature_level", 1) >= 6:
                     (leader,) = await admin.masters(None, None)
                     await level_6.check_archive(mq, admin)
-                    await level_6.check_work_queues(mq, admin, leader)
+                    await level_6.check_lite_topics_and_message_groups(mq, admin, leader)
             route = await admin.topic_route("KeptSettings")
             (group,) = await group_settings(admin, "kept-settings")
 

@@ -43,7 +43,7 @@ async def rebuild(sites, *names):
 
 async def assert_refused(sites, name):
     context = sites.context(name)
-    await wait_until(lambda: context.registrar.claim.conflict)
+    await wait_until(lambda: context.registrar.reservation.conflict)
     async with sites.dial(name) as connection:
         with pytest.raises(ResponseError, match="belongs to a group that has messages"):
             await send(connection, TOPIC)

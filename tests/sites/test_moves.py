@@ -26,7 +26,7 @@ async def test_a_move_finishes_at_the_site_of_the_replaced_member(
         await sites.send(b"kept")
         await sites.start("n2")
         with monkeypatch.context() as holding:
-            holding.setattr(move_guard.MoveGuard, "promotion_objection", hold)
+            holding.setattr(move_guard.MoveGuard, "new_voter_objection", hold)
             async with sites.dial("n0") as connection:
                 address = sites.group.peer("n2")
                 await connection.call(

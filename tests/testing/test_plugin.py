@@ -73,10 +73,10 @@ async def test_a_module_scoped_fixture(shared, order):
 
 @pytest.mark.slow
 def test_the_example_tests_pass_in_each_style_and_mistakes_are_explained(tmp_path):
-    plain, with_async, work_queues, worker, own_fixture = example_tests_from_docs()
+    plain, with_async, ordering, worker, own_fixture = example_tests_from_docs()
     (tmp_path / "pytest.ini").write_text("[pytest]\nrocketmq_timeout = 30\n")
     (tmp_path / "test_0.py").write_text(MISTAKES)
-    (tmp_path / "test_plain.py").write_text(f"{plain}\n{work_queues}")
+    (tmp_path / "test_plain.py").write_text(f"{plain}\n{ordering}")
     for style in ("trio", "asyncio"):
         marked = f"{with_async}\nimport pytest\npytestmark = pytest.mark.{style}\n"
         (tmp_path / f"test_{style}.py").write_text(marked)

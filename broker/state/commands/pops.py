@@ -13,16 +13,6 @@ from typing import Final, NamedTuple
 from attrs import frozen
 
 from dledger_py.broker.state.cbor import converter
-from dledger_py.broker.state.claim_checks import (
-    are_ascending,
-    claims_deleted,
-    continues,
-    fit_in_checkpoint,
-    is_well_formed_deferring,
-    is_well_formed_keyed,
-    readable_range,
-)
-from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim, Run
 from dledger_py.broker.state.conditional_puts import encode_conditional_put, split_conditional_put
 from dledger_py.broker.state.effects import DueTimeAdvanced, Effect, LimitReached, QueueFreed
 from dledger_py.broker.state.errors import MalformedCommand
@@ -32,10 +22,25 @@ from dledger_py.broker.state.feature_level import (
     EXACT_ATTEMPTS,
     KEYED_POPS,
     LOST_CHUNKS,
+    POP_FAILURES,
     TRIMMED_ATTEMPTS,
-    WORK_QUEUES,
 )
 from dledger_py.broker.state.handles import PopHandle, PopId
+from dledger_py.broker.state.lease_checks import (
+    are_ascending,
+    continues,
+    fit_in_checkpoint,
+    includes_deleted,
+    is_well_formed_deferring,
+    is_well_formed_keyed,
+    readable_range,
+)
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    KeyedLeaseRequest,
+    LeaseRequest,
+    Run,
+)
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
@@ -96,7 +101,7 @@ class DueCheckpoint(NamedTuple):
 
 @frozen(kw_only=True)
 class Pop:
-    """One pop request and the messages that it claims."""
+    """One pop request and the messages that it leases."""
 
     group: str
     invisible_ms: int
@@ -105,14 +110,14 @@ class Pop:
     ordered: bool
     attempt_id: str
     """Identifies an ordered pop. If the response is lost, the client retries with the same id."""
-    claims: tuple[Claim, ...]
+    lease_requests: tuple[LeaseRequest, ...]
 
 
 @frozen(kw_only=True)
 class PopMessages:
     """Assign messages to consumers, and temporarily hide the messages from other group members.
 
-    Each claim succeeds or fails independently of the others.
+    Each lease request succeeds or fails independently of the others.
     """
 
     stamped_ms: int
@@ -121,7 +126,12 @@ class PopMessages:
     def apply(self, tables: Tables, position: int) -> Applied:
         effects: list[Effect] = []
         outcomes = [
-            tuple([_claim(tables, pop, claim, self.stamped_ms, effects) for claim in pop.claims])
+            tuple(
+                [
+                    _lease(tables, pop, request, self.stamped_ms, effects)
+                    for request in pop.lease_requests
+                ]
+            )
             for pop in self.pops
         ]
         if len(effects) > 1:  # Many keyed pops can share a queue, which should be woken only once.
@@ -133,7 +143,7 @@ class PopMessages:
 class KeyedPop(Pop):
     """A pop that keeps order per message group."""
 
-    claims: tuple[KeyedClaim, ...]
+    lease_requests: tuple[KeyedLeaseRequest, ...]
 
 
 @frozen(kw_only=True)
@@ -147,7 +157,7 @@ class PopKeyedMessages(PopMessages):
 class DeferringPop(KeyedPop):
     """A keyed pop that can also defer and refill keys."""
 
-    claims: tuple[DeferringClaim, ...]
+    lease_requests: tuple[DeferringLeaseRequest, ...]
 
 
 @frozen(kw_only=True)
@@ -204,7 +214,7 @@ class FailMessages:
 
     def apply(self, tables: Tables, position: int) -> Applied:
         previous_states: dict[GroupQueue, _StateBefore] = {}
-        outcome = Outcome.FAIL if tables.feature_level.has(WORK_QUEUES) else Outcome.RENEW
+        outcome = Outcome.FAIL if tables.feature_level.has(POP_FAILURES) else Outcome.RENEW
         changed = _change_invisible_times(
             tables, self.changes, self.stamped_ms, previous_states, outcome
         )
@@ -244,7 +254,7 @@ class InterruptPops:
     pops: tuple[PopHandle, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        if tables.feature_level.has(WORK_QUEUES):
+        if tables.feature_level.has(POP_FAILURES):
             _interrupt(tables, self.pops, SUSPECT_DEATHS)
         return Applied(Done(changed=True))
 
@@ -535,60 +545,66 @@ def _complete(tables: Tables, group_queue: GroupQueue, before: _StateBefore) -> 
     return effects
 
 
-def _claim(
-    tables: Tables, pop: Pop, claim: Claim, stamped_ms: int, effects: list[Effect]
+def _lease(
+    tables: Tables, pop: Pop, request: LeaseRequest, stamped_ms: int, effects: list[Effect]
 ) -> Reason | tuple[int, ...]:
-    """Pop the messages of one claim, or return the reason why the claim is declined."""
-    group_queue = (pop.group, claim.topic, claim.queue_id)
+    """Pop the messages of one lease request, or return the reason why it is declined."""
+    group_queue = (pop.group, request.topic, request.queue_id)
     before = _state_before(tables, group_queue)
-    result = _pop(tables, group_queue, pop, claim, stamped_ms)
+    result = _pop(tables, group_queue, pop, request, stamped_ms)
     if isinstance(result, Reason):
         return result
     reset = tables.resets.get(*group_queue) if tables.resets.count else None
     if reset is not None:
         tables.resets.end(*group_queue, reset[0])
     if tables.pops.get(group_queue) is None:
-        tables.put_progress(group_queue, claim.next_offset)
+        tables.put_progress(group_queue, request.next_offset)
     else:
         effects += _complete(tables, group_queue, before)
     return result
 
 
 def _pop(
-    tables: Tables, group_queue: GroupQueue, pop: Pop, claim: Claim, stamped_ms: int
+    tables: Tables, group_queue: GroupQueue, pop: Pop, request: LeaseRequest, stamped_ms: int
 ) -> Reason | tuple[int, ...]:
-    """Check a claim, and pass it to the table's method for its kind of pop."""
+    """Check a lease request, and pass it to the table's method for its kind of pop."""
     offset_range = readable_range(tables, group_queue)
     if isinstance(offset_range, Reason):
         return offset_range
     queue = tables.pops.get(group_queue)
     times = {"stamped_ms": stamped_ms, "invisible_ms": pop.invisible_ms}
-    is_lite = claim.topic.startswith(QUEUE_NAME_PREFIX)
-    if is_lite and (not pop.ordered or isinstance(claim, KeyedClaim)):
+    is_lite = request.topic.startswith(QUEUE_NAME_PREFIX)
+    if is_lite and (not pop.ordered or isinstance(request, KeyedLeaseRequest)):
         return Reason.INVALID_SETTING
     # A keyed pop first finishes the messages that were popped in order per queue.
-    if isinstance(claim, KeyedClaim) and (queue is None or queue.order.allows_keyed_pops):
-        if not tables.feature_level.has(KEYED_POPS) or not is_well_formed_keyed(claim):
+    if isinstance(request, KeyedLeaseRequest) and (queue is None or queue.order.allows_keyed_pops):
+        if not tables.feature_level.has(KEYED_POPS) or not is_well_formed_keyed(request):
             return Reason.INVALID_SETTING
-        if isinstance(claim, DeferringClaim) and not is_well_formed_deferring(tables, claim):
+        if isinstance(request, DeferringLeaseRequest) and not is_well_formed_deferring(
+            tables, request
+        ):
             return Reason.INVALID_SETTING
-        if not continues(claim, next_admitted_offset(tables, group_queue), offset_range):
+        if not continues(request, next_admitted_offset(tables, group_queue), offset_range):
             return Reason.OUTDATED
-        return tables.pops.pop_keyed(group_queue, claim, tables, attempt_id=pop.attempt_id, **times)
-    if not are_ascending(claim.runs, claim.first_offset):
+        return tables.pops.pop_keyed(
+            group_queue, request, tables, attempt_id=pop.attempt_id, **times
+        )
+    if not are_ascending(request.runs, request.first_offset):
         return Reason.INVALID_SETTING
-    if claim.runs and claim.next_offset < sum(claim.runs[-1]):
+    if request.runs and request.next_offset < sum(request.runs[-1]):
         return Reason.OUTDATED
-    if not continues(claim, next_pop_offset(tables, group_queue), offset_range):
+    if not continues(request, next_pop_offset(tables, group_queue), offset_range):
         return Reason.OUTDATED
     if not pop.ordered:
-        if tables.feature_level.has(ARCHIVE) and claims_deleted(tables, claim):
+        if tables.feature_level.has(ARCHIVE) and includes_deleted(tables, request):
             return Reason.OUTDATED
-        return tables.pops.pop(group_queue, claim, tables, **times)
-    if is_lite and queue is not None and not claim.runs:  # The pop skips trimmed messages.
+        return tables.pops.pop(group_queue, request, tables, **times)
+    if is_lite and queue is not None and not request.runs:  # The pop skips trimmed messages.
         excuses = tables.feature_level.has(TRIMMED_ATTEMPTS)
-        tables.pops.trim_queue(group_queue, claim.next_offset, excuses=excuses)
-    return tables.pops.pop_in_order(group_queue, claim, tables, attempt_id=pop.attempt_id, **times)
+        tables.pops.trim_queue(group_queue, request.next_offset, excuses=excuses)
+    return tables.pops.pop_in_order(
+        group_queue, request, tables, attempt_id=pop.attempt_id, **times
+    )
 
 
 def _declined(reason: Reason, detail: str) -> Applied:

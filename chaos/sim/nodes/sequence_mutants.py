@@ -109,7 +109,7 @@ MUTANTS = (
         seconds=10.0,
     ),
     _mutant(
-        "a claim ignores the lite queue id",
+        "a lease request ignores the lite queue id",
         (LiteTopics, "get", get_any_queue_id),
         faults=SLOW_DISKS,
         seconds=20.0,

@@ -113,7 +113,7 @@ def _in_outage(name: str, finding: str, outage: Outage, *patches: Patch) -> Muta
     return evolve(_mutant(name, finding, (_disaster(outage),), *patches), seconds=6.0)
 
 
-_GRANT_ANY_NAME = (NameOwners, "claim", lambda *_args: None)
+_GRANT_ANY_NAME = (NameOwners, "objection", lambda *_args: None)
 
 MUTANTS = (
     _in_outage(

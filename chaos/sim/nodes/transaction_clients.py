@@ -1,4 +1,4 @@
-"""A simulated producer that ends several transactions at once, and repeats its verdicts.
+"""A simulated producer that ends several transactions together, and repeats its verdicts.
 
 The producer checks invariant W17: a transaction's message is stored exactly once if a commit
 succeeded, never if a rollback succeeded, and at most once otherwise. Some transactions use a topic

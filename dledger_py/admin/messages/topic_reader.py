@@ -26,7 +26,7 @@ RETRY_DELAY_S: Final = 1.0
 """The delay before retrying a failed read, for example after the queue's leader has failed."""
 
 BACKLOG_READS_MAX: Final = 2
-"""How many queues of a broker group a tail reads at once while they have a backlog.
+"""How many queues of a broker group a tail reads concurrently while they have a backlog.
 
 This limits the memory that it uses, and the responses that wait for each other on a slow link.
 """

@@ -64,7 +64,7 @@ class Details:
     contact: str = ""
     """A string that the application publishes. A broker publishes its client address."""
     stays_learner: bool = False
-    """Whether the member is a permanent learner, which receives entries but is never promoted."""
+    """Whether the member is a permanent learner, which receives entries but never votes."""
     site: str = MAIN_SITE
     fork: Fork | None = None
     """The fork of the last promotion, if the member belonged to the group at that time."""

@@ -29,7 +29,7 @@ Invariants:
   leader is a member. A removed member may still request votes, which the core denies.
 
 See also: `dledger_py.raft` for the rules of membership changes, `updater` for recording
-metadata and promoting learners, and `links` for the connections.
+metadata and making learners voters, and `links` for the connections.
 """
 
 from __future__ import annotations

@@ -8,8 +8,8 @@ the current configuration, so any leader can continue a move, also after a chang
    A sole voter is joined by the new member and removed later, so that it can hand over first.
 3. The leader clears `replaces`. Until then, the old name cannot be added again.
 
-If the old member is removed by other means, the new one is promoted like any other learner. If the
-new member is removed, the move is cancelled.
+If the old member is removed by other means, the new one becomes a voter like any other learner. If
+the new member is removed, the move is cancelled.
 
 Invariants:
 - A group has at most one move.
@@ -29,7 +29,7 @@ from attrs import evolve
 from dledger_py.ledger.errors import ChangeRefused
 from dledger_py.ledger.membership.member_info import Details, encode
 from dledger_py.ledger.membership.members import Members
-from dledger_py.raft.types import AddLearner, Describe, NodeId, Promote, Remove, Replace
+from dledger_py.raft.types import AddLearner, Describe, MakeVoter, NodeId, Remove, Replace
 
 
 def addition(members: Members, name: str, details: Details) -> AddLearner:
@@ -81,17 +81,17 @@ def cancellation(members: Members, new: str, old: str) -> Remove:
     return Remove(node=NodeId(new))
 
 
-def next_step(members: Members, new: str) -> Describe | Promote | Remove | Replace:
+def next_step(members: Members, new: str) -> Describe | MakeVoter | Remove | Replace:
     """Return the change to make once the new member of a move is ready."""
     old, voters = members.moves[new], members.voters
     if old not in members.names:
         if new not in voters and new in members.voters_at(members.active_site):
-            return Promote(node=NodeId(new))
+            return MakeVoter(node=NodeId(new))
         return description({new: evolve(members.details[new], replaces="")})
     if new in voters or old not in voters:
         return Remove(node=NodeId(old))
     if len(voters) == 1:
-        return Promote(node=NodeId(new))
+        return MakeVoter(node=NodeId(new))
     return Replace(old=NodeId(old), new=NodeId(new))
 
 

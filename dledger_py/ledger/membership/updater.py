@@ -1,8 +1,8 @@
-"""Records member metadata in the log and promotes learners, while this member is the leader.
+"""Records member metadata in the log and makes learners voters, while this member leads.
 
 Changes are made one at a time, and rejected changes are retried. Unless a learner is permanent or a
-standby member, it is promoted once it has caught up and its data directory id is in the log (see
-`ledger.membership.members`). The steps of a move (see `moves`) have the same conditions. An
+standby member, it becomes a voter once it has caught up and its data directory id is in the log
+(see `ledger.membership.members`). The steps of a move (see `moves`) have the same conditions. An
 application can delay both with a `MembershipGuard`.
 
 In a new group, the metadata of all initial members is recorded in one entry. If a member does not
@@ -30,11 +30,11 @@ from dledger_py.ledger.membership.member_info import decode
 from dledger_py.ledger.membership.members import Members
 from dledger_py.ledger.peers.links import Links
 from dledger_py.raft.raft import Raft
-from dledger_py.raft.types import Describe, NodeId, Promote, Remove, Replace
+from dledger_py.raft.types import Describe, MakeVoter, NodeId, Remove, Replace
 
 log = structlog.get_logger()
 
-Step: TypeAlias = Describe | Promote | Remove | Replace
+Step: TypeAlias = Describe | MakeVoter | Remove | Replace
 
 POLL_INTERVAL_S: Final = 0.1
 """The interval at which learners are checked and rejected changes are retried."""
@@ -48,7 +48,7 @@ INITIAL_MEMBERS_TIMEOUT_S: Final = 5.0
 class MembershipGuard(Protocol):
     """Protects data that an application stores on the members outside the log."""
 
-    async def promotion_objection(self, learner: str) -> str | None:
+    async def new_voter_objection(self, learner: str) -> str | None:
         """Return the reason why `learner` must not become a voter or replace a member, or None."""
         ...
 
@@ -133,7 +133,7 @@ class MembershipUpdater(SupervisedTask):
         """Return the change for which each new member is waiting."""
         members = self.members
         steps: dict[str, Step] = {
-            name: Promote(node=NodeId(name))
+            name: MakeVoter(node=NodeId(name))
             for name in members.learners
             if name not in members.standbys and not members.stays_learner(name)
         }
@@ -143,7 +143,7 @@ class MembershipUpdater(SupervisedTask):
         """Return the reason why the new member `name` must wait, or None."""
         objection = self._replication_objection(name)
         if objection is None and self.guard is not None:
-            objection = await self.guard.promotion_objection(name)
+            objection = await self.guard.new_voter_objection(name)
         old = self.members.moves.get(name, "")
         return objection or quorum_loss_reason(self.core, old, added=(name,))
 
@@ -174,7 +174,7 @@ class MembershipUpdater(SupervisedTask):
 def _log_fields(change: Step) -> dict[str, object]:
     """Return the log fields that describe `change`."""
     match change:
-        case Promote(node=node):
+        case MakeVoter(node=node):
             return {"promoted": node}
         case Remove(node=node):
             return {"removed": node}

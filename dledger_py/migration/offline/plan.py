@@ -72,7 +72,9 @@ class Plan:
             pops = tuple(
                 pop
                 for pop in command.pops
-                if not any(self.selection.is_renumbered((c.topic, c.queue_id)) for c in pop.claims)
+                if not any(
+                    self.selection.is_renumbered((c.topic, c.queue_id)) for c in pop.lease_requests
+                )
             )
             if pops:
                 yield evolve(command, pops=pops)

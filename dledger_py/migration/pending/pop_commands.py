@@ -15,8 +15,8 @@ from typing import Final
 
 from attrs import define, field
 
-from dledger_py.broker.state.claims import Claim, offsets_to_runs
 from dledger_py.broker.state.commands.pops import Pop, PopMessages
+from dledger_py.broker.state.lease_requests import LeaseRequest, offsets_to_runs
 from dledger_py.broker.state.pops import CHECKPOINTS_MAX, IN_FLIGHT_MAX, MESSAGES_MAX, GroupQueue
 from dledger_py.migration.metadata import Metadata
 from dledger_py.migration.pending.evidence import SurveyedLog
@@ -129,7 +129,7 @@ class PopCommands:
         self, key: GroupQueue, offsets: Sequence[int], end: int, *, invisible_ms: int, ordered: bool
     ) -> None:
         group, topic, queue_id = key
-        claim = Claim(
+        lease_request = LeaseRequest(
             topic=topic,
             queue_id=queue_id,
             first_offset=offsets[0],
@@ -142,7 +142,7 @@ class PopCommands:
                 invisible_ms=invisible_ms,
                 ordered=ordered,
                 attempt_id="",
-                claims=(claim,),
+                lease_requests=(lease_request,),
             )
         )
 

@@ -87,7 +87,7 @@ class AckMessageHandler:
         async def work() -> None:
             for result in pending_results:
                 try:
-                    receipt = await self._claim_receipt(caller, group, topic, result.receipt_handle)
+                    receipt = await self._take_receipt(caller, group, topic, result.receipt_handle)
                     await receipt.check_time(self.brokers)
                     await receipt.ack(self.brokers, caller)
                 except ProxyError as error:
@@ -130,7 +130,7 @@ class AckMessageHandler:
             topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
             invisible_ms = checked_invisible_ms(request.invisible_duration, min_ms=0)
             outcome = self._outcome(caller, group, topic, request)
-            receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
+            receipt = await self._take_receipt(caller, group, topic, request.receipt_handle)
             await receipt.check_time(self.brokers)
             # Use the renewable form of the handle, so that the request can be retried. A successful
             # attempt invalidates the original handle, even if the response is lost.
@@ -156,12 +156,12 @@ class AckMessageHandler:
     ) -> rpc.ForwardMessageToDeadLetterQueueResponse:
         """Dead-letter a message. FIFO push consumers call this after their last attempt."""
         topic, group = caller.topic(request.topic, SUB), caller.group(request.group)
-        receipt = await self._claim_receipt(caller, group, topic, request.receipt_handle)
+        receipt = await self._take_receipt(caller, group, topic, request.receipt_handle)
         await receipt.reject(self.brokers, caller)
         status = pb.Status(code=pb.OK, message="0")  # Apache's proxy sends the broker's code here.
         return rpc.ForwardMessageToDeadLetterQueueResponse(status=status)
 
-    async def _claim_receipt(
+    async def _take_receipt(
         self, caller: Caller, group: str, topic: str, text: str
     ) -> ReceiptHandle:
         """Decode a receipt handle, and stop renewing the message's invisible time."""

@@ -172,7 +172,7 @@ class ChangeMembers(Request[None]):
     change: str  # add, remove or prefer
     node: str  # such as n3
     address: str = ""  # For `add`: the host:port on which the member listens for its peers.
-    stays_learner: bool = False  # For `add`: never promote the member to a voter.
+    stays_learner: bool = False  # For `add`: never make the member a voter.
     only_silent: bool = False  # For `remove`: remove the member only if it is unresponsive.
     site: str | None = None  # For `add`: the member's site, by default that of the voters.
     # For `add`: the member to remove once this one has caught up. For `remove`: cancel that move,

@@ -194,15 +194,15 @@ class RegisterBroker(Request[RegisterReply]):
 
 
 @frozen(kw_only=True)
-class ClaimNameReply(Reply):
+class ReserveNameReply(Reply):
     objection: str | None = None
 
 
 @frozen(kw_only=True)
-class ClaimName(Request[ClaimNameReply]):
+class ReserveName(Request[ReserveNameReply]):
     """Ask whether a member without messages may serve clients under its broker name. Code 59141."""
 
-    code = RequestCode.CLAIM_NAME
+    code = RequestCode.RESERVE_NAME
     broker_name: str
     broker_addr: str
     ledger_cluster: str

@@ -153,7 +153,7 @@ class RequestCode(IntEnum):
     GET_DEFINITIONS = 59131  # extension: from admin tools and brokers to brokers
     COPY_USERS = 59132  # extension: from admin tools to brokers
     ANNOUNCE_PROMOTION = 59140  # extension: from admin tools to brokers
-    CLAIM_NAME = 59141  # extension: from brokers to name servers
+    RESERVE_NAME = 59141  # extension: from brokers to name servers
     CHECK_LOST_MESSAGES = 59160  # extension: from admin tools to brokers
     LIST_FINGERPRINTS = 59161  # extension: from admin tools to brokers
     SEND_IF_UNCHANGED = 59162  # extension: from admin tools to brokers

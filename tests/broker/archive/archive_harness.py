@@ -17,7 +17,7 @@ from dledger_py.broker.state.commands.log import TrimLog
 from dledger_py.broker.state.replies import Done
 from dledger_py.broker.store.chunk_runs import run_of
 from tests.broker.harness import Entry, FakeColdReads
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
+from tests.broker.pop.ordering_harness import OrderingHarness
 
 
 @define(eq=False)
@@ -81,7 +81,7 @@ class _RemoteSource:
 
 
 @define(eq=False, slots=False)
-class ArchiveHarness(WorkQueueHarness):
+class ArchiveHarness(OrderingHarness):
     chunks: MemoryChunks = field(factory=MemoryChunks)
     runs_bucket_reads: bool = True
 

@@ -187,7 +187,7 @@ async def test_missing_and_damaged_chunks_are_fetched_from_a_member_with_an_inta
                 await connection.call(PeerRequest(Kind.READ, ["../hard-state"]))
 
 
-async def test_a_learner_is_promoted_only_when_it_has_every_chunk(tmp_path):
+async def test_a_learner_becomes_a_voter_only_when_it_has_every_chunk(tmp_path):
     async with running(tmp_path, 2, founders=["n0"]) as (group, leader):
         (chunk,) = await record(leader, 1000)
         ledger, disk = leader.broker.context.ledger, group.environments["n1"].files

@@ -13,11 +13,11 @@ from dledger_py.broker.archive.rewriter import Rewriter
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.archive import Archive, Chunk
-from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.commands.archive import ExpireMessages, RecordChunk
 from dledger_py.broker.state.commands.pops import Ack, AcknowledgeMessages, Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import PutTopic
 from dledger_py.broker.state.feature_level import ARCHIVE
+from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.store.chunk_runs import key_hash, run_of
 from dledger_py.client.errors import ResponseError
 from dledger_py.remoting.wire.message import (
@@ -142,8 +142,14 @@ async def test_a_message_in_flight_stays_until_it_is_acknowledged(tmp_path) -> N
     async with open_topic(tmp_path) as topic:
         await topic.archive("abab")
         now_ms, group = topic.broker.now_ms(), "DEFAULT_CONSUMER"
-        claim = Claim(topic="t", queue_id=0, first_offset=0, next_offset=1, runs=((0, 1),))
-        pop = Pop(group=group, invisible_ms=600_000, ordered=False, attempt_id="", claims=(claim,))
+        request = LeaseRequest(topic="t", queue_id=0, first_offset=0, next_offset=1, runs=((0, 1),))
+        pop = Pop(
+            group=group,
+            invisible_ms=600_000,
+            ordered=False,
+            attempt_id="",
+            lease_requests=(request,),
+        )
         await topic.broker.proposer.commit(PopMessages(stamped_ms=now_ms, pops=(pop,)))
         await topic.rewrite()
 

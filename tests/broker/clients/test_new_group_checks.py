@@ -19,8 +19,8 @@ from dledger_py.remoting.commands.routing import GetClusterInfo
 from dledger_py.remoting.wire.codes import ResponseCode
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.archive.archive_harness import ArchiveHarness
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import pop
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 GROUP, TOPIC, OTHER = "workers", "jobs", "broker-b"
 STEP_S = 0.5
@@ -31,7 +31,7 @@ class Cluster:
     """The broker group under test, and a fake name server and network that lead to another."""
 
     here: ArchiveHarness
-    other: WorkQueueHarness
+    other: OrderingHarness
     faults: set[str] = field(factory=set)
 
     async def query_name_servers(self, request) -> bytes:
@@ -88,7 +88,7 @@ class Cluster:
 
 @pytest.fixture
 async def cluster(tmp_path, nursery, monkeypatch):
-    cluster = Cluster(ArchiveHarness(tmp_path / "a"), WorkQueueHarness(tmp_path / "b"))
+    cluster = Cluster(ArchiveHarness(tmp_path / "a"), OrderingHarness(tmp_path / "b"))
     cluster.other.now_ms += 3_600_000  # The clocks of broker groups are independent.
     context = cluster.here.context
     monkeypatch.setattr(context, "dialer", cluster)

@@ -25,8 +25,8 @@ from tests.broker.message_states.consumers import (
     get_job,
     job_page,
 )
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 from tests.broker.transaction.transaction_requests import position_of
 
 HOUR_MS = 3_600_000
@@ -34,7 +34,7 @@ HOUR_MS = 3_600_000
 
 @pytest.fixture
 def harness(tmp_path):
-    return WorkQueueHarness(tmp_path).populate()
+    return OrderingHarness(tmp_path).populate()
 
 
 def add_topic(harness, name):

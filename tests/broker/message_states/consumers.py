@@ -24,8 +24,8 @@ from dledger_py.remoting.commands.send_back import SendBack
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 from tests.broker.delay.delay_harness import advance_clock
+from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
-from tests.broker.pop.work_queue_harness import LITE_GROUP, PARENT, WorkQueueHarness
 
 LEASE_MS = 20_000
 RETRY_MS, RETRY_LEVEL = 30_000, 4
@@ -45,7 +45,7 @@ class Delivery(NamedTuple):
 class PopConsumer:
     """Pops from `orders`. The first letter of a body is its message group."""
 
-    harness: WorkQueueHarness
+    harness: OrderingHarness
     options: dict[str, Any] = field(factory=dict)
     group: str = GROUP
     topic: str = "orders"
@@ -159,7 +159,7 @@ KINDS = {
 }
 
 
-async def counts_of(harness: WorkQueueHarness, group: str | None = GROUP, **how) -> MessageCounts:
+async def counts_of(harness: OrderingHarness, group: str | None = GROUP, **how) -> MessageCounts:
     response = await harness.ask_async(GetMessageCounts(consumer_group=group, **how))
     return decode_body(MessageCounts, response.body)
 

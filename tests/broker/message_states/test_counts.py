@@ -32,15 +32,15 @@ from tests.broker.message_states.consumers import (
     record_state,
     record_states,
 )
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 HOUR_MS = 3_600_000
 
 
 @pytest.fixture
 def harness(tmp_path):
-    return WorkQueueHarness(tmp_path).populate()
+    return OrderingHarness(tmp_path).populate()
 
 
 async def total(harness, group=GROUP, **how) -> StateCounts:

@@ -19,7 +19,7 @@ from tests.broker.message_states.consumers import (
     get_job,
     record_states,
 )
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
+from tests.broker.pop.ordering_harness import OrderingHarness
 
 STEPS = 40
 WAITS_MAX = 3
@@ -116,7 +116,7 @@ async def test_consumers_receive_what_the_counts_promise(tmp_path, monkeypatch, 
     if seed % 2:  # Retries then move to the timer wheel, and long backlogs of a key are deferred.
         monkeypatch.setattr(pops, "FAILED_KEPT_MAX", 1)
         monkeypatch.setattr(keyed_selection, "KEY_SHARE", 3)
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     consumer = KINDS[kind](harness)
     history = History(consumer, random.Random(seed))
     consumer.receive(1)

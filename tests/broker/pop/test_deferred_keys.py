@@ -7,8 +7,8 @@ import pytest
 
 from dledger_py.broker.pop import key_scan, keyed_selection
 from dledger_py.broker.state import pops
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 QUEUE = (GROUP, "orders", 0)
 
@@ -20,7 +20,7 @@ def harness(tmp_path, monkeypatch):
     monkeypatch.setattr(keyed_selection, "KEY_SHARE", 3)
     monkeypatch.setattr(key_scan, "LOOK_AHEAD_STEP", 7)
     monkeypatch.setattr(key_scan, "SKIP_AFTER", 2)
-    return WorkQueueHarness(tmp_path).populate()
+    return OrderingHarness(tmp_path).populate()
 
 
 def backlog(key: str, count: int) -> str:

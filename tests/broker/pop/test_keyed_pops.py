@@ -3,13 +3,13 @@
 import pytest
 
 from dledger_py.broker.pop import keyed_selection
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop, waiting
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 
 @pytest.fixture
 def harness(tmp_path):
-    return WorkQueueHarness(tmp_path).populate()
+    return OrderingHarness(tmp_path).populate()
 
 
 def words(result):

@@ -5,14 +5,14 @@ import pytest
 from dledger_py.broker.pop import lite_clients
 from dledger_py.broker.state.commands import lite as lite_commands
 from dledger_py.remoting.commands.lite import OffsetOption, OffsetType, SubscriptionAction
-from tests.broker.pop.work_queue_harness import LITE_GROUP, PARENT, WorkQueueHarness
+from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
 
 REMOVE, REPLACE = SubscriptionAction.PARTIAL_REMOVE, SubscriptionAction.COMPLETE_ADD
 
 
 @pytest.fixture
 def with_lite(tmp_path):
-    return WorkQueueHarness(tmp_path).populate().with_lite
+    return OrderingHarness(tmp_path).populate().with_lite
 
 
 def names(harness, client):

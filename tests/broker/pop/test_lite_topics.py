@@ -10,20 +10,20 @@ from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.remoting.commands.lite import OffsetOption, OffsetType, SubscriptionAction
 from dledger_py.remoting.wire.properties import LITE_TOPIC
-from tests.broker.pop.pop_harness import INVISIBLE_MS
-from tests.broker.pop.work_queue_harness import (
+from tests.broker.pop.ordering_harness import (
     LITE_GROUP,
     PARENT,
-    WorkQueueHarness,
+    OrderingHarness,
     lite_ack,
     lite_deliveries,
     lite_pop,
 )
+from tests.broker.pop.pop_harness import INVISIBLE_MS
 
 
 @pytest.fixture
 def harness(tmp_path):
-    return WorkQueueHarness(tmp_path).populate().with_lite()
+    return OrderingHarness(tmp_path).populate().with_lite()
 
 
 def test_a_client_receives_only_its_lite_topics_with_their_own_offsets(harness):
@@ -74,7 +74,7 @@ def test_a_repeated_subscription_does_not_move_the_offset_again(harness):
 
 
 def test_a_wildcard_group_receives_all_lite_topics(tmp_path):
-    harness = WorkQueueHarness(tmp_path).populate().with_lite(sub_wildcard="true")
+    harness = OrderingHarness(tmp_path).populate().with_lite(sub_wildcard="true")
     harness.send_lite("a1 b1")
     assert sorted(harness.consume_lite("x")) == [b"a1", b"b1"]
     harness.send_lite("c1")
@@ -122,7 +122,7 @@ def test_the_limit_applies_only_to_new_lite_topics(harness):
 
 
 def test_a_resent_message_is_stored_once_in_each_lite_topic(tmp_path):
-    harness = WorkQueueHarness(tmp_path, deduplication_messages=1000).populate().with_lite()
+    harness = OrderingHarness(tmp_path, deduplication_messages=1000).populate().with_lite()
     for name in "aab":
         assert harness.send_with(PARENT, b"x", {LITE_TOPIC: name, "UNIQ_KEY": "U1"}).code == 0
     harness.subscribe("x", "a", "b")

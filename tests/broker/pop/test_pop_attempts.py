@@ -10,8 +10,8 @@ from dledger_py.remoting.commands.json_bodies import encode_body
 from dledger_py.remoting.commands.pop import Notification
 from dledger_py.remoting.commands.pull import MAY_SUSPEND, PullMessage
 from dledger_py.remoting.commands.topics import CreateTopic
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopHarness, PopResult, pop
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 LEAVE = UnregisterClient(client_id="c1", consumer_group=GROUP)
 
@@ -178,7 +178,7 @@ def test_a_retry_with_full_properties_keeps_its_handle_for_older_clients(harness
 @pytest.mark.parametrize("keyed", [False, True])
 @pytest.mark.parametrize(("level", "expected"), [(6, 1), (7, 0)])
 def test_a_trimmed_failure_is_not_counted_for_the_next_message(tmp_path, keyed, level, expected):
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     harness.machine.feature_level.number = level
     harness.send_keyed("a1 a2")
     harness.pop(order=True, by_message_group=keyed)

@@ -622,7 +622,7 @@ def _send(queue_id: int) -> SendMessage:
 @pytest.fixture
 def wide(harness, monkeypatch) -> PopHarness:
     """Return a harness whose group has an offset far past the end of each of ten queues."""
-    monkeypatch.setattr(search, "CLAIMS_MAX", 4)
+    monkeypatch.setattr(search, "LEASE_REQUESTS_MAX", 4)
     harness.ask(CreateTopic(topic="orders", read_queue_nums=10, write_queue_nums=10, perm=6))
     for queue_id in range(10):
         request = UpdateConsumerOffset(
@@ -634,22 +634,22 @@ def wide(harness, monkeypatch) -> PopHarness:
 
 @pytest.fixture
 def counts(monkeypatch) -> list[int]:
-    """Record the number of claims in each proposed pop entry."""
+    """Record the number of lease requests in each proposed pop entry."""
     found: list[int] = []
     propose = FakeLedger.propose
 
     def counted(ledger: FakeLedger, payload: bytes, complete: Callable[[Any], None]) -> None:
         command = decode_command(payload)
         if isinstance(command, PopMessages):
-            found.append(sum(len(popped.claims) for popped in command.pops))
+            found.append(sum(len(popped.lease_requests) for popped in command.pops))
         propose(ledger, payload, complete)
 
     monkeypatch.setattr(FakeLedger, "propose", counted)
     return found
 
 
-def test_a_pop_claims_a_bounded_number_of_queues_at_a_time(wide, counts) -> None:
-    """A topic can have 65,536 queues, and that many claims would not fit in an entry."""
+def test_a_pop_leases_a_bounded_number_of_queues_at_a_time(wide, counts) -> None:
+    """A topic can have 65,536 queues, and that many lease requests would not fit in an entry."""
     assert [] == wide.pop().bodies
     wide.send(b"0", queue_id=7)
 
@@ -661,7 +661,7 @@ def test_skipped_queues_are_recorded_in_parts(harness, counts, monkeypatch) -> N
     harness.ask(CreateTopic(topic="orders", read_queue_nums=10, write_queue_nums=10, perm=6))
     for queue_id in range(10):
         harness.send(b"0", queue_id=queue_id, tag="other")
-    monkeypatch.setattr(operation, "CLAIMS_MAX", 4)
+    monkeypatch.setattr(operation, "LEASE_REQUESTS_MAX", 4)
     for _ in range(3):
         assert [] == harness.pop(exp_type="TAG", exp="mine").bodies
 
@@ -669,8 +669,8 @@ def test_skipped_queues_are_recorded_in_parts(harness, counts, monkeypatch) -> N
     assert dict.fromkeys(range(10), 1) == progress(harness)
 
 
-def test_a_pop_entry_has_a_bounded_number_of_claims(harness, counts, monkeypatch) -> None:
-    monkeypatch.setattr(pop_batch, "CLAIMS_MAX", 3)
+def test_a_pop_entry_has_a_bounded_number_of_lease_requests(harness, counts, monkeypatch) -> None:
+    monkeypatch.setattr(pop_batch, "LEASE_REQUESTS_MAX", 3)
     harness.send(*(b"%d" % number for number in range(8)))
     for _ in range(8):
         harness.put(pop(max_msg_nums=1, queue_id=0))

@@ -3,14 +3,14 @@
 import pytest
 
 from dledger_py.remoting.wire import properties as props
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import INVISIBLE_MS
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 from tests.broker.produce.send_requests import send
 
 
 @pytest.fixture
 def harness(tmp_path):
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     assert harness.create_topic("orders", "+message.type=PRIORITY", queues=4).code == 0
     return harness
 

@@ -117,7 +117,7 @@ def test_a_death_is_noticed_later_if_its_report_is_lost(harness, relay):
     assert BLAMELESS == next_delivery(harness)
 
 
-def test_a_death_during_the_claim_releases_the_messages_immediately(harness, relay):
+def test_a_death_during_leasing_releases_the_messages_immediately(harness, relay):
     relay.pop(ALICE, topic="orders", queue_id=1)
     harness.put(pop(), **relay.on_behalf_of(ALICE))
     relay.reporter.remove(ALICE)

@@ -15,8 +15,8 @@ from dledger_py.remoting.commands.pop import (
     SUSPECT_DRAIN_MS_MAX,
 )
 from dledger_py.remoting.wire import properties as props
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS, PopResult, pop
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 MODES = {
     "unordered": {},
@@ -29,7 +29,7 @@ MODES = {
 def harness(tmp_path, monkeypatch, request):
     if hasattr(request, "param"):
         monkeypatch.setattr("tests.broker.harness.HIGHEST", request.param)
-    harness = WorkQueueHarness(tmp_path).populate()
+    harness = OrderingHarness(tmp_path).populate()
     harness.ask(CreateGroup(), encode_body(GroupConfig(group_name=GROUP, retry_max_times=2)))
     return harness
 

@@ -4,8 +4,8 @@ import pytest
 
 from dledger_py.broker.state import pops
 from tests.broker.delay.delay_harness import advance_clock
+from tests.broker.pop.ordering_harness import OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
-from tests.broker.pop.work_queue_harness import WorkQueueHarness
 
 BACKOFF_MS = 600_000
 
@@ -14,7 +14,7 @@ BACKOFF_MS = 600_000
 def harness(tmp_path, monkeypatch):
     monkeypatch.setattr(pops, "IN_FLIGHT_MAX", 8)
     monkeypatch.setattr(pops, "FAILED_KEPT_MAX", 4)
-    return WorkQueueHarness(tmp_path).populate()
+    return OrderingHarness(tmp_path).populate()
 
 
 def fail(harness, count: int, **how) -> None:

@@ -21,7 +21,7 @@ from dledger_py.namesrv.config import NamesrvConfig
 from dledger_py.remoting.commands.access import RegisterUsers
 from dledger_py.remoting.commands.json_bodies import parse
 from dledger_py.remoting.commands.offsets import GetMinOffset
-from dledger_py.remoting.commands.routing import ClaimName, GetRoute, GetSetting, RegisterBroker
+from dledger_py.remoting.commands.routing import GetRoute, GetSetting, RegisterBroker, ReserveName
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.codes import RequestCode
 from dledger_py.remoting.wire.frame import Frame, encode_frame, encode_response
@@ -160,7 +160,7 @@ async def test_topic_creation_completes_once_the_name_server_knows_the_topic(
     assert ([], [topic]) == (early, answered)
 
 
-async def test_users_and_claims_are_not_sent_to_apaches_name_server(tmp_path) -> None:
+async def test_users_and_name_reservations_are_not_sent_to_apaches_name_server(tmp_path) -> None:
     server = FakeServer()
     server.handlers |= dict.fromkeys(RequestCode, lambda _peer, _frame: None)  # As release 4 does.
     for request in (GetSetting, RegisterBroker):
@@ -178,7 +178,7 @@ async def test_users_and_claims_are_not_sent_to_apaches_name_server(tmp_path) ->
         accepted = member.broker.context.registrar._accepted_changes
         await group.wait_until(lambda: accepted or server.requests_of(RegisterUsers.code))
 
-    assert [] == server.requests_of(RegisterUsers.code) == server.requests_of(ClaimName.code)
+    assert [] == server.requests_of(RegisterUsers.code) == server.requests_of(ReserveName.code)
 
 
 async def test_an_unresponsive_name_server_delays_only_one_response(tmp_path, monkeypatch) -> None:

@@ -1,7 +1,6 @@
 """A replicated state with an archive, and a builder for its chunks."""
 
 from dledger_py.broker.state.archive import Chunk, ChunkId, Span
-from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.archive import ExpireMessages, RecordChunk
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
@@ -9,6 +8,7 @@ from dledger_py.broker.state.commands.pops import Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, PutTopic
 from dledger_py.broker.state.feature_level import ARCHIVE
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
@@ -60,8 +60,16 @@ class Group(CheckedState):
         return self.apply(TrimLog(stamped_ms=1, index=1, position=1, queues=(("t", 0, first),)))
 
     def pop(self, first, next_offset, *runs):
-        claim = Claim(topic="t", queue_id=0, first_offset=first, next_offset=next_offset, runs=runs)
-        pop = Pop(group="g", invisible_ms=9_000, ordered=False, attempt_id="", claims=(claim,))
+        lease_request = LeaseRequest(
+            topic="t", queue_id=0, first_offset=first, next_offset=next_offset, runs=runs
+        )
+        pop = Pop(
+            group="g",
+            invisible_ms=9_000,
+            ordered=False,
+            attempt_id="",
+            lease_requests=(lease_request,),
+        )
         return self.apply(PopMessages(stamped_ms=1, pops=(pop,))).reply.outcomes[0][0]
 
 

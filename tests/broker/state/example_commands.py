@@ -7,7 +7,6 @@ from dledger_py.access import policies
 from dledger_py.access.users import User
 from dledger_py.broker.state.archive import Chunk, ChunkId, Span
 from dledger_py.broker.state.attributes import SUPPORTED_ATTRIBUTES
-from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command, quotas, users
 from dledger_py.broker.state.commands.archive import (
@@ -85,6 +84,11 @@ from dledger_py.broker.state.commands.writers import RecordWriters
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
 from dledger_py.broker.state.handles import PopHandle
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    KeyedLeaseRequest,
+    LeaseRequest,
+)
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.names import HALF_TOPIC
@@ -206,8 +210,8 @@ EXAMPLES: dict[str, Command] = {
                 invisible_ms=60_000,
                 ordered=False,
                 attempt_id="",
-                claims=(
-                    Claim(
+                lease_requests=(
+                    LeaseRequest(
                         topic="orders",
                         queue_id=3,
                         first_offset=0,
@@ -221,8 +225,8 @@ EXAMPLES: dict[str, Command] = {
                 invisible_ms=30_000,
                 ordered=True,
                 attempt_id="a1",
-                claims=(
-                    Claim(
+                lease_requests=(
+                    LeaseRequest(
                         topic="%RETRY%shop",
                         queue_id=0,
                         first_offset=0,
@@ -261,8 +265,8 @@ EXAMPLES: dict[str, Command] = {
                 invisible_ms=60_000,
                 ordered=True,
                 attempt_id="a2",
-                claims=(
-                    KeyedClaim(
+                lease_requests=(
+                    KeyedLeaseRequest(
                         topic="orders",
                         queue_id=1,
                         first_offset=0,
@@ -446,8 +450,8 @@ EXAMPLES: dict[str, Command] = {
                 invisible_ms=60_000,
                 ordered=True,
                 attempt_id="a3",
-                claims=(
-                    DeferringClaim(
+                lease_requests=(
+                    DeferringLeaseRequest(
                         topic="orders",
                         queue_id=1,
                         first_offset=3,
@@ -594,8 +598,8 @@ _positions = st.integers(0, 3000)
 
 _lite_names = st.sampled_from(["x", "y"])
 _lite_queues = st.sampled_from(["%LMQ%$a$x", "%LMQ%$a$y"])
-_claims = st.builds(
-    lambda first, count, skipped, **fields: Claim(
+_lease_requests = st.builds(
+    lambda first, count, skipped, **fields: LeaseRequest(
         first_offset=first,
         next_offset=first + count + skipped,
         runs=((first + skipped, count),) if count else (),
@@ -607,11 +611,12 @@ _claims = st.builds(
     topic=_names | _lite_queues,
     queue_id=_queue_ids,
 )
-_keyed_claims = st.builds(
-    lambda claim, keys: KeyedClaim(
-        **asdict(claim, recurse=False), admitted=tuple(enumerate(keys, claim.first_offset))
+_keyed_lease_requests = st.builds(
+    lambda lease_request, keys: KeyedLeaseRequest(
+        **asdict(lease_request, recurse=False),
+        admitted=tuple(enumerate(keys, lease_request.first_offset)),
     ),
-    _claims,
+    _lease_requests,
     st.lists(st.integers(0, 1), max_size=3),
 )
 _soon = st.integers(0, 5)
@@ -629,7 +634,7 @@ _pops = st.one_of(
                 invisible_ms=_soon,
                 ordered=st.booleans(),
                 attempt_id=st.sampled_from(["", "a"]),
-                claims=st.lists(_claims, max_size=3).map(tuple),
+                lease_requests=st.lists(_lease_requests, max_size=3).map(tuple),
             ),
             max_size=2,
         ).map(tuple),
@@ -671,7 +676,7 @@ _pops = st.one_of(
 )
 
 _clients = st.sampled_from(["one", "other"])
-_work_queues = st.one_of(
+_ordering_commands = st.one_of(
     st.builds(
         PopKeyedMessages,
         stamped_ms=_soon,
@@ -682,7 +687,7 @@ _work_queues = st.one_of(
                 invisible_ms=_soon,
                 ordered=st.just(True),
                 attempt_id=st.sampled_from(["", "a"]),
-                claims=st.lists(_keyed_claims, max_size=3).map(tuple),
+                lease_requests=st.lists(_keyed_lease_requests, max_size=3).map(tuple),
             )
         ),
     ),
@@ -937,7 +942,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(EndResets, **_reset),
     _ends,
     _pops,
-    _work_queues,
+    _ordering_commands,
     st.builds(
         CheckedTransactions,
         stamped_ms=_times,

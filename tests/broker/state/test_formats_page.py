@@ -8,11 +8,11 @@ import attrs
 from dledger_py.broker.formats import UNIT, UNITS_PER_FILE
 from dledger_py.broker.state import put_messages, snapshot, snapshot_sections
 from dledger_py.broker.state.archive import Chunk, Span
-from dledger_py.broker.state.claims import Claim, KeyedClaim
 from dledger_py.broker.state.codec import COMMANDS, VERSION
 from dledger_py.broker.state.commands import delays, pops, transactions
 from dledger_py.broker.state.commands import transaction_batches as batches
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import PutMessages
 from dledger_py.broker.state.topics import TopicConfig
@@ -80,11 +80,11 @@ def test_every_field_of_a_redelivery_is_on_the_page() -> None:
 def test_every_field_of_a_pop_is_on_the_page() -> None:
     rows = dict(table("Value", "Elements"))
 
-    assert (f"arrays of {fields(pops.Pop)}", f"arrays of {fields(Claim)}") == (
+    assert (f"arrays of {fields(pops.Pop)}", f"arrays of {fields(LeaseRequest)}") == (
         rows["pops in PopMessages"],
-        rows["claims"],
+        rows["lease requests"],
     )
-    assert f"arrays of {fields(KeyedClaim)}" == rows["keyed claims"]
+    assert f"arrays of {fields(KeyedLeaseRequest)}" == rows["keyed lease requests"]
 
 
 def test_every_section_of_a_snapshot_is_on_the_page() -> None:

@@ -22,7 +22,6 @@ from attrs import define, evolve, field, frozen
 
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state.attributes import parse_changes
-from dledger_py.broker.state.claims import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands import Command
 from dledger_py.broker.state.commands.delays import RecallMessage, encode_move
@@ -69,6 +68,7 @@ from dledger_py.broker.state.effects import (
 )
 from dledger_py.broker.state.groups import GroupConfig, standard_groups
 from dledger_py.broker.state.handles import PopHandle, PopId
+from dledger_py.broker.state.lease_requests import LeaseRequest, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
@@ -300,15 +300,17 @@ class ScriptRunner:
                     invisible_ms=int(settings.get("for", 60_000)),
                     ordered="in-order" in words,
                     attempt_id=settings.get("attempt", ""),
-                    claims=tuple(map(_claim, queues)),
+                    lease_requests=tuple(map(_lease, queues)),
                 ),
             ),
         )
         applied = self.machine.apply(self._entry(encode_command(command)))
         assert isinstance(applied.reply, Popped)
-        for claim, outcome in zip(command.pops[0].claims, applied.reply.outcomes[0], strict=True):
-            queue = f"{claim.topic}/{claim.queue_id}"
-            offsets = runs_to_offsets(claim.runs)
+        for lease_request, outcome in zip(
+            command.pops[0].lease_requests, applied.reply.outcomes[0], strict=True
+        ):
+            queue = f"{lease_request.topic}/{lease_request.queue_id}"
+            offsets = runs_to_offsets(lease_request.runs)
             if isinstance(outcome, Reason):
                 yield f"declined {queue}, {outcome.value}"
             elif offsets:
@@ -316,7 +318,7 @@ class ScriptRunner:
                 listed = ",".join(map(str, offsets))
                 yield f"popped {queue} {listed} as {offsets[0]}@{self.stamped_ms}{counts}"
             else:
-                yield f"passed {queue} up to {claim.next_offset}"
+                yield f"passed {queue} up to {lease_request.next_offset}"
         yield from map(effect_line, applied.effects)
 
     def do_ack(self, group: str, queue: str, handle: str, offsets: str) -> Iterator[str]:
@@ -540,12 +542,12 @@ def effect_line(effect: Effect) -> str:
             return f"> {name} {effect.group} {effect.topic}/{effect.queue_id}"
 
 
-def _claim(word: str) -> Claim:
+def _lease(word: str) -> LeaseRequest:
     queue, _, rest = word.partition(":")
     offset_range, _, offsets = rest.partition("=")
     topic, _, queue_id = queue.rpartition("/")
     first, following = offset_range.split("-")
-    return Claim(
+    return LeaseRequest(
         topic=topic,
         queue_id=int(queue_id),
         first_offset=int(first),

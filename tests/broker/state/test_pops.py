@@ -8,7 +8,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from dledger_py.broker.state import pops
-from dledger_py.broker.state.claims import Claim, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.commands.pop_errors import ReturnWithErrors
@@ -23,6 +22,7 @@ from dledger_py.broker.state.commands.pops import (
 from dledger_py.broker.state.commands.topics_and_groups import EnsureGroups, EnsureTopics
 from dledger_py.broker.state.feature_level import LAST_ERRORS
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lease_requests import LeaseRequest, offsets_to_runs, runs_to_offsets
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.replies import Completed, Done, Popped, Reason
@@ -48,14 +48,20 @@ def machine_with(messages: int = MESSAGES) -> ReplicatedState:
 def pop(
     machine: ReplicatedState, first: int, count: int, *, at_ms: int = 1, ordered: bool = False
 ) -> object:
-    claim = Claim(
+    lease_request = LeaseRequest(
         topic="orders",
         queue_id=0,
         first_offset=first,
         next_offset=first + count,
         runs=((first, count),) if count else (),
     )
-    request = Pop(group="shop", invisible_ms=10, ordered=ordered, attempt_id="", claims=(claim,))
+    request = Pop(
+        group="shop",
+        invisible_ms=10,
+        ordered=ordered,
+        attempt_id="",
+        lease_requests=(lease_request,),
+    )
     reply = machine.apply(
         Entry(0, encode_command(PopMessages(stamped_ms=at_ms, pops=(request,))))
     ).reply
@@ -118,7 +124,7 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
             taken = range(first + more, min(first + more + number, MESSAGES))
             if not taken:
                 continue
-            claim = Claim(
+            lease_request = LeaseRequest(
                 topic="orders",
                 queue_id=0,
                 first_offset=first,
@@ -126,7 +132,11 @@ def test_every_message_is_held_by_one_consumer_until_acknowledged_or_moved(plan:
                 runs=offsets_to_runs(taken),
             )
             request = Pop(
-                group="shop", invisible_ms=10, ordered=False, attempt_id="", claims=(claim,)
+                group="shop",
+                invisible_ms=10,
+                ordered=False,
+                attempt_id="",
+                lease_requests=(lease_request,),
             )
             command = PopMessages(stamped_ms=now, pops=(request,))
             assert (

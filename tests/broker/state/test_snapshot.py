@@ -149,13 +149,17 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
         ]
     if version >= 9:
         deferring = EXAMPLES["53-pop-deferring-messages"]
-        claim = evolve(deferring.pops[0].claims[0], runs=(), refills=())
+        lease_request = evolve(deferring.pops[0].lease_requests[0], runs=(), refills=())
         log += [
             encode_command(evolve(EXAMPLES["23-raise-feature-level"], level=7)),
             encode_command(EXAMPLES["46-subscribe"]),
             encode_command(EXAMPLES["48-record-writers"]),
             encode_put_messages(1_700_000_003_600, [("orders", 1, 0, b"deferred")] * 6),
-            encode_command(evolve(deferring, pops=(evolve(deferring.pops[0], claims=(claim,)),))),
+            encode_command(
+                evolve(
+                    deferring, pops=(evolve(deferring.pops[0], lease_requests=(lease_request,)),)
+                )
+            ),
             encode_command(EXAMPLES["52-interrupt-pops"]),
             encode_command(EXAMPLES["50-fail-messages"]),
             encode_put_messages(1_700_000_004_000, waiting),

@@ -10,7 +10,6 @@ from structlog.testing import capture_logs
 from dledger_py.actors import FailStop
 from dledger_py.broker.formats import UNIT
 from dledger_py.broker.state import names
-from dledger_py.broker.state.claims import Claim
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel, TrimLog
@@ -25,6 +24,7 @@ from dledger_py.broker.state.commands.transactions import EndTransaction, Verdic
 from dledger_py.broker.state.effects import BeginQueues, DropQueues, IndexMessages
 from dledger_py.broker.state.feature_level import HIGHEST
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.machine import ReplicatedState
 from dledger_py.broker.state.moves import Move
 from dledger_py.broker.state.put_messages import encode_put_messages
@@ -213,13 +213,15 @@ def test_a_rebuild_indexes_redelivered_messages_and_skips_declined_ones(
     folder: Path = tmp_path_factory.mktemp("queues")
     machine, queues = ReplicatedState(), ConsumeQueues.create(folder / "whole")
     topics = tuple(TopicConfig(name=name) for name in TOPICS)
-    claims = tuple(
-        Claim(topic="b", queue_id=0, first_offset=at, next_offset=at + 1, runs=((at, 1),))
+    lease_requests = tuple(
+        LeaseRequest(topic="b", queue_id=0, first_offset=at, next_offset=at + 1, runs=((at, 1),))
         for at in range(4)
     )
     pops = tuple(
-        Pop(group="g", invisible_ms=1, ordered=False, attempt_id="", claims=(claim,))
-        for claim in claims
+        Pop(
+            group="g", invisible_ms=1, ordered=False, attempt_id="", lease_requests=(lease_request,)
+        )
+        for lease_request in lease_requests
     )
     payloads = [
         encode_command(EnsureTopics(stamped_ms=1, topics=topics)),

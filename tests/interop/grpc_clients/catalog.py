@@ -7,7 +7,7 @@ from functools import partial
 
 from attrs import evolve, frozen
 
-from grpc_clients import checks, work_queue_checks
+from grpc_clients import checks, ordering_checks
 from grpc_clients.application import Application
 from grpc_clients.checks import RETRIES
 from grpc_clients.resources import Resources
@@ -15,7 +15,7 @@ from grpc_clients.resources import Resources
 NORMAL, FIFO, DELAY, TRANSACTION, LITE = map(
     Resources, ("NORMAL", "FIFO", "DELAY", "TRANSACTION", "LITE")
 )
-PRIORITY = Resources("PRIORITY", queues=work_queue_checks.PRIORITY_LEVELS)
+PRIORITY = Resources("PRIORITY", queues=ordering_checks.PRIORITY_LEVELS)
 EXCLUSIVE = Resources("LITE", {"lite.sub.model": "Exclusive"})
 KEYED = Resources("FIFO", {"order.scope": "message_group"}, queues=1)
 
@@ -65,32 +65,32 @@ BASICS = {
     "refused": Check(checks.refused),
 }
 
-WORK_QUEUES = {
-    "priority-simple": Check(partial(work_queue_checks.priority, kind="simple"), PRIORITY),
-    "priority-push": Check(partial(work_queue_checks.priority, kind="push"), PRIORITY),
+ORDERING = {
+    "priority-simple": Check(partial(ordering_checks.priority, kind="simple"), PRIORITY),
+    "priority-push": Check(partial(ordering_checks.priority, kind="push"), PRIORITY),
     **_ordered_checks("keyed", KEYED),
-    "keyed-blocked": Check(work_queue_checks.blocked, KEYED),
+    "keyed-blocked": Check(ordering_checks.blocked, KEYED),
     **_ordered_checks("lite", LITE),
     "lite-unordered-dead-letters": Check(
         checks.dead_letters, evolve(LITE, ordered=False, retries=RETRIES)
     ),
     "lite-suspend": Check(partial(checks.backlog, result="SUSPEND"), LITE),
-    "lite-blocked": Check(work_queue_checks.blocked, LITE),
+    "lite-blocked": Check(ordering_checks.blocked, LITE),
     **{
         f"lite-{run.__name__}-{kind}": Check(partial(run, kind=kind), resources)
         for run, resources in (
-            (work_queue_checks.shared, LITE),
-            (work_queue_checks.exclusive, EXCLUSIVE),
+            (ordering_checks.shared, LITE),
+            (ordering_checks.exclusive, EXCLUSIVE),
         )
         for kind in ("simple", "push")
     },
-    "lite-refused": Check(work_queue_checks.refused, LITE),
+    "lite-refused": Check(ordering_checks.refused, LITE),
 }
 
-BATCHES = {"basics": BASICS, "work-queues": WORK_QUEUES}
+BATCHES = {"basics": BASICS, "ordering": ORDERING}
 """The checks that run together. Two cores cannot serve the clients of all checks in time."""
 
-CHECKS = BASICS | WORK_QUEUES
+CHECKS = BASICS | ORDERING
 REFUSALS = ("refused", "lite-refused")
 """The checks that need access control."""
 

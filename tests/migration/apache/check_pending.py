@@ -43,7 +43,7 @@ async def test_the_log_corrects_the_stale_checkpoints_of_a_killed_broker(tmp_pat
     # The rollback's op record was still in the broker's memory.
     assert outcome.labels == ["level-pending", "timer-pending", "rolled-back", "undecided"]
     assert outcome.in_flight("popped") == [1, 3, 4]
-    assert outcome.summary.commands[-1].pops[-1].claims[0].next_offset == 6
+    assert outcome.summary.commands[-1].pops[-1].lease_requests[0].next_offset == 6
     assert outcome.in_flight("revived") == []
     assert outcome.summary.notes == ()
 

@@ -18,7 +18,7 @@ from attrs import define, field
 from dledger_py.broker.state.tables import Tables
 from dledger_py.client.errors import ResponseError
 from dledger_py.client.transport.connection import Connection
-from dledger_py.remoting.commands.routing import ClaimName, GetSetting
+from dledger_py.remoting.commands.routing import GetSetting, ReserveName
 from dledger_py.runtime import reactor
 
 log = structlog.get_logger()
@@ -31,8 +31,8 @@ POLL_INTERVAL_S: Final = 0.25
 
 
 @define(eq=False)
-class NameClaim:
-    """The name servers' responses to this member's claim."""
+class NameReservation:
+    """The name servers' responses to this member's request to use its broker name."""
 
     _state: Tables
     _awaited: set[Hashable]
@@ -65,13 +65,15 @@ class NameClaim:
         """Stop waiting for a name server. An objection that it has made still applies."""
         self.responded(name_server, self._objections.get(name_server))
 
-    async def submit(self, name_server: Hashable, connection: Connection, claim: ClaimName) -> bool:
+    async def submit(
+        self, name_server: Hashable, connection: Connection, request: ReserveName
+    ) -> bool:
         """Check that a name server does not object. **Raises** ClientError if it is unreachable."""
         objection = None
         if not self.has_messages and not await _is_apache(connection):
             with suppress(ResponseError):  # Earlier releases reserve no names.
-                objection = (await connection.call(claim)).header.objection
-        self.responded(name_server, objection if claim.ledger_folders else objection and "")
+                objection = (await connection.call(request)).header.objection
+        self.responded(name_server, objection if request.ledger_folders else objection and "")
         return objection is None
 
     def responded(self, name_server: Hashable, objection: str | None) -> None:
@@ -87,7 +89,7 @@ class NameClaim:
             self.on_change()
 
     async def wait_for_first_message(self) -> None:
-        """Return once the group has a message, which ends the claim."""
+        """Return once the group has a message, after which it owns the name."""
         deadline = trio.current_time() + RESPONSE_WAIT_S
 
         def check() -> bool:

@@ -8,8 +8,8 @@ from attrs import define, field
 
 from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state.names import LITE_INDEX
+from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
-from tests.broker.pop.work_queue_harness import LITE_GROUP, PARENT, WorkQueueHarness
 
 LEASE_MS = 1_000
 
@@ -88,7 +88,7 @@ def run_history(harness, rng, *, send, pop, ack, change, trim):
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, seed):
-    harness, rng = WorkQueueHarness(tmp_path).populate(), random.Random(seed)
+    harness, rng = OrderingHarness(tmp_path).populate(), random.Random(seed)
     is_bounded, switches_modes = seed % 3 == 1, seed % 3 == 2
     if is_bounded:
         monkeypatch.setattr(keyed_selection, "KEYED_MESSAGES_MAX", 8)
@@ -126,7 +126,7 @@ def test_keyed_pops_deliver_every_message_group_in_order(tmp_path, monkeypatch, 
 def test_lite_pops_deliver_every_lite_topic_in_order(tmp_path, seed):
     attributes = {"sub_wildcard": "true"} if seed % 2 else {}
     harness, rng = (
-        WorkQueueHarness(tmp_path).populate().with_lite(**attributes),
+        OrderingHarness(tmp_path).populate().with_lite(**attributes),
         random.Random(seed),
     )
     for client in "xy":

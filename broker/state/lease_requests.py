@@ -1,6 +1,6 @@
-"""The messages that a pop claims from a queue, as they appear in its command.
+"""The messages that a pop leases from a queue, as they appear in its command.
 
-See also: `claim_checks` validates a claim, and `pops` puts its messages in flight.
+See also: `lease_checks` validates a lease request, and `pops` puts its messages in flight.
 """
 
 from collections.abc import Iterable, Sequence
@@ -48,24 +48,24 @@ def count_offsets(runs: Sequence[Run]) -> int:
 
 
 @frozen(kw_only=True)
-class Claim:
-    """The messages that a pop claims from one queue."""
+class LeaseRequest:
+    """The messages that a pop leases from one queue."""
 
     topic: str
     queue_id: int
     first_offset: int
     """The group's position in the queue before the pop."""
     next_offset: int
-    """The group's position after the pop. Any earlier messages that are not claimed are skipped."""
+    """The group's position after the pop. Any earlier messages that are not leased are skipped."""
     runs: tuple[Run, ...]
-    """The claimed offsets in ascending order. If there are none, the group only skips messages."""
+    """The leased offsets in ascending order. If there are none, the group only skips messages."""
 
 
 @frozen(kw_only=True)
-class KeyedClaim(Claim):
-    """The messages that a keyed pop admits and claims in one queue.
+class KeyedLeaseRequest(LeaseRequest):
+    """The messages that a keyed pop admits and leases in one queue.
 
-    `first_offset` and `next_offset` delimit the messages that the pop examined. The claimed offsets
+    `first_offset` and `next_offset` delimit the messages that the pop examined. The leased offsets
     may precede them, if an earlier pop admitted those messages.
     """
 
@@ -74,8 +74,8 @@ class KeyedClaim(Claim):
 
 
 @frozen(kw_only=True)
-class DeferringClaim(KeyedClaim):
-    """A keyed claim that can also defer and refill keys."""
+class DeferringLeaseRequest(KeyedLeaseRequest):
+    """A keyed lease request that can also defer and refill keys."""
 
     passed: tuple[tuple[int, int], ...] = ()
     """The first (offset, key) of each key whose examined messages were not all admitted."""

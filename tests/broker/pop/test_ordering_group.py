@@ -13,8 +13,8 @@ from dledger_py.remoting.commands.lite import (
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
+from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, lite_pop
 from tests.broker.pop.pop_requests import LONG_MS, popped, populate
-from tests.broker.pop.work_queue_harness import LITE_GROUP, PARENT, lite_pop
 from tests.broker.running_brokers import brokers, dial, digests, send
 from tests.polling import PATIENCE_S
 

@@ -1,10 +1,16 @@
-"""Checks the claim of a pop against the queues, before `commands.pops` applies it."""
+"""Checks the lease request of a pop against the queues, before `commands.pops` applies it."""
 
 from collections.abc import Sequence
 from itertools import pairwise
 
-from dledger_py.broker.state.claims import Claim, DeferringClaim, KeyedClaim, Run, count_offsets
-from dledger_py.broker.state.feature_level import WORK_QUEUES
+from dledger_py.broker.state.feature_level import POP_FAILURES
+from dledger_py.broker.state.lease_requests import (
+    DeferringLeaseRequest,
+    KeyedLeaseRequest,
+    LeaseRequest,
+    Run,
+    count_offsets,
+)
 from dledger_py.broker.state.pops import MESSAGES_MAX, GroupQueue
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.tables import Tables
@@ -28,22 +34,22 @@ def readable_range(tables: Tables, group_queue: GroupQueue) -> Reason | tuple[in
     return tables.first_readable_offset(topic, queue_id), tables.queues.next_offset(topic, queue_id)
 
 
-def continues(claim: Claim, current: int | None, offset_range: tuple[int, int]) -> bool:
-    """Check that a claim starts at the group's current position, and ends within the queue."""
+def continues(request: LeaseRequest, current: int | None, offset_range: tuple[int, int]) -> bool:
+    """Check that a request starts at the group's current position, and ends within the queue."""
     first, end = offset_range
-    if not claim.first_offset <= claim.next_offset <= end:
+    if not request.first_offset <= request.next_offset <= end:
         return False
-    return current is None or current > end or claim.first_offset == max(current, first)
+    return current is None or current > end or request.first_offset == max(current, first)
 
 
-def claims_deleted(tables: Tables, claim: Claim) -> bool:
+def includes_deleted(tables: Tables, request: LeaseRequest) -> bool:
     """Check whether a trim has overtaken a pop, whose messages could then not be redelivered."""
-    first_in_log = tables.queues.min_offset(claim.topic, claim.queue_id)
-    for first, count in claim.runs:
+    first_in_log = tables.queues.min_offset(request.topic, request.queue_id)
+    for first, count in request.runs:
         offset = first
         while offset < min(first + count, first_in_log):
-            placed = tables.archive.find(claim.topic, claim.queue_id, offset)
-            expired = tables.archive.expired_offset(claim.topic, claim.queue_id)
+            placed = tables.archive.find(request.topic, request.queue_id, offset)
+            expired = tables.archive.expired_offset(request.topic, request.queue_id)
             if placed is None or offset < max(placed[0].first_offset, expired):
                 return True
             offset = placed[0].next_offset
@@ -69,28 +75,30 @@ def fit_in_checkpoint(runs: Sequence[Run]) -> bool:
     return True
 
 
-def is_well_formed_keyed(claim: KeyedClaim) -> bool:
-    """Check that a claim admits ascending offsets from the range that it has examined."""
+def is_well_formed_keyed(request: KeyedLeaseRequest) -> bool:
+    """Check that a lease request admits ascending offsets from the range that it has examined."""
     bounds = (
-        claim.first_offset - 1,
-        *(offset for offset, _key in claim.admitted),
-        claim.next_offset,
+        request.first_offset - 1,
+        *(offset for offset, _key in request.admitted),
+        request.next_offset,
     )
     is_sorted = all(earlier < later for earlier, later in pairwise(bounds))
-    return is_sorted and claim.first_offset >= 0 and are_ascending(claim.runs, 0)
+    return is_sorted and request.first_offset >= 0 and are_ascending(request.runs, 0)
 
 
-def is_well_formed_deferring(tables: Tables, claim: DeferringClaim) -> bool:
-    """Check that a claim's deferrals and refills lie within their ranges, and do not repeat."""
-    refilled = [offset for refill in claim.refills for offset in refill.offsets]
+def is_well_formed_deferring(tables: Tables, request: DeferringLeaseRequest) -> bool:
+    """Check that a request's deferrals and refills lie within their ranges, and do not repeat."""
+    refilled = [offset for refill in request.refills for offset in refill.offsets]
     return (
-        tables.feature_level.has(WORK_QUEUES)
-        and all(claim.first_offset <= offset < claim.next_offset for offset, _key in claim.passed)
-        and len({refill.key for refill in claim.refills}) == len(claim.refills)
+        tables.feature_level.has(POP_FAILURES)
+        and all(
+            request.first_offset <= offset < request.next_offset for offset, _key in request.passed
+        )
+        and len({refill.key for refill in request.refills}) == len(request.refills)
         and len(set(refilled)) == len(refilled)
         and all(
             earlier < later
-            for refill in claim.refills
+            for refill in request.refills
             for earlier, later in pairwise(
                 (refill.first_offset - 1, *refill.offsets, refill.next_offset)
             )

@@ -28,15 +28,15 @@ from dledger_py.remoting.commands.resets import CloneOffsets, ResetOffsets
 from dledger_py.remoting.commands.statistics import ConsumeStats
 from dledger_py.remoting.router import Refused
 from dledger_py.remoting.wire import properties as props
+from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
 from tests.broker.pop.pop_harness import GROUP, INVISIBLE_MS
-from tests.broker.pop.work_queue_harness import LITE_GROUP, PARENT, WorkQueueHarness
 
 RESET = ResetOffsets(group=LITE_GROUP, topic=PARENT, timestamp=0)
 
 
 @pytest.fixture
 def broker(tmp_path):
-    return WorkQueueHarness(tmp_path).populate().with_lite()
+    return OrderingHarness(tmp_path).populate().with_lite()
 
 
 async def query(broker, request, kind):

@@ -1,10 +1,10 @@
-"""The `dledger admin` commands for lite topics and blocked message groups."""
+"""The `dledger admin` commands for lite topics."""
 
 from typing import Any
 
 import click
 
-from dledger_py.cli.admin.command_group import GROUP, TOPIC, admin, common_options, run_admin
+from dledger_py.cli.admin.command_group import admin, common_options, run_admin
 from dledger_py.cli.options.quantities import Integer
 from dledger_py.cli.options.timestamps import format_timestamp
 from dledger_py.cli.terminal.output import columns, hint, print_json, print_table, say
@@ -24,9 +24,9 @@ IGNORED_PARENT = click.option(
 @click.option("-c", "--cluster", help="Query only the brokers of this cluster.")
 def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> None:
     """Count the lite topics of each broker group."""
-    from dledger_py.admin.consumers import work_queues
+    from dledger_py.admin.consumers import lite_topics
 
-    infos = run_admin(name_servers, lambda admin: work_queues.broker_lite_info(admin, cluster))
+    infos = run_admin(name_servers, lambda admin: lite_topics.broker_lite_info(admin, cluster))
     if as_json:
         _print_by_broker(infos)
         return
@@ -50,9 +50,9 @@ def broker_lite_info(name_servers: str, as_json: bool, cluster: str | None) -> N
 @PARENT
 def parent_topic_info(name_servers: str, as_json: bool, parent: str) -> None:
     """Count a parent's lite topics, and list its lite groups."""
-    from dledger_py.admin.consumers import work_queues
+    from dledger_py.admin.consumers import lite_topics
 
-    infos = run_admin(name_servers, lambda admin: work_queues.parent_info(admin, parent))
+    infos = run_admin(name_servers, lambda admin: lite_topics.parent_info(admin, parent))
     if as_json:
         _print_by_broker(infos)
         return
@@ -80,9 +80,9 @@ def lite_topic_info(name_servers: str, as_json: bool, parent: str, name: str) ->
 
     The exit code is 1 if the lite topic has neither messages nor subscribers.
     """
-    from dledger_py.admin.consumers import work_queues
+    from dledger_py.admin.consumers import lite_topics
 
-    infos = run_admin(name_servers, lambda admin: work_queues.lite_topic_info(admin, parent, name))
+    infos = run_admin(name_servers, lambda admin: lite_topics.lite_topic_info(admin, parent, name))
     offsets = {
         key: info.topic_offset for key, info in infos.items() if info.topic_offset.max_offset
     }
@@ -113,12 +113,12 @@ def lite_client_info(name_servers: str, as_json: bool, group: str, client_id: st
 
     The exit code is 1 if the client has no subscription.
     """
-    from dledger_py.admin.consumers import work_queues
+    from dledger_py.admin.consumers import lite_topics
     from dledger_py.remoting.commands.lite_admin import LIST_MAX
 
     infos = run_admin(
         name_servers,
-        lambda admin: work_queues.lite_client_info(admin, group, client_id, max_count=LIST_MAX),
+        lambda admin: lite_topics.lite_client_info(admin, group, client_id, max_count=LIST_MAX),
     )
     count = max((info.lite_topic_count for info in infos.values()), default=0)
     if count <= 0:
@@ -158,11 +158,11 @@ def lite_group_info(
     name_servers: str, as_json: bool, group: str, name: str | None, top: int
 ) -> None:
     """Show where a lite group is furthest behind."""
-    from dledger_py.admin.consumers import work_queues
+    from dledger_py.admin.consumers import lite_topics
 
     infos = run_admin(
         name_servers,
-        lambda admin: work_queues.lite_group_info(admin, group, lite_topic=name, top=top),
+        lambda admin: lite_topics.lite_group_info(admin, group, lite_topic=name, top=top),
     )
     rows = {key: row for key, info in infos.items() if (row := info.lite_topic_offset_wrapper)}
     if name and not rows:
@@ -189,60 +189,11 @@ def lite_group_info(
                     lag.lag_count,
                     format_timestamp(max(0, lag.earliest_unconsumed_timestamp)),
                 )
-                for lag in work_queues.furthest_behind(infos, top, by_age=by_age)
+                for lag in lite_topics.furthest_behind(infos, top, by_age=by_age)
             ],
         )
         say()
     say(f"Consume Diff Total: {sum(info.total_lag_count for info in infos.values())}")
-
-
-@admin.command("blockedMessageGroups")
-@common_options
-@GROUP
-@TOPIC
-@click.option(
-    "-k",
-    "--topK",
-    "top",
-    type=Integer(0),
-    default=20,
-    show_default=True,
-    help="Length of the list.",
-)
-def blocked_message_groups(
-    name_servers: str, as_json: bool, group: str, topic: str, top: int
-) -> None:
-    """List the message groups that wait for an acknowledgement.
-
-    This applies to consumer groups that keep order per message group. The message groups with the
-    most failed attempts are listed first.
-    """
-    from dledger_py.admin.consumers import work_queues
-    from dledger_py.remoting.commands.json_bodies import plain
-
-    blocked = run_admin(
-        name_servers, lambda admin: work_queues.blocked_groups(admin, group, topic, max_count=top)
-    )
-    if blocked.full_queues:
-        hint(f"queues with a full look-ahead: {blocked.full_queues}; new message groups wait there")
-    if as_json:
-        print_json(plain(blocked))
-        return
-    print_table(
-        columns(
-            "Message Group", "Broker Name", ">QID", ">First Offset", ">Failed Attempts", ">Waiting"
-        ),
-        [
-            (
-                "(unknown)" if row.message_group is None else row.message_group or "(none)",
-                *(row.broker_name, row.queue_id, row.first_offset),
-                *(row.failed_attempts, row.waiting_messages),
-            )
-            for row in blocked.groups
-        ],
-    )
-    say(f"\nBlocked Total: {blocked.count}")
-    say(f"Waiting Total: {blocked.waiting_messages}")
 
 
 def _print_by_broker(infos: dict[str, Any]) -> None:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("patient_console")
 
 
 @asynccontextmanager
-async def open_work_queues():
+async def open_populated_console():
     """Yield a cluster with a lite group, and a group with a priority topic and a blocked key."""
     async with open_orders(one_group=True) as (visitor, admin):
         for topic, queues, attributes in (
@@ -57,7 +57,7 @@ async def open_work_queues():
 
 @pytest.mark.slow
 async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
-    async with open_work_queues() as (visitor, admin):
+    async with open_populated_console() as (visitor, admin):
         first = await first_offset(admin)
         for path, text in (
             ("/group?name=billing", f"{MARKUP} broker-a / 0 {first:,} 0 1"),
@@ -92,7 +92,7 @@ async def test_pages_and_commands_show_lag_subscribers_and_blocked_groups():
 
 
 async def test_attributes_are_edited_exported_and_imported_and_dead_letters_are_resent():
-    async with open_work_queues() as (visitor, admin):
+    async with open_populated_console() as (visitor, admin):
         path = "/group/attributes?group=billing"
         refused = await visitor.submit(path, **{"priority.factor": "101"})
         assert "expected 0 to 100" in refused.text

@@ -42,7 +42,7 @@ class LiteDelivery(NamedTuple):
 
 
 @define(eq=False, slots=False)
-class WorkQueueHarness(PopHarness):
+class OrderingHarness(PopHarness):
     def __attrs_post_init__(self) -> None:
         super().__attrs_post_init__()
 
@@ -111,7 +111,7 @@ class WorkQueueHarness(PopHarness):
 
     # --- lite topics -----------------------------------------------------------------------------
 
-    def with_lite(self, **attributes: str) -> "WorkQueueHarness":
+    def with_lite(self, **attributes: str) -> "OrderingHarness":
         """Create the parent and a bound group. `sub_model` stands for `lite.sub.model`."""
         assert self.create_topic(PARENT, "+message.type=LITE").code == 0
         changes = {f"+lite.{key.replace('_', '.')}": value for key, value in attributes.items()}

@@ -21,8 +21,8 @@ from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import ResponseCode
 from tests.access import payroll
 from tests.access.users import user
+from tests.broker.pop.ordering_harness import lite_pop
 from tests.broker.pop.pop_harness import pop
-from tests.broker.pop.work_queue_harness import lite_pop
 
 SUBSCRIPTION = SubscriptionChange(
     action=SubscriptionAction.PARTIAL_ADD, client_id="c", group="g", topic="P"

@@ -1,4 +1,4 @@
-"""Inspects lite topics and blocked message groups.
+"""Inspects lite topics.
 
 A topic can span several broker groups, so each function queries all of them.
 """
@@ -18,7 +18,6 @@ from dledger_py.admin.requests.requester import (
 )
 from dledger_py.remoting.commands import lite_admin as wire
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT
-from dledger_py.remoting.commands.message_groups import BlockedGroups, GetBlockedGroups
 from dledger_py.remoting.commands.routes import BrokerData
 from dledger_py.remoting.wire.schema import Request
 
@@ -33,19 +32,19 @@ async def broker_lite_info(
 ) -> dict[str, wire.BrokerLiteInfo]:
     """Return the lite topic totals of each broker group, by name."""
     brokers = await admin.broker_groups(cluster)
-    return await _query(admin, brokers, wire.GetBrokerLiteInfo(), wire.BrokerLiteInfo)
+    return await query_groups(admin, brokers, wire.GetBrokerLiteInfo(), wire.BrokerLiteInfo)
 
 
 async def parent_info(admin: Admin, parent: str) -> dict[str, wire.ParentTopicInfo]:
     """Return the totals of a parent topic in each broker group."""
     request = wire.GetParentTopicInfo(topic=parent)
-    return await _query(admin, await admin.topic_hosts(parent), request, wire.ParentTopicInfo)
+    return await query_groups(admin, await admin.topic_hosts(parent), request, wire.ParentTopicInfo)
 
 
 async def lite_topic_info(admin: Admin, parent: str, name: str) -> dict[str, wire.LiteTopicInfo]:
     """Return a lite topic's offsets and subscribers in each broker group."""
     request = wire.GetLiteTopicInfo(parent_topic=parent, lite_topic=name)
-    return await _query(admin, await admin.topic_hosts(parent), request, wire.LiteTopicInfo)
+    return await query_groups(admin, await admin.topic_hosts(parent), request, wire.LiteTopicInfo)
 
 
 async def lite_client_info(
@@ -56,7 +55,7 @@ async def lite_client_info(
     request = wire.GetLiteClientInfo(
         parent_topic=parent, group=group, client_id=client_id, max_count=max_count
     )
-    return await _query(admin, await admin.topic_hosts(parent), request, wire.LiteClientInfo)
+    return await query_groups(admin, await admin.topic_hosts(parent), request, wire.LiteClientInfo)
 
 
 async def lite_group_info(
@@ -69,7 +68,7 @@ async def lite_group_info(
     brokers = await admin.topic_hosts(await parent_of(admin, group))
     request = wire.GetLiteGroupInfo(group=group, lite_topic=lite_topic, top_k=top)
     patient_admin = evolve(admin, timeout_s=max(admin.timeout_s, RANKING_TIMEOUT_S))
-    return await _query(patient_admin, brokers, request, wire.LiteGroupInfo)
+    return await query_groups(patient_admin, brokers, request, wire.LiteGroupInfo)
 
 
 def furthest_behind(
@@ -91,30 +90,11 @@ async def parent_of(admin: Admin, group: str) -> str:
     raise UnknownName(f"consumer group {group!r} is not a lite group: it has no {LITE_PARENT}")
 
 
-async def blocked_groups(
-    admin: Admin, group: str, topic: str, *, max_count: int = 20
-) -> BlockedGroups:
-    """Return the message groups that wait for an acknowledgement from a consumer group.
-
-    The list has the *max_count* message groups with the most failed attempts. The totals cover all
-    of them. The result is empty unless the consumer group keeps order per message group.
-    """
-    request = GetBlockedGroups(consumer_group=group, topic=topic, max_count=max_count)
-    hosts = {entry.broker_name for entry in await any_settings(admin, group)}
-    brokers = [broker for broker in await admin.topic_hosts(topic) if broker.broker_name in hosts]
-    parts = (await _query(admin, brokers, request, BlockedGroups)).values()
-    listed = sorted((entry for part in parts for entry in part.groups), key=lambda row: row.rank)
-    return BlockedGroups(
-        count=sum(part.count for part in parts),
-        waiting_messages=sum(part.waiting_messages for part in parts),
-        full_queues=sum(part.full_queues for part in parts),
-        groups=tuple(listed[:max_count]),
-    )
-
-
-async def _query(
+async def query_groups(
     admin: Admin, brokers: Sequence[BrokerData], request: Request[None], kind: type[BodyT]
 ) -> dict[str, BodyT]:
+    """Send a request to each broker group, and return the decoded responses by broker name."""
+
     async def query(broker: BrokerData) -> tuple[str, BodyT]:
         address = preferred_address(broker)
         reply = await admin.ask(address, request)
