@@ -1,12 +1,15 @@
 """Assembles and runs a name server, including the task that removes expired brokers."""
 
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
+from typing import Final
 
+import msgspec
 import structlog
 import trio
-from attrs import define, field
+from attrs import define, field, frozen
 
 from dledger_py.access.guard import Guard
 from dledger_py.actors import FailStop
@@ -25,11 +28,12 @@ from dledger_py.namesrv.handlers import (
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.monitor import NameServerMonitor
 from dledger_py.namesrv.name_owners import NameOwners
-from dledger_py.namesrv.owners_file import OwnersFile
 from dledger_py.namesrv.policy_settings import PolicyFile, PolicySettings
+from dledger_py.namesrv.records import RegistrationOrigin
 from dledger_py.namesrv.routes import RouteTable
 from dledger_py.namesrv.users import RegisteredUsers, UserRegistrations
 from dledger_py.namesrv.write_permissions import WritePermissionHandler
+from dledger_py.readers.text_files import read_text
 from dledger_py.remoting.router import Connection, routes
 from dledger_py.remoting.server import AddressUnavailable, Server
 from dledger_py.remoting.wire.codes import RequestCode
@@ -38,10 +42,15 @@ from dledger_py.runtime.addresses import join_address
 from dledger_py.runtime.client_tls import ClientTls
 from dledger_py.runtime.host import Host, RealHost
 from dledger_py.runtime.port_checks import CannotListen, ListenAddress, check_listening
+from dledger_py.storage import RealFiles
+from dledger_py.storage.files import replace_file
 
 log = structlog.get_logger()
 
 ROUTE_CODES = (RequestCode.GET_ROUTEINFO_BY_TOPIC, RequestCode.GET_BROKER_CLUSTER_INFO)
+
+
+OWNERS_FILE_NAME: Final = "broker-names.json"
 
 
 @define(eq=False)
@@ -195,3 +204,33 @@ def _first(group: BaseExceptionGroup[AddressUnavailable]) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
+
+
+@frozen
+class OwnersFile:
+    """The file that maps each reserved broker name to its group, so that it survives an outage.
+
+    The brokers that own the names restore the file's contents whenever they register, so a file
+    that cannot be read or written is only logged.
+    """
+
+    directory: Path
+
+    def load(self) -> dict[str, RegistrationOrigin]:
+        try:
+            text = read_text(self.directory / OWNERS_FILE_NAME)
+            return msgspec.json.decode(text, type=dict[str, RegistrationOrigin])
+        except FileNotFoundError:
+            return {}
+        except (OSError, ValueError, msgspec.MsgspecError) as error:
+            log.warning("broker_names.unreadable", file=OWNERS_FILE_NAME, reason=str(error))
+            return {}
+
+    def save(self, owners: Mapping[str, RegistrationOrigin]) -> None:
+        """Replace the file. **Blocks** for a few milliseconds, but members rarely change."""
+        try:
+            self.directory.mkdir(parents=True, exist_ok=True)
+            content = msgspec.json.encode(owners, order="deterministic")
+            replace_file(RealFiles(), str(self.directory), OWNERS_FILE_NAME, content)
+        except OSError as error:
+            log.warning("broker_names.save_failed", file=OWNERS_FILE_NAME, reason=str(error))

@@ -11,7 +11,6 @@ import structlog
 from attrs import define, evolve, frozen
 
 from dledger_py.namesrv.apache_clients import should_ignore_go
-from dledger_py.namesrv.completeness import lacks_groups, lacks_hosts
 from dledger_py.namesrv.kv import ORDER_TOPIC_CONFIG, EntryRefused, KvTable
 from dledger_py.namesrv.kv_file import KvFile
 from dledger_py.namesrv.loopback import for_client
@@ -30,7 +29,7 @@ from dledger_py.namesrv.views import in_zone, with_listed_queues
 from dledger_py.namesrv.write_only_names import with_write_only_name
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.commands.peers import RemoveBrokerGroup
-from dledger_py.remoting.commands.queue_lists import format_queue_list, queue_counts
+from dledger_py.remoting.commands.queue_lists import format_queue_list, listed_hosts, queue_counts
 from dledger_py.remoting.commands.registrations import decode_registration, registration_crc
 from dledger_py.remoting.commands.routes import (
     BrokerData,
@@ -571,3 +570,27 @@ def _log_fields(request: RegisterBroker) -> dict[str, object]:
         "broker_id": request.broker_id,
         "address": request.broker_addr,
     }
+
+
+def lacks_groups(table: RouteTable, *, now_ms: int) -> bool:
+    """Check whether there is no broker group, or a known one is absent or stays leaderless.
+
+    An ordinary election does not count, so that it sends no client to another name server.
+    """
+    leaderless = table.leaderless_groups() - table.removed_groups()
+    return bool(not table.has_groups or leaderless or _absent_groups(table, now_ms))
+
+
+def lacks_hosts(table: RouteTable, route: TopicRoute, *, now_ms: int) -> bool:
+    """Check whether a broker group that may have a route's topic is absent or stays leaderless."""
+    routed = {group.broker_name for group in route.broker_datas}
+    hosts = listed_hosts(route) or routed | _absent_groups(table, now_ms)
+    return bool(hosts - routed or hosts & table.leaderless_groups())
+
+
+def _absent_groups(table: RouteTable, now_ms: int) -> set[str]:
+    standby = (name for name in table.sites.groups(now_ms=now_ms) if not table.broker_group(name))
+    return {
+        *standby,
+        *(group.broker_name for group in table.lost_groups()),
+    } - table.removed_groups()

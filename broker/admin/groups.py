@@ -3,6 +3,7 @@
 Source: docs/internals/protocol/admin.md; AdminBrokerProcessor.java.
 """
 
+from collections.abc import Iterator
 from typing import Any, Final
 
 from attrs import define, evolve
@@ -10,8 +11,8 @@ from attrs import define, evolve
 from dledger_py.access.permissions import CREATE_GROUP, GET, SUB, UPDATE_GROUP, on_group, on_topic
 from dledger_py.broker.admin.dry_run import dry_run_groups, errors_prefixed_with
 from dledger_py.broker.admin.quota_changes import authorise, propose_authorised
+from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.clients.group_creation import recreate_group
-from dledger_py.broker.clients.offset_restarts import reset_commands_for_deleted_group
 from dledger_py.broker.consume import retry_topics as retry_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import GroupNotFound, InvalidParameter, UpgradeIncomplete
@@ -23,9 +24,13 @@ from dledger_py.broker.state.attributes import (
     apply_changes,
 )
 from dledger_py.broker.state.commands import topics_and_groups as commands
+from dledger_py.broker.state.commands.offsets import ResetOffsets
 from dledger_py.broker.state.feature_level import LITE_TOPICS, QUOTAS
 from dledger_py.broker.state.group_attributes import GROUP_ATTRIBUTES, group_options
 from dledger_py.broker.state.groups import Groups
+from dledger_py.broker.state.machine import ReplicatedState
+from dledger_py.broker.state.names import is_retry_topic
+from dledger_py.broker.state.positions import history_end_for_new_group
 from dledger_py.broker.wire_records import (
     UNPAGED_GROUPS_MAX,
     group_from_wire,
@@ -43,6 +48,7 @@ from dledger_py.remoting.commands.groups import (
     GroupConfigs,
     GroupTableReply,
 )
+from dledger_py.remoting.commands.heartbeats import ConsumeFromWhere, MessageModel
 from dledger_py.remoting.commands.json_bodies import decode_body, encode_body
 from dledger_py.remoting.retry_policies import InvalidPolicy, checked_policy
 from dledger_py.remoting.router import DeferredResponse, Refused, RequestContext, Response, handles
@@ -201,3 +207,35 @@ class GroupHandler:
             )
         table = group_table_on_wire(groups, self.broker.ledger.view.term)
         return Response(GroupTableReply(total_group_num=total), body=encode_body(table))
+
+
+def reset_commands_for_deleted_group(
+    state: ReplicatedState, group: ConsumerGroup, now_ms: int
+) -> Iterator[ResetOffsets]:
+    """Yield the commands that reset the running consumers of a deleted group, one per topic.
+
+    Without a reset, these consumers would continue from their in-memory offsets. Their next
+    heartbeat would re-create the group anyway, so each queue is reset to the starting offset for a
+    new group.
+
+    The caller must propose these commands after the group's deletion.
+    """
+    if group.message_model is MessageModel.BROADCASTING:
+        return
+    from_first = group.consume_from_where is ConsumeFromWhere.CONSUME_FROM_FIRST_OFFSET
+    for topic in state.subscribed_topics(group.name):
+        config = state.topics.get(topic)
+        if config is None or is_retry_topic(topic):
+            continue
+        queue_ids = {*state.offsets.of_topic(group.name, topic), *state.queues.queue_ids(topic)}
+        queues = tuple(
+            (queue_id, _start_offset(state, topic, queue_id, from_first=from_first))
+            for queue_id in sorted(queue_ids)
+            if queue_id < config.queues
+        )
+        yield ResetOffsets(stamped_ms=now_ms, group=group.name, topic=topic, queues=queues)
+
+
+def _start_offset(state: ReplicatedState, topic: str, queue_id: int, *, from_first: bool) -> int:
+    end = None if from_first else history_end_for_new_group(state, topic, queue_id)
+    return state.first_readable_offset(topic, queue_id) if end is None else end

@@ -25,6 +25,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeVar, TypeVarTuple
 
 import trio
+from attrs import frozen
 
 from dledger_py.archive.chunk_format import (
     BuiltChunk,
@@ -33,7 +34,7 @@ from dledger_py.archive.chunk_format import (
     index_name,
     parse_name,
 )
-from dledger_py.archive.chunks import ChunkReader
+from dledger_py.archive.chunks import ChunkReader, Extent, Source
 from dledger_py.archive.folder import ArchiveFolder
 from dledger_py.archive.object_store import ObjectNotFound, ObjectStore, ObjectStoreError
 from dledger_py.archive.s3_store import open_bucket
@@ -41,7 +42,6 @@ from dledger_py.broker.archive.bucket import Bucket, object_name
 from dledger_py.broker.archive.claims import Claims
 from dledger_py.broker.archive.copying import distribute
 from dledger_py.broker.archive.errors import StoreFailed
-from dledger_py.broker.archive.failing_objects import HANG_S, FailingObject
 from dledger_py.broker.archive.health import ArchiveHealth
 from dledger_py.broker.archive.open_chunks import OpenChunks, file_name
 from dledger_py.broker.archive.read_ahead import ReadAhead
@@ -49,6 +49,7 @@ from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.state.archive import Chunk, ChunkId
 from dledger_py.broker.state.effects import ChunksChanged
 from dledger_py.broker.store.cold_reads import THREADS, ColdReads
+from dledger_py.runtime.host import Host
 
 if TYPE_CHECKING:
     from dledger_py.broker.context import BrokerContext
@@ -62,6 +63,13 @@ BUCKET_THREADS: Final = 24
 """The limit on threads that may wait for the bucket: reads, read-ahead, uploads and repairs."""
 
 UPLOADS_MAX: Final = 4  # Concurrent uploads hide the latency when there are many small chunks.
+
+
+HANG_S: Final = 1.0
+"""An object is hanging if a read takes this long to fail. Only `repair` then waits for it."""
+
+DAMAGE_PAUSE_S: Final = 5.0
+"""How long a range that was damaged or missing is not requested again."""
 
 
 class MemberArchive:
@@ -297,3 +305,53 @@ class MemberArchive:
         if bucket is None:
             raise ObjectStoreError("a chunk is in a bucket, but this member has no bucket settings")
         return bucket
+
+
+@frozen(eq=False)
+class FailingObject:
+    """The `Source` of a chunk in the bucket that a reader has failed to read.
+
+    Its reads fail immediately if they would only repeat a recent failure.
+
+    Consumers retry all the time. Without this, each retry would occupy one of the bucket's threads,
+    and a pop would wait for it before it turned to the topic's other queues.
+
+    See also: `repair` finds out when a hanging object responds again.
+    """
+
+    _source: Source
+    _chunk_id: ChunkId
+    _health: ArchiveHealth
+    _host: Host
+
+    @property
+    def name(self) -> str:
+        return self._source.name
+
+    def size(self) -> int:
+        return self._source.size()
+
+    def read(
+        self, start: int, size: int, *, nowait: bool = False, extent: Extent | None = None
+    ) -> bytes | bytearray:
+        if self._chunk_id in self._health.hanging_objects:
+            raise ObjectStoreError(f"{self.name} is not responding")
+        if self._host.monotonic_s() < self._paused_ranges().get((start, size), float("-inf")):
+            raise CorruptChunk(self.name, f"the {size} bytes at {start} were just unreadable")
+        try:
+            return self._source.read(start, size, nowait=nowait, extent=extent)
+        except ObjectNotFound:
+            self._pause(start, size)
+            raise
+
+    def forget(self, start: int, size: int) -> None:
+        self._pause(start, size)
+        self._source.forget(start, size)
+
+    def _paused_ranges(self) -> dict[tuple[int, int], float]:
+        return self._health.failed_reads.get(self._chunk_id, {})
+
+    def _pause(self, start: int, size: int) -> None:
+        now_s, ranges = self._host.monotonic_s(), self._paused_ranges().copy()
+        paused = {key: until_s for key, until_s in ranges.items() if until_s > now_s}
+        self._health.failed_reads[self._chunk_id] = paused | {(start, size): now_s + DAMAGE_PAUSE_S}

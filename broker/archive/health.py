@@ -38,7 +38,7 @@ class ArchiveHealth:
     """The description of the damage to each object in the bucket, or of its absence."""
     failed_reads: dict[ChunkId, dict[tuple[int, int], float]] = field(factory=dict, init=False)
     """The chunks that a reader could not read since they were last repaired. Each has the ranges of
-    its object that are not requested until a certain time (see `failing_objects`).
+    its object that are not requested until a certain time (see `archive.FailingObject`).
     """
     hanging_objects: dict[ChunkId, None] = field(factory=dict, init=False)
     """The chunks whose object did not respond. Readers fail immediately until it does."""

@@ -22,7 +22,6 @@ from attrs import define, evolve, field, frozen
 from msgspec.json import decode as json_decode
 
 from dledger_py.access.permissions import SUB, on_consumed_topic
-from dledger_py.broker.consume.repeated_send_backs import RepeatedSendBacks
 from dledger_py.broker.consume.retry_messages import dead_letter_properties, retry_message
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
@@ -49,6 +48,11 @@ from dledger_py.remoting.wire.message import (
     decode_record,
 )
 
+REMEMBERED_SEND_BACKS_MAX: Final = 10_000
+"""How many completed requests are remembered. A consumer repeats one within seconds."""
+
+_SendBackKey = tuple[str, int, int | None]
+
 
 @frozen(kw_only=True)
 class _RetryDelay:
@@ -68,6 +72,54 @@ class _RetryDelay:
 
 
 NO_DELAY: Final = _RetryDelay()
+
+
+@define(eq=False)
+class RepeatedSendBacks:
+    """The recent send-backs that this member has handled as the leader.
+
+    Only one copy is stored if a consumer repeats a send-back because the response was late.
+
+    Only requests with a `request_id` are compared. The same message can also fail twice, for
+    example after an offset reset, and then needs two copies. A new leader does not know the earlier
+    requests.
+    """
+
+    _pending: dict[_SendBackKey, list[DeferredResponse[Any]]] = field(factory=dict, init=False)
+    """The repetitions of each request whose copy is being replicated."""
+    _stored: dict[_SendBackKey, None] = field(factory=dict, init=False)
+
+    def is_repeated(self, request: SendBack, deferred: DeferredResponse[Any]) -> bool:
+        """Check for a repetition, which receives the outcome of the first request."""
+        key = _send_back_key(request)
+        if key in self._stored:
+            deferred.respond(Response())
+        elif key in self._pending:
+            self._pending[key].append(deferred)
+        else:
+            return False
+        return True
+
+    def start(self, request: SendBack) -> None:
+        """Record that a copy is being replicated. `finish` must follow."""
+        if request.request_id is not None:
+            self._pending[_send_back_key(request)] = []
+
+    def finish(
+        self, request: SendBack, deferred: DeferredResponse[Any], error: Exception | None = None
+    ) -> None:
+        """Respond to a request and its repetitions."""
+        key = _send_back_key(request)
+        if error is None and request.request_id is not None:
+            self._stored[key] = None
+            if len(self._stored) > REMEMBERED_SEND_BACKS_MAX:
+                del self._stored[next(iter(self._stored))]
+        for waiting in (deferred, *self._pending.pop(key, ())):
+            waiting.refuse(error) if error else waiting.respond(Response())
+
+
+def _send_back_key(request: SendBack) -> _SendBackKey:
+    return request.group, request.offset, request.request_id
 
 
 @define(eq=False)

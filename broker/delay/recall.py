@@ -8,21 +8,69 @@ them by default.
 Source: docs/internals/protocol/transactions-delays-pop.md; RecallMessageProcessor.java.
 """
 
+from collections import Counter
 from typing import Any
 
 from attrs import define, field
 
 from dledger_py.broker.context import BrokerContext
-from dledger_py.broker.delay.recall_shares import RecallShares
 from dledger_py.broker.delay.requested_delays import decode_handle
 from dledger_py.broker.errors import IllegalOperation, TopicNotFound
-from dledger_py.broker.state import names
+from dledger_py.broker.state import names, recalls
 from dledger_py.broker.state.commands import delays as commands
 from dledger_py.broker.state.replies import Reply
+from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.timer_wheel import DELAY_MAX_MS
+from dledger_py.limits import Usage
 from dledger_py.remoting.commands.recall_handles import RecallHandle
 from dledger_py.remoting.commands.send import RecallMessage, RecallReply
 from dledger_py.remoting.router import DeferredResponse, RequestContext, Response, handles
+
+
+@define(eq=False)
+class RecallShares:
+    """Shares the reserve of the recall table between topics, on the leader.
+
+    It tracks the recalls that were accepted beyond the limits, and that are still in the table.
+
+    The table stores only hashes, so the leader counts what each topic has added since the table
+    reached one of its limits. A new leader starts counting again. Applying a recall checks only the
+    capacity.
+    """
+
+    _by_minute: dict[int, Counter[str]] = field(factory=dict, init=False)
+    _recalls: Usage[str] = field(factory=Usage, init=False)
+    _minutes: Usage[str] = field(factory=Usage, init=False)
+    _cutoff: int = field(default=0, init=False)
+
+    def take(self, state: Tables, topic: str, deliver_ms: int, now_ms: int) -> bool:
+        """Count a recall, or return False if the topic has used up its share."""
+        self._expire((now_ms - recalls.RETENTION_MS) // recalls.MINUTE_MS)
+        table = state.moves.recall_hashes_by_minute
+        minute = deliver_ms // recalls.MINUTE_MS
+        new_minutes = int(not table.has_minute(minute))
+        minutes_fit = not new_minutes or table.minute_count < recalls.MINUTES_MAX
+        if minutes_fit and table.count < recalls.RECALLS_MAX:
+            return True
+        if not state.topic_has_room(recalls.RECALLS_MAX, table.count, topic, self._recalls):
+            return False
+        if not minutes_fit and not state.topic_has_room(
+            recalls.MINUTES_MAX, table.minute_count, topic, self._minutes
+        ):
+            return False
+        counts = self._by_minute.setdefault(minute, Counter())
+        self._minutes.add(topic, topic not in counts)
+        self._recalls.add(topic)
+        counts[topic] += 1
+        return True
+
+    def _expire(self, cutoff: int) -> None:
+        if cutoff != self._cutoff:
+            self._cutoff = cutoff
+            for minute in [minute for minute in self._by_minute if minute < cutoff]:
+                for topic, count in self._by_minute.pop(minute).items():
+                    self._recalls.add(topic, -count)
+                    self._minutes.add(topic, -1)
 
 
 @define(eq=False)

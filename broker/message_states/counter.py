@@ -7,28 +7,29 @@ time. A message that moves meanwhile may be counted twice or not at all.
 """
 
 from collections import Counter, defaultdict
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from typing import Final
 
 import trio
-from attrs import define, field
+from attrs import define, field, frozen
 
 from dledger_py.broker.clients.current_readers import current_topics
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.message_states import leases, lite_progress
 from dledger_py.broker.message_states.delayed import DelayedCounts, DelayedMessages, state_for_group
-from dledger_py.broker.message_states.origins import CopiedMessages
 from dledger_py.broker.message_states.positions import (
     is_unread,
     may_consume,
     pull_offsets,
 )
-from dledger_py.broker.message_states.summaries import Stretch
+from dledger_py.broker.message_states.summaries import Properties, Stretch, Summaries
 from dledger_py.broker.message_states.unadmitted import UnadmittedMessages
 from dledger_py.broker.state import names
 from dledger_py.broker.state.lite_topics import LiteTopic
 from dledger_py.broker.state.pops import GroupQueue, PopQueue
+from dledger_py.broker.store.units import Units
 from dledger_py.monitoring.samples import Yielder
 from dledger_py.remoting.commands.lite import lite_queue_name, split_lite_queue_name
 from dledger_py.remoting.commands.message_states import (
@@ -37,6 +38,7 @@ from dledger_py.remoting.commands.message_states import (
     MessageState,
     StateCounts,
 )
+from dledger_py.remoting.wire import properties as props
 
 LITE_TOPICS_SCANNED_MAX: Final = 20_000
 """With more lite topics than this, the oldest ready message of a lite group is not searched for."""
@@ -283,3 +285,50 @@ class _GroupCount:
                 stored_ms = await broker.stored_times.if_available(*min(candidates)[1])
                 times_ms += [] if stored_ms is None else [stored_ms]
         return max(0, broker.now_ms() - min(times_ms)) if times_ms else None
+
+
+@frozen
+class Origins:
+    """The number of messages from each original topic, and the offset of the first of them."""
+
+    counts: Counter[str] = field(factory=Counter)
+    first_offsets: dict[str, int] = field(factory=dict)
+
+    def __add__(self, later: "Origins") -> "Origins":
+        return Origins(self.counts + later.counts, later.first_offsets | self.first_offsets)
+
+
+@define(eq=False)
+class CopiedMessages:
+    """Finds the original topics of retries and dead letters."""
+
+    broker: BrokerContext
+    summaries: Summaries[Origins] = field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.summaries = Summaries(self.broker, self._summarise)
+
+    async def count(
+        self, name: Hashable, stretch: Stretch, deadline: float
+    ) -> tuple[Origins, bool]:
+        """Return the origins of a stretch, and whether all its messages have been read.
+
+        The origin is empty for a message that has not been read, or whose topic does not exist.
+        """
+        summaries, end = await self.summaries.of(name, stretch, deadline)
+        gaps = self.broker.state.queues.gaps(*stretch[:2])
+        unread = sum(gaps.count(*part) for part in stretch._replace(first=end).parts())
+        total = Origins(Counter({"": unread}), {"": end}) if unread else Origins()
+        for summary in reversed(summaries):
+            total.counts.update(summary.counts)
+            total.first_offsets.update(summary.first_offsets)
+        return total, not unread
+
+    def _summarise(self, units: Units, messages: Sequence[Properties]) -> Origins:
+        origins, topics = Origins(), self.broker.state.topics
+        for offset, message in zip(units.offsets, messages, strict=False):
+            origin = message.get(props.RETRY_TOPIC, "")
+            origin = origin if origin in topics else ""
+            origins.counts[origin] += 1
+            origins.first_offsets.setdefault(origin, offset)
+        return origins

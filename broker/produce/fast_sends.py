@@ -16,10 +16,10 @@ Invariants:
 - The fast path runs before the access-control guard. When access control is enabled, it accepts
   only sends with a valid signature from a user who may publish. It does not cache the guard's
   decisions between calls.
-- Quotas are applied by `fast_quotas`, which is consulted only if a quota may be involved.
+- Quotas are applied by `FastQuotas`, which is consulted only if a quota may be involved.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import ClassVar, Final, NamedTuple
 
@@ -29,7 +29,6 @@ from dledger_py import native
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.leadership.leadership import Leadership
 from dledger_py.broker.produce.duplicate_lookup import DuplicateLookup
-from dledger_py.broker.produce.fast_quotas import FastQuotas, Gate
 from dledger_py.broker.produce.fast_responses import FastResponses
 from dledger_py.broker.produce.message_encoding import MessageEncoder, encode_broker_properties
 from dledger_py.broker.produce.message_types import (
@@ -43,6 +42,9 @@ from dledger_py.broker.produce.put_batch import FastSend, PutBatch
 from dledger_py.broker.produce.routing import ROUTING_PROPERTIES
 from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES
 from dledger_py.broker.proposing.pacing import LARGE_ROUND_BYTES
+from dledger_py.broker.quotas.budgets import Budget, longest_wait
+from dledger_py.broker.quotas.sends import RejectedSend, must_reject
+from dledger_py.broker.quotas.throttles import Throttles
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.live import LiveSettings
 from dledger_py.broker.state import names
@@ -53,7 +55,7 @@ from dledger_py.remoting.commands.send import with_recall_handle
 from dledger_py.remoting.router import Refused, ResponseWriter
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.codes import RequestCode
-from dledger_py.remoting.wire.frame import Frame
+from dledger_py.remoting.wire.frame import JSON, Frame
 from dledger_py.remoting.wire.message import TOPIC_SIZE_V1_MAX
 
 _SPECIAL_WORDS: Final = (
@@ -85,6 +87,12 @@ response; and a function to call once the message is in the put batch.
 """
 
 
+Gate = Callable[[int, int], bool] | list[RejectedSend] | None
+"""None if no quota applies, or a list to which the rejected sends are appended. Otherwise, it is a
+function that is called with the messages and bytes of each send, and charges them if it admits it.
+"""
+
+
 class _FastTopic(NamedTuple):
     """The topic data that the fast path needs. Valid until `config` is replaced."""
 
@@ -98,6 +106,56 @@ class _FastTopic(NamedTuple):
     is not deduplicated.
     """
     has_quota: bool
+
+
+@define(eq=False)
+class FastQuotas:
+    """Provides the gates for the compiled code, and responds to the sends that they reject.
+
+    The compiled code asks for a *gate* once for each run of sends with the same topic and user. It
+    stores the sends that the gate admits. If the quota is so far in debt that they must be
+    rejected, it only collects their request ids, which makes a rejection much cheaper than storing
+    the message. A send that must wait for its quota is left to `SendHandler`.
+
+    See also: `quotas.sends` is the reference, which makes the same decisions for one send at a
+    time.
+    """
+
+    _quotas: Throttles
+    rejected: list[tuple[Budget, list[RejectedSend]]] = field(factory=list, init=False)
+    """The runs of sends for which `respond_to_rejected` must be called."""
+
+    def gate_for(self, connection: ResponseWriter, topic: str, user: str) -> Gate:
+        """Return the gate for a run of sends. The user's signature has been verified."""
+        budgets = self._quotas.budgets.for_send(topic, user)
+        wait_ms, slowest = longest_wait(budgets)
+        if slowest is not None and must_reject(wait_ms, connection):
+            sends: list[RejectedSend] = []
+            self.rejected.append((slowest, sends))
+            return sends
+        if (topic, user) in self._quotas.sends.held:
+            return _decline
+        return partial(_admit, budgets) if budgets else None
+
+    def respond_to_rejected(self, connection: ResponseWriter) -> None:
+        for budget, sends in self.rejected:
+            if sends:  # Forwarded sends are left to `SendHandler`.
+                self._quotas.sends.reject(connection, budget, sends, JSON)
+                connection.mark_throttled(len(sends))
+        self.rejected.clear()
+
+
+def _admit(budgets: Sequence[Budget], messages: int, size_bytes: int) -> bool:
+    for budget in budgets:
+        if budget.wait_ms():
+            return False
+    for budget in budgets:
+        budget.charge(messages, size_bytes)
+    return True
+
+
+def _decline(_messages: int, _size_bytes: int) -> bool:
+    return False
 
 
 class _Rules(NamedTuple):

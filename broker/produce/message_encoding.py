@@ -8,11 +8,12 @@ AbstractSendMessageProcessor.java.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from attrs import define, field
 from msgspec import Struct
 
+from dledger_py import native
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.delayed_records import (
     DESTINATION_PROPERTIES,
@@ -29,7 +30,6 @@ from dledger_py.broker.delay.requested_delays import (
 )
 from dledger_py.broker.errors import IllegalMessage
 from dledger_py.broker.produce import half_records
-from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
 from dledger_py.broker.produce.message_types import (
     DELAY_PROPERTIES,
     PRIORITY,
@@ -41,12 +41,13 @@ from dledger_py.broker.produce.message_types import (
 )
 from dledger_py.broker.produce.routing import (
     LITE_BYTES_MAX,
+    ROUTING_PROPERTIES,
     check_batchable,
     check_lite_message,
     priority_queue_id,
 )
 from dledger_py.broker.produce.topic_checks import SendTarget
-from dledger_py.broker.produce.unsupported_properties import check_supported
+from dledger_py.broker.produce.unsupported_properties import UNSUPPORTED_PROPERTIES, check_supported
 from dledger_py.broker.record_copies import fit_properties
 from dledger_py.broker.state import names
 from dledger_py.broker.state.put_messages import Message
@@ -79,6 +80,20 @@ _RETURNED_PREFIXES: Final = (names.RETRY_PREFIX, names.DEAD_LETTER_PREFIX)
 DELAY_BYTES_MAX: Final = 64
 """The space reserved in a delayed half message for the properties added at commit.
 """
+
+
+# The fast path is skipped if any of these strings appears anywhere in the properties.
+_SLOW_PATH_MARKERS: Final = tuple(
+    word.encode()
+    for word in (
+        props.DELAY,
+        props.TIMER_DELIVER_MS,
+        props.START_DELIVER_TIME,
+        props.TRANSACTION_PREPARED,
+        *ROUTING_PROPERTIES,
+        *UNSUPPORTED_PROPERTIES,
+    )
+)
 
 
 def encode_broker_properties(cluster_name: str) -> str:
@@ -473,3 +488,36 @@ def _without_keys(text: str, keys: Collection[str]) -> str:
             return text
     pairs = (piece for piece in text.split("\x02") if piece)
     return "".join(f"{piece}\x02" for piece in pairs if piece.partition("\x01")[0] not in keys)
+
+
+class SharedFields(NamedTuple):
+    """The fields that all records in a batch share."""
+
+    topic: str
+    queue_id: int
+    sys_flag: int
+    born_ms: int
+    born_host: bytes
+    stored_ms: int
+    store_host: bytes
+    reconsume_times: int
+
+
+def fast_batch(
+    batch: bytes, fields: SharedFields, messages_max: int, records_bytes_max: int
+) -> list[Message] | None:
+    """Encode a batch with the compiled code, for a topic whose filter type is `SINGLE_TAG`.
+
+    This is for batches that reach `SendHandler`, such as very large ones. It requires plain
+    messages, and tags are the only optional feature that it supports. For any other batch,
+    including a malformed one, it has no side effects. The whole batch then goes through
+    `MessageEncoder`, which encodes it or rejects it with a reason.
+
+    Return None if the extension is missing, if the batch is empty or too large, or if the compiled
+    code cannot handle one of its messages.
+    """
+    if not native.compiled:
+        return None
+    return native.compiled.encode_batch(
+        batch, fields, _SLOW_PATH_MARKERS, messages_max, records_bytes_max, Message
+    )

@@ -31,7 +31,7 @@ This allows for clock skew between successive leaders.
 RECALLS_MAX: Final = 4_000_000
 """The limit on stored recalls. A full table uses 32 MB, and corresponds to 500 recalls per
 second for two hours. This limit and `MINUTES_MAX` affect the results of commands, so raising either
-requires a new feature level. The leader shares both between topics (see `delay.recall_shares`).
+requires a new feature level. The leader shares both between topics (see `RecallShares`).
 """
 
 MINUTES_MAX: Final = 100_000

@@ -15,6 +15,7 @@ entries.
 See also: `state.transactions` contains the pending half messages.
 """
 
+from bisect import bisect_right
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -36,7 +37,6 @@ from dledger_py.broker.state.replies import Declined, Ended, MessageReply, Reply
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.state.transactions import Transactions
 from dledger_py.broker.statistics.rates import Rates
-from dledger_py.broker.transaction.recent_entries import RecentEntries
 from dledger_py.ledger.machine import Committed
 from dledger_py.limits import ReachedLimits, Usage
 from dledger_py.remoting.router import Refused
@@ -49,6 +49,13 @@ Done = Callable[[Exception | None], None]
 """
 
 
+RECENT_BYTES_MAX: Final = 2 * 1024 * 1024
+"""The limit on the total size, which is enough for the entries of several replication rounds."""
+
+RECENT_ENTRIES_MAX: Final = 256
+"""The limit on the number of entries, which keeps the removal of the oldest one cheap."""
+
+
 class _Ending(Struct):
     """A verdict that is batched or in flight. `HalfMessages.end` describes the fields."""
 
@@ -58,6 +65,42 @@ class _Ending(Struct):
     callbacks: list[Done]
     topic: str
     body_bytes: int
+
+
+@define(eq=False)
+class RecentEntries:
+    """The payloads of the newest entries with half messages, in log order, on the leader.
+
+    A verdict usually arrives within milliseconds of its half message. Reading the record from the
+    log would then cost more than everything else that the leader does for the verdict.
+
+    Invariants: Only applied entries are kept. Their bytes never change, so the copies stay valid
+    when the leader changes.
+    """
+
+    _positions: list[int] = field(factory=list, init=False)
+    _payloads: list[bytes] = field(factory=list, init=False)
+    _bytes: int = field(default=0, init=False)
+
+    def add(self, position: int, payload: bytes | memoryview) -> None:
+        """Keep the payload at this log position, and drop the oldest ones that no longer fit."""
+        if len(payload) > RECENT_BYTES_MAX:
+            return
+        self._positions.append(position)
+        self._payloads.append(bytes(payload))
+        self._bytes += len(payload)
+        while self._bytes > RECENT_BYTES_MAX or len(self._positions) > RECENT_ENTRIES_MAX:
+            del self._positions[0]
+            self._bytes -= len(self._payloads.pop(0))
+
+    def read(self, position: int, size: int) -> bytes | None:
+        """Return these bytes of the log, or None if they are not within a kept payload."""
+        index = bisect_right(self._positions, position) - 1
+        if index < 0:
+            return None
+        offset = position - self._positions[index]
+        data = self._payloads[index][offset : offset + size]
+        return data if len(data) == size else None
 
 
 @define(eq=False, kw_only=True)

@@ -10,13 +10,13 @@ Invariants:
 """
 
 from collections.abc import Callable, Container, Sequence
+from functools import partial
 from typing import Final
 
-from attrs import evolve, frozen
+from attrs import define, evolve, field, frozen
 
 from dledger_py.access import forwarding
 from dledger_py.access.accounts import RESOURCE_CHARS_MAX, Account, Directory, is_signed_with
-from dledger_py.access.client_ids import ClientIds
 from dledger_py.access.cluster_keys import SERVER_USER, ClusterKeys
 from dledger_py.access.permissions import (
     PUB,
@@ -43,6 +43,15 @@ AUTHENTICATION_FAILED: Final = (
 
 # The connection attribute that records the users who have signed requests, and their secrets.
 _SIGNERS: Final = "signers"
+
+
+CLIENT_IDS_MAX: Final = 64
+"""The maximum number of client ids that are tracked per connection.
+
+A normal client has only one id. Ids beyond the limit are not protected.
+"""
+
+_ANNOUNCED: Final = "announced client ids"
 
 
 class AccessDenied(Refused):
@@ -331,3 +340,30 @@ def _authorize(
         " from this address" if account.policies.allows_any(resource, actions, None) else ""
     )
     raise AccessDenied(reason + address_note, f"user {account.user.name} has {reason}")
+
+
+@define(eq=False)
+class ClientIds:
+    """The client ids that were announced on open connections.
+
+    Replies are addressed to a client id, and clients choose their own ids. A user who claims the id
+    of another user's producer must not receive that producer's replies.
+    """
+
+    _users: dict[str, dict[int, str]] = field(factory=dict)
+    """The user names, keyed by client id and then by connection id."""
+
+    def announce(self, client_id: str, connection: Connection, user: str) -> None:
+        announced_ids: set[str] = connection.attributes.setdefault(_ANNOUNCED, set())
+        if client_id not in announced_ids and len(announced_ids) < CLIENT_IDS_MAX:
+            announced_ids.add(client_id)
+            self._users.setdefault(client_id, {})[connection.id] = user
+            connection.on_close(partial(self._forget, client_id, connection.id))
+
+    def users_of(self, client_id: str) -> set[str]:
+        return set(self._users.get(client_id, {}).values())
+
+    def _forget(self, client_id: str, connection_id: int) -> None:
+        del self._users[client_id][connection_id]
+        if not self._users[client_id]:
+            del self._users[client_id]

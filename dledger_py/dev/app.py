@@ -1,6 +1,8 @@
 """Runs the cluster and the HTTP servers of `dledger dev` on one event loop."""
 
 import gc
+import json
+import os
 import socket
 import sys
 from contextlib import AsyncExitStack
@@ -9,13 +11,13 @@ from typing import Final
 
 import structlog
 import trio
+from attrs import frozen
 from structlog.typing import EventDict
 
 from dledger_py import console
 from dledger_py.actors import FailStop
 from dledger_py.broker.store.descriptors import reserve_for_members
 from dledger_py.dev.arguments import Arguments
-from dledger_py.dev.report import Report
 from dledger_py.embedded import Cluster, ClusterError, Options, open_cluster
 from dledger_py.embedded.options import LOOPBACK, address
 from dledger_py.monitoring.endpoint import Endpoint
@@ -32,6 +34,20 @@ EXPECTED_WARNINGS: Final = (
     "members.all_moved",  # Logged on every restart, because the members get new peer ports.
     "proxy.clock_skewed",  # Logged after the clock has been advanced.
 )
+
+
+_CONNECT: Final = """\
+Connect with any client. Topics are created on first use:
+
+  shell         {program} send Orders hello -n {namesrv}
+  Python        dledger_py.client.connect("{namesrv}")
+  Java          producer.setNamesrvAddr("{namesrv}")
+  Go            rocketmq.NewProducer(producer.WithNameServer([]string{{"{namesrv}"}}))
+  C++           producer.setNamesrvAddr("{namesrv}")
+  Java, gRPC    ClientConfiguration.newBuilder().setEndpoints("{grpc}").build()
+  Python, gRPC  rocketmq.ClientConfiguration("{grpc}", rocketmq.Credentials("", ""))
+  Node, gRPC    new Producer({{ endpoints: '{grpc}', namespace: '', topic: 'Orders' }})
+"""
 
 
 def run(arguments: Arguments) -> int:
@@ -139,3 +155,48 @@ def _external_address(options: Options, advertise: str | None, port: int) -> str
     if options.host != options.local_host:
         return address(advertise or own_address(), port)
     return None if is_loopback(options.host) else address(options.host, port)
+
+
+@frozen(kw_only=True)
+class Report:
+    """The summary that is printed when the cluster is ready, with its addresses on this machine."""
+
+    arguments: Arguments
+    namesrv: str
+    brokers: tuple[str, ...]
+    grpc: str
+    console: str
+    metrics: str
+    control: str
+    external_address: str | None
+    """The name server address for other machines, or None if only local clients can connect."""
+    is_unprotected: bool
+    is_control_exposed: bool
+
+    def as_json(self) -> str:
+        names = ("namesrv", "brokers", "grpc", "console", "metrics", "control")
+        return json.dumps({name: getattr(self, name) for name in names} | {"pid": os.getpid()})
+
+    def as_text(self) -> str:
+        data, has_several_brokers = self.arguments.data, len(self.brokers) > 1
+        rows = {
+            "name server": self.namesrv,
+            "from outside": self.external_address,
+            "Raft group" if has_several_brokers else "broker": ", ".join(self.brokers),
+            "gRPC": self.grpc,
+            "console": self.console,
+            "metrics": self.metrics,
+            "control": self.control,
+            "data": data or "in memory (use --data DIR to keep it)",
+        }
+        lines = [
+            "Ready.\n",
+            *(f"  {name:<14}{value}" for name, value in rows.items() if value),
+            "",
+            _CONNECT.format(program=self.arguments.program, namesrv=self.namesrv, grpc=self.grpc),
+        ]
+        if self.is_control_exposed or (self.external_address and self.is_unprotected):
+            lines.append(
+                "Warning: any machine that can reach these ports can read and change all data."
+            )
+        return "\n".join([*lines, "Press Ctrl-C to stop."])

@@ -28,7 +28,7 @@ typedef struct {
     Span topic_text;
     Py_ssize_t queues;
     int accepted_types, topic_has_quota;
-    /* `gate` is the last `fast_quotas.Gate`, and is owned. It applies to the next two fields. */
+    /* `gate` is the last `fast_sends.Gate`, and is owned. It applies to the next two fields. */
     PyObject *gate;
     Span gate_topic, gate_user;
     int gates_all_topics;

@@ -15,7 +15,7 @@ from dledger_py.admin import Admin
 from dledger_py.admin.broker_groups.backlog import read_backlog, read_pending
 from dledger_py.cli.main import main
 from dledger_py.migration.errors import MigrationRefused
-from dledger_py.migration.live import rules, steps
+from dledger_py.migration.live import preparation, steps
 from dledger_py.migration.live.accounts import Server
 from dledger_py.migration.live.cluster_view import (
     ORDER_NAMESPACE,
@@ -445,7 +445,7 @@ async def test_attributes_that_mean_something_else_to_apache_are_left_out_with_a
         (ours, tiered, week | extensions, week),
     ]:
         config, reports = TopicConfig(topic_name="T", attributes=attributes), []
-        assert expected == rules.topic_attributes(config, source, target, reports.append)
+        assert expected == preparation.topic_attributes(config, source, target, reports.append)
         assert len(attributes) - len(expected) == len(reports)
 
 

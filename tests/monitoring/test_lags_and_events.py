@@ -3,7 +3,7 @@
 import pytest
 from attrs import evolve
 
-from dledger_py.admin.health.events import merged_events
+from dledger_py.admin.broker_groups.members import merged_events
 from dledger_py.broker.monitoring.events import EVENTS_PER_KEY_MAX, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey

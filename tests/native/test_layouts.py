@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from dledger_py.broker.formats import UNIT
-from dledger_py.broker.produce.fast_batches import SharedFields, fast_batch
+from dledger_py.broker.produce.message_encoding import SharedFields, fast_batch
 from dledger_py.broker.retention.copier import Window
 from dledger_py.broker.state.put_messages import Message, encode_put_messages
 from dledger_py.broker.store.key_ranges import _find_keys

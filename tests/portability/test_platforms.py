@@ -2,7 +2,7 @@
 
 import pytest
 
-from dledger_py.client.transport.os_errors import describe_os_error
+from dledger_py.client.transport.streams import describe_os_error
 from tests.portability.platforms import check_worker
 
 

@@ -7,9 +7,8 @@ import pytest
 
 from dledger_py.admin.broker_groups import removal
 from dledger_py.client.errors import ResponseError
-from dledger_py.namesrv.app import NameServer
+from dledger_py.namesrv.app import OWNERS_FILE_NAME, NameServer
 from dledger_py.namesrv.name_owners import NameOwners
-from dledger_py.namesrv.owners_file import FILE_NAME
 from tests.broker.running_brokers import send
 from tests.polling import wait_until
 from tests.sites.two_sites import TOPIC, two_sites
@@ -156,7 +155,7 @@ async def test_a_reservation_survives_a_restart_of_the_name_server(tmp_path):
         server.table.owners = NameServer(server.config).table.owners
         await start_other()
         await assert_refused(sites, "n1")
-        (server.config.data_dir / FILE_NAME).write_text("damaged")
+        (server.config.data_dir / OWNERS_FILE_NAME).write_text("damaged")
         assert not NameServer(server.config).table.owners.is_owned("broker-a")
 
 

@@ -16,8 +16,8 @@ import pytest
 from dledger_py.client import Client, Message, Sql, sync
 from dledger_py.client.bodies import decode_json
 from dledger_py.worker import Retry, Worker
-from dledger_py.worker.decoding import decoder_for
 from dledger_py.worker.groups import hold_time_s
+from dledger_py.worker.signatures import decoder_for
 
 if TYPE_CHECKING:
     from decimal import Context

@@ -5,15 +5,15 @@ address, the methods raise an `Unreachable` error that explains the problem. The
 `health`, which reports the problem as a finding.
 """
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
+from operator import attrgetter
 
 from attrs import evolve, frozen
 
 from dledger_py.admin.access.users import AccessAdmin
 from dledger_py.admin.health import stable_addresses
 from dledger_py.admin.health.definition_health import definition_findings
-from dledger_py.admin.health.events import merged_events
 from dledger_py.admin.health.health import Health, evaluate_health
 from dledger_py.admin.records import (
     NOT_REGISTERED_ID,
@@ -460,3 +460,17 @@ def _only_group(info: ClusterInfo, broker_name: str | None) -> BrokerData:
     if name is None or name not in info.broker_addr_table:
         raise UnknownName(f"broker group {name!r} is not registered")
     return info.broker_addr_table[name]
+
+
+def merged_events(events: Iterable[Event]) -> tuple[Event, ...]:
+    """Merge the events of several members into one history, oldest first.
+
+    If several members reported the same leader change, only the earliest report is kept.
+    """
+    earliest_reports: dict[object, Event] = {}
+    for event in sorted(events, key=attrgetter("at_ms")):
+        is_leader_event = event.key.startswith("leader.")
+        earliest_reports.setdefault(
+            (event.broker_name, event.key, event.term) if is_leader_event else event, event
+        )
+    return tuple(earliest_reports.values())

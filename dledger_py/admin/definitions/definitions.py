@@ -18,8 +18,8 @@ from typing import Any, Final
 
 from attrs import field, frozen
 
+from dledger_py.admin.access.quotas import quota_request
 from dledger_py.admin.admin import Admin, new_topic_config
-from dledger_py.admin.definitions import quota_definitions
 from dledger_py.admin.definitions.definition_files import (
     GROUP,
     TOPIC,
@@ -31,8 +31,9 @@ from dledger_py.admin.definitions.definition_files import (
 )
 from dledger_py.admin.requests.config_tables import read_groups, read_topics
 from dledger_py.admin.requests.missing_groups import missing_so_far
-from dledger_py.admin.requests.requester import decode_response, map_concurrently
+from dledger_py.admin.requests.requester import Requester, decode_response, map_concurrently
 from dledger_py.client.errors import AccessDenied, ResponseError
+from dledger_py.remoting.commands.access import ListUsers, UserInfo
 from dledger_py.remoting.commands.groups import (
     CreateGroup,
     CreateGroups,
@@ -41,6 +42,13 @@ from dledger_py.remoting.commands.groups import (
 )
 from dledger_py.remoting.commands.json_bodies import MalformedBody, decode_body, encode_body, plain
 from dledger_py.remoting.commands.operations import GetSystemTopics
+from dledger_py.remoting.commands.quotas import (
+    DIRECTIONS,
+    RATE_MAX,
+    GetQuotas,
+    QuotaList,
+    SetQuota,
+)
 from dledger_py.remoting.commands.retention_rules import RetentionRule, parse_rule
 from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.topics import (
@@ -50,6 +58,7 @@ from dledger_py.remoting.commands.topics import (
     TopicConfigs,
 )
 from dledger_py.remoting.wire.codes import ResponseCode
+from dledger_py.remoting.wire.codes import ResponseCode as Code
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 
 BUILT_IN_GROUPS: Final = frozenset(
@@ -216,9 +225,9 @@ async def plan(
                     changes[address].append(Change(kind=kind, name=name, old=old, new=new))
     missing_users = set()
     for address, tables in tables_by_address.items() if definitions.users else ():
-        users = {**await quota_definitions.read_users(admin, address), **tables.users}
+        users = {**await read_users(admin, address), **tables.users}
         for name, file_settings in sorted(definitions.users.items()):
-            quota_definitions.check_rates(file_settings)
+            check_rates(file_settings)
             if (old := users.get(name)) is None:
                 missing_users.add(name)
             elif (new := {**old, **file_settings}) != old:
@@ -282,7 +291,7 @@ async def apply(admin: Admin, import_plan: Plan, progress: ProgressReporter = SI
             # `check` cannot validate these, so a missing permission must be found first.
             for change in changes:
                 if change.kind is USER and change.old:
-                    for request in quota_definitions.quota_requests(change.old, change.new):
+                    for request in quota_requests(change.old, change.new):
                         await admin.ask(address, request)
                     progress.advance(1)
             # Rules are shortened last, so that retries never depend on a rule that is yet to come.
@@ -356,7 +365,7 @@ async def _read_tables(
             topics=plain(topics),
             groups=plain(groups),
             system_topics=SYSTEM_TOPICS.union(system_topics.topic_list),
-            users=await quota_definitions.read_user_quotas(admin, address),
+            users=await read_user_quotas(admin, address),
         )
 
     return dict(zip(addresses, await map_concurrently(addresses, read), strict=True))
@@ -459,3 +468,59 @@ def signed_attributes(old: Mapping[str, str], new: Mapping[str, str]) -> dict[st
     """Return the changed attributes as `+key`, and the removed ones as `-key`."""
     updates = {f"+{key}": value for key, value in new.items() if old.get(key) != value}
     return updates | {f"-{key}": "" for key in old if key not in new}
+
+
+async def read_user_quotas(requester: Requester, address: str) -> dict[str, Settings]:
+    """Return the entries of the users that have a quota in a broker group.
+
+    The caller must already have needed Get on the cluster. A denial then means that the broker has
+    no quotas, and requires more for a request that it does not know.
+    """
+    accept = (Code.SUCCESS, Code.REQUEST_CODE_NOT_SUPPORTED, Code.NO_PERMISSION)
+    reply = await requester.ask(address, GetQuotas(), accept=accept)
+    entries: dict[str, Settings] = {}
+    for row in () if reply.code else decode_response(QuotaList, reply.body, address).quotas:
+        if row.kind == "user":
+            rates = (row.messages_per_second or 0, row.bytes_per_second or 0)
+            entry = entries.get(row.name) or _unlimited_quota(row.name)
+            entries[row.name] = {
+                **entry,
+                **dict(zip(_rate_keys(row.direction), rates, strict=True)),
+            }
+    return entries
+
+
+async def read_users(requester: Requester, address: str) -> dict[str, Settings]:
+    """Return an entry without limits for each user. A broker without a cluster key has no users."""
+    accept = (Code.SUCCESS, Code.REQUEST_CODE_NOT_SUPPORTED, Code.SYSTEM_ERROR)
+    reply = await requester.ask(address, ListUsers(), accept=accept)
+    if reply.code or not reply.body:
+        return {}
+    users = decode_response(tuple[UserInfo, ...], reply.body, address)
+    return {user.username: _unlimited_quota(user.username) for user in users if user.username}
+
+
+def check_rates(entry: Settings) -> None:
+    """**Raises** DefinitionsError if a rate is out of range."""
+    for key, rate in entry.items():
+        if key != USER.name_key and not 0 <= rate <= RATE_MAX:
+            raise DefinitionsError(
+                f"user {entry[USER.name_key]!r}: {key} is {rate}; expected 0 (no limit) or more"
+            )
+
+
+def quota_requests(old: Settings, new: Settings) -> Iterator[SetQuota]:
+    """Yield a request for each direction in which two entries of a user differ."""
+    for direction in DIRECTIONS["user"]:
+        messages, size = keys = _rate_keys(direction)
+        if any(old[key] != new[key] for key in keys):
+            name = new[USER.name_key]
+            yield quota_request("user", name, direction, new[messages] or None, new[size] or None)
+
+
+def _rate_keys(direction: str) -> tuple[str, str]:
+    return f"{direction}MessagesPerSecond", f"{direction}BytesPerSecond"
+
+
+def _unlimited_quota(user: str) -> dict[str, Any]:
+    return {**USER.example, USER.name_key: user}

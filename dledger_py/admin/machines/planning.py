@@ -6,13 +6,13 @@ Invariants:
 - *A move in progress counts as finished,* so a repeated command continues the earlier plan.
 """
 
-from collections.abc import Iterator
+from collections import Counter, deque
+from collections.abc import Collection, Iterator, Mapping
 from itertools import zip_longest
 from typing import Final
 
 from attrs import define, field
 
-from dledger_py.admin.machines import balancing
 from dledger_py.admin.machines.layout import Group, Layout, has_data
 from dledger_py.admin.machines.obstacles import obstacles_to_change, obstacles_to_moves
 from dledger_py.admin.machines.steps import Change, Discard, Drop, Lead, Move, Plan, Step
@@ -26,6 +26,12 @@ SWAP_S: Final = 3.0
 
 FORWARDING_S: Final = 30.0
 """How long a former leader stays in a group without a stable address, for clients' old routes."""
+
+
+Seats = dict[str, set[str]]
+"""The machines on which each group has a seat."""
+
+_Change = tuple[str, str, str]  # a group, and the machines from and to which its seat moves
 
 
 def plan(layout: Layout, change: Change) -> Plan:
@@ -125,12 +131,12 @@ class _Planner:
             replacements = nodes & joining - seats[name] if leaving else None
             allowed[name] = replacements or nodes
         kept = {(name, node) for name, nodes in seats.items() for node in nodes}
-        balancing.fill(seats, wanted, allowed)
-        balancing.even_out(seats, allowed, fixed=kept)
+        fill(seats, wanted, allowed)
+        even_out(seats, allowed, fixed=kept)
         if not leaving:
             arriving = {(name, node) for name, group in groups.items() for node in group.arrivals}
-            balancing.even_out(seats, allowed, fixed=arriving | self._dropped)
-        for node in sorted(joining & staying - balancing.loads_of(seats).keys()):
+            even_out(seats, allowed, fixed=arriving | self._dropped)
+        for node in sorted(joining & staying - loads_of(seats).keys()):
             self._obstacles.append(
                 f"{node} would get no member, because no machine at the site {site} has more than "
                 "one; raise group_count first, or use `dledger machine replace`"
@@ -218,8 +224,8 @@ def _with_leaders(layout: Layout, moves: list[Move]) -> list[Step]:
                 leader = move.node if leader == move.replaces else leader
         allowed[name] = layout.responding(name, voters)
         seats[name] = {leader} & allowed[name]
-    balancing.fill(seats, dict.fromkeys(seats, 1), allowed)
-    balancing.even_out(seats, allowed)
+    fill(seats, dict.fromkeys(seats, 1), allowed)
+    even_out(seats, allowed)
     for name, group in reversed(layout.groups.items()):
         own = [move for move in moves if move.group == name]
         for leader in seats[name]:
@@ -228,3 +234,64 @@ def _with_leaders(layout: Layout, moves: list[Move]) -> list[Step]:
             elif own or {group.preferred_leader, group.leader.node} != {leader}:
                 steps.insert(0, Lead(name, leader))
     return steps
+
+
+def fill(seats: Seats, wanted: Mapping[str, int], allowed: Mapping[str, set[str]]) -> None:
+    """Add seats on the least loaded machines, until each group has enough or none is allowed.
+
+    A *seat* is a place that a group has on a machine: that of a member, or that of its leader.
+    """
+    loads = loads_of(seats)
+    for group, taken in seats.items():
+        while len(taken) < wanted[group] and (free := allowed[group] - taken):
+            node = min(free, key=lambda node: (loads[node], node))
+            taken.add(node)
+            loads[node] += 1
+
+
+def even_out(
+    seats: Seats, allowed: Mapping[str, set[str]], fixed: Collection[tuple[str, str]] = ()
+) -> None:
+    """Move seats until no machine can pass one to a machine that has at least two fewer.
+
+    *fixed* has the group and the machine of each seat that must stay.
+    """
+    changes: Counter[str] = Counter()
+    while True:
+        # Changing each group equally often keeps the groups on different sets of machines.
+        movable = {
+            group: {node for node in seats[group] if (group, node) not in fixed}
+            for group in sorted(seats, key=lambda group: (changes[group], group))
+        }
+        free = {group: allowed[group] - seats[group] for group in seats}
+        loads = loads_of(seats)
+        sources = sorted(loads, key=lambda node: (-loads[node], node))
+        paths = (_relief(source, movable, free, loads) for source in sources)
+        if (path := next(filter(None, paths), None)) is None:
+            return
+        for group, old, new in path:
+            seats[group] ^= {old, new}
+            changes[group] += 1
+
+
+def loads_of(seats: Seats) -> Counter[str]:
+    return Counter(node for taken in seats.values() for node in taken)
+
+
+def _relief(source: str, movable: Seats, free: Seats, loads: Counter[str]) -> list[_Change]:
+    """Return the shortest chain of moves that passes a seat from *source* to a lighter machine.
+
+    A chain is needed if no group can sit on both machines. The result is empty if there is none.
+    """
+    paths: dict[str, list[_Change]] = {source: []}
+    pending = deque([source])
+    while pending:
+        old = pending.popleft()
+        for group in (group for group, nodes in movable.items() if old in nodes):
+            for new in sorted(free[group] - paths.keys()):
+                paths[new] = [*paths[old], (group, old, new)]
+                pending.append(new)
+        lightest = min(paths, key=lambda node: (loads[node], node))
+        if loads[lightest] <= loads[source] - 2:
+            return paths[lightest]
+    return []

@@ -25,14 +25,13 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from datetime import datetime
-from typing import Protocol
+from typing import Final, Protocol
 
 import anyio
 
 from dledger_py.client.consume.advice import FilterMonitor
 from dledger_py.client.consume.handover import Handover
 from dledger_py.client.consume.offset_tracker import OffsetTracker
-from dledger_py.client.consume.offsets_by_pull import find_by_pulls
 from dledger_py.client.consume.pull_budget import PullBudget, ReaderBudget
 from dledger_py.client.consume.queue_locks import QueueLocks
 from dledger_py.client.errors import (
@@ -50,6 +49,7 @@ from dledger_py.client.pull import (
     LONG_POLL_MARGIN_S,
     PULL_CODES,
     pull_request,
+    search_by_pulls,
     search_offset,
     unwrapped_records,
 )
@@ -113,6 +113,10 @@ _UNREGISTERED_CODES = frozenset(
         ResponseCode.SUBSCRIPTION_GROUP_NOT_EXIST,
     }
 )
+
+
+OFFSET_PAST_END: Final = 2**53
+"""An offset past the end of any queue, so that a pull returns no messages."""
 
 
 class MessageSink(MessageSource, Protocol):
@@ -530,3 +534,25 @@ class QueueReader:
         """Stop delivering and completing messages. The offset can still be committed."""
         self.stopped = True
         self._scope.cancel()
+
+
+async def find_by_pulls(
+    requester: QueueRequester, queue: Queue, group: str, position: From, timeout_s: float
+) -> int:
+    """Convert *position* to an offset using only pulls. *timeout_s* applies to each pull.
+
+    This is for users who have the Sub permission but not Get.
+
+    As in RocketMQ, offset queries require Get. However, every pull response includes the queue's
+    minimum and maximum offsets. A binary search between them finds the offset for a timestamp.
+
+    **Raises** ClientError if a pull fails.
+    """
+    request = pull_request(
+        queue, OFFSET_PAST_END, group=group, max_messages=1, selection="*", wait_s=0
+    )
+    bounds = (await requester.request(queue, request, timeout_s, PULL_CODES)).header
+    low, high = bounds.min_offset, bounds.max_offset
+    if not isinstance(position, datetime):
+        return low if position == "first" else high
+    return await search_by_pulls(requester, queue, position, group, range(low, high), timeout_s)

@@ -1,5 +1,6 @@
 """Opens the TCP or TLS stream to a server, and explains why that failed."""
 
+import os
 import socket
 import ssl
 
@@ -8,7 +9,6 @@ from anyio.abc import ByteStream
 
 from dledger_py.client.environment import Dial
 from dledger_py.client.errors import Unreachable
-from dledger_py.client.transport.os_errors import describe_os_error
 from dledger_py.client.transport.tls import start_tls
 
 
@@ -38,3 +38,12 @@ async def open_stream(
         raise Unreachable(
             address, describe_os_error(reasons), hint=hint, at_once=bool(hint)
         ) from error
+
+
+def describe_os_error(error: BaseException) -> str:
+    """Return the operating system's description of *error*, without the address."""
+    if not isinstance(error, OSError) or error.errno is None:
+        return str(error)
+    # The resolver and Windows have their own error numbers, which `os.strerror` does not know.
+    has_own_number = isinstance(error, socket.gaierror) or getattr(error, "winerror", None)
+    return (error.strerror if has_own_number else os.strerror(error.errno)) or str(error)

@@ -6,7 +6,7 @@ Invariants:
   offset in it. Without one, a Java consumer would start at the end of the queue.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Final
 
 from attrs import evolve
@@ -17,10 +17,11 @@ from dledger_py.admin.definitions.units import format_retention
 from dledger_py.admin.requests.requester import map_concurrently
 from dledger_py.admin.wording import listing
 from dledger_py.client.errors import ResponseError
+from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS, short_rule_note
 from dledger_py.migration.errors import MigrationRefused
-from dledger_py.migration.live import rules
 from dledger_py.migration.live.cluster_view import ClusterView
 from dledger_py.migration.live.users import copy_users
+from dledger_py.remoting.commands import attribute_names as keys
 from dledger_py.remoting.commands.assignments import (
     GetRequestModes,
     RequestMode,
@@ -43,6 +44,15 @@ COMPARED_SETTINGS: Final = (
     *("autoCreateSubscriptionGroup", "fileReservedTime"),
 )
 """The broker settings whose difference applications could notice."""
+
+
+EXTENSIONS: Final = frozenset(
+    {
+        *(keys.ORDER_SCOPE, keys.RESERVE_BYTES, keys.RESERVE_MODE, keys.PRIORITY_LOWEST),
+        *(keys.QUOTA_MESSAGES_ATTRIBUTE, keys.QUOTA_BYTES_ATTRIBUTE),
+    }
+)
+"""The attributes of topics and consumer groups that Apache's broker rejects."""
 
 
 async def copy_definitions(view: ClusterView, ordered: Collection[str], report: Report) -> None:
@@ -99,7 +109,7 @@ def _copy_of_topic(
     name, target = config.topic_name, view.target
     copy = target.all_topics.get(name)
     if copy is None:
-        attributes = rules.topic_attributes(config, view.source, target, report)
+        attributes = topic_attributes(config, view.source, target, report)
         copy = evolve(config, perm=0, attributes=attributes)
     elif (old := parse_rule(config.attributes)) != (new := parse_rule(copy.attributes)):
         report(
@@ -120,7 +130,7 @@ def _copy_of_group(config: GroupConfig, target: BrokerGroup, report: Report) -> 
     """
     if not target.is_apache:
         return config
-    attributes = rules.without_extensions(config.group_name, config.attributes, report)
+    attributes = without_extensions(config.group_name, config.attributes, report)
     return evolve(config, attributes=attributes)
 
 
@@ -190,3 +200,31 @@ def _report_differences(source: BrokerGroup, target: BrokerGroup, report: Report
             "Note: the topics that these consumer groups are forbidden to read are not copied: "
             f"{listing(sorted(source.forbidden_groups))}."
         )
+
+
+def topic_attributes(
+    config: TopicConfig, source: BrokerGroup, target: BrokerGroup, report: Callable[[str], None]
+) -> dict[str, str]:
+    """Return the attributes for a topic's copy on the target, and report those left out."""
+    name, attributes = config.topic_name, dict(config.attributes)
+    if target.is_apache:
+        is_tiered = "Tiered" in target.settings.get("messageStorePlugIn", "")
+        if keys.RESERVE_TIME in attributes and not is_tiered:
+            del attributes[keys.RESERVE_TIME]
+            report(f"{target.name} has no tiered storage, so {name} loses {keys.RESERVE_TIME}.")
+        return without_extensions(name, attributes, report)
+    hours = source.settings.get("fileReservedTime", "")
+    log_hours = int(hours) if hours.isdecimal() else FILE_RESERVED_HOURS
+    if source.is_apache and (note := short_rule_note(name, attributes, log_hours)):
+        del attributes[keys.RESERVE_TIME]
+        report(note)
+    return attributes
+
+
+def without_extensions(
+    name: str, attributes: Mapping[str, str], report: Callable[[str], None]
+) -> dict[str, str]:
+    """Return the attributes that Apache's broker knows, and report the others."""
+    for key in sorted(EXTENSIONS.intersection(attributes)):
+        report(f"RocketMQ has no attribute {key}, so {name} loses it.")
+    return {key: value for key, value in attributes.items() if key not in EXTENSIONS}

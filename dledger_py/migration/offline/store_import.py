@@ -1,11 +1,11 @@
 """Runs an offline import from start to finish."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.actors import FailStop
 from dledger_py.broker.produce.message_types import LITE, topic_type
@@ -13,14 +13,16 @@ from dledger_py.broker.settings import delay_levels
 from dledger_py.broker.settings.config import BrokerConfig
 from dledger_py.broker.settings.membership import is_node_name
 from dledger_py.broker.settings.rules import check_identity, check_name
-from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS
+from dledger_py.migration.apache_rules import FILE_RESERVED_HOURS, short_rule_note
 from dledger_py.migration.errors import MigrationRefused
-from dledger_py.migration.metadata import read_metadata
-from dledger_py.migration.offline import findings, rules, target
+from dledger_py.migration.metadata import Metadata, read_metadata
+from dledger_py.migration.metadata.notes import list_names
+from dledger_py.migration.offline import findings, target
 from dledger_py.migration.offline.broker_conf import BrokerConf
 from dledger_py.migration.offline.commit_log import PLAIN
 from dledger_py.migration.offline.consume_queues import read_queue_ends
 from dledger_py.migration.offline.copy import copy_log
+from dledger_py.migration.offline.findings import HOUR_MS
 from dledger_py.migration.offline.plan import Plan, importable_topics, make_plan
 from dledger_py.migration.offline.selection import select_queues
 from dledger_py.migration.offline.sources import Source, choose_source, majority_note
@@ -30,6 +32,8 @@ from dledger_py.migration.offline.verification import VerificationFailed, Writte
 from dledger_py.migration.pending import PendingMessages
 from dledger_py.raft.membership import Configuration
 from dledger_py.raft.types import NodeId
+from dledger_py.remoting.commands.attribute_names import RESERVE_TIME
+from dledger_py.remoting.commands.retention_rules import parse_rule
 from dledger_py.runtime.progress import SILENT, ProgressReporter
 from dledger_py.storage import Corrupt, Identity
 from dledger_py.storage.formats import End, LogFailed
@@ -166,7 +170,7 @@ def _survey(
         accept_data_loss=options.accept_data_loss,
     )
     survey.run(progress)
-    metadata = rules.without_short_rules(
+    metadata = without_short_rules(
         metadata.with_topics_of(survey.queues), conf.retention_hours or FILE_RESERVED_HOURS
     )
     notes = list(findings.check_log_is_complete(survey, ends))
@@ -176,7 +180,7 @@ def _survey(
     selection = select_queues(survey, topics, ends, metadata.offsets)
     summary = pending.finish(selection)
     plan = make_plan(selection, metadata, summary, cluster=cluster, broker=broker, now_ms=now_ms)
-    notes += (*findings.message_notes(plan), *findings.offset_notes(plan), *rules.rule_notes(plan))
+    notes += (*findings.message_notes(plan), *findings.offset_notes(plan), *rule_notes(plan))
     notes += (*metadata.notes, *summary.notes)
     notes += findings.setting_notes(
         plan,
@@ -229,3 +233,50 @@ def _write(
         verify(plan, messages_end, logs, progress)
         writer.activate()
     target.publish(staging)
+
+
+def without_short_rules(metadata: Metadata, log_hours: int) -> Metadata:
+    """Remove each `reserve.time` that is shorter than the retention of Apache's commit log."""
+    topics, notes = dict(metadata.topics), list(metadata.notes)
+    for name, topic in metadata.topics.items():
+        if note := short_rule_note(name, topic.attributes, log_hours):
+            notes.append(note)
+            kept = tuple(pair for pair in topic.attributes if pair[0] != RESERVE_TIME)
+            topics[name] = evolve(topic, attributes=kept)
+    return evolve(metadata, topics=topics, notes=tuple(notes))
+
+
+def rule_notes(plan: Plan) -> Iterator[str]:
+    """Yield notes about the topics that have a rule."""
+    rules = {
+        name: rule for name, topic in plan.topics.items() if (rule := parse_rule(topic.attributes))
+    }
+    ages = {name: rule.age_hours for name, rule in rules.items() if rule.age_hours}
+    if ages:
+        yield (
+            f"These topics keep their messages for their {RESERVE_TIME} instead of retention_hours,"
+            " and need disk space or a bucket for that: "
+            f"{list_names(f'{name} ({hours} hours)' for name, hours in ages.items())}."
+        )
+    expired = []
+    for (name, _queue_id), history in plan.selection.histories.items():
+        oldest = plan.selection.record_at(history.first_position) if name in ages else None
+        if oldest and plan.now_ms - oldest.store_timestamp_ms >= (ages[name] - 1) * HOUR_MS:
+            expired.append(name)
+    if expired:
+        yield (
+            f"These topics have messages that are about as old as their {RESERVE_TIME} or older. "
+            "Such messages are deleted as soon as the group starts, even if they have not been "
+            f"consumed. Raise the attribute before the import to keep them: {list_names(expired)}."
+        )
+    incomplete = [
+        name
+        for (name, _queue_id), offsets in plan.selection.ranges.items()
+        if offsets.start and name in rules and rules[name].compacted
+    ]
+    if incomplete:
+        yield (
+            "These compacted topics have older messages that exist only in Apache's compaction "
+            "log, which is not imported, so keys may be missing. Send the current value of every "
+            f"key again before you stop the old broker: {list_names(incomplete)}."
+        )

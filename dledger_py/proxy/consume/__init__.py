@@ -1,1 +1,1 @@
-"""Handles the calls that consumers make. The `methods` module lists them."""
+"""Handles the calls that consumers make. `service.consumer_methods` lists them."""

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from dledger_py import native
 from dledger_py.broker.produce import message_encoding, send_handler
-from dledger_py.broker.produce.fast_batches import fast_batch
+from dledger_py.broker.produce.message_encoding import fast_batch
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic
 from dledger_py.remoting.wire.frame import Framer, encode_request

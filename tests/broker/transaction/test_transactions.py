@@ -9,7 +9,7 @@ from dledger_py.broker.state.commands.transactions import EndTransaction as Ende
 from dledger_py.broker.state.commands.transactions import Verdict
 from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.transaction import half_messages
-from dledger_py.broker.transaction.recent_entries import RecentEntries
+from dledger_py.broker.transaction.half_messages import RecentEntries
 from dledger_py.ledger.errors import Indefinite, NotLeader
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig
 from dledger_py.remoting.commands.json_bodies import encode_body

@@ -7,8 +7,8 @@ from dledger_py.broker.state.commands.transaction_batches import BATCH_TAG
 from dledger_py.broker.state.commands.transactions import END_TAG
 from dledger_py.broker.state.feature_level import VERDICT_BATCHES
 from dledger_py.broker.store.message_lookup import candidate_at, confirm_record
-from dledger_py.broker.transaction import half_messages, recent_entries
-from dledger_py.broker.transaction.recent_entries import RecentEntries
+from dledger_py.broker.transaction import half_messages
+from dledger_py.broker.transaction.half_messages import RecentEntries
 from dledger_py.ledger.errors import NotLeader, Reopen
 from dledger_py.remoting.commands.topics import DeleteTopic
 from dledger_py.remoting.commands.transactions import ROLLBACK
@@ -145,9 +145,9 @@ def test_only_bytes_within_one_recent_entry_are_read() -> None:
     assert [None, b"abcd", None, None, b"fg", None] == [entries.read(*span) for span in ranges]
 
 
-@pytest.mark.parametrize("limit, value", [("BYTES_MAX", 5), ("ENTRIES_MAX", 2)])
+@pytest.mark.parametrize("limit, value", [("RECENT_BYTES_MAX", 5), ("RECENT_ENTRIES_MAX", 2)])
 def test_the_oldest_recent_entries_are_dropped(monkeypatch, limit, value) -> None:
-    monkeypatch.setattr(recent_entries, limit, value)
+    monkeypatch.setattr(half_messages, limit, value)
     entries = RecentEntries()
     for position in (10, 20, 30):
         entries.add(position, b"ab")
