@@ -216,7 +216,7 @@ class _JobReader:
             record = unpack_record(record, properties)
         name, queue_id, offset = broker.config.broker_name, place.queue_id, place.offset
         if found.state is MessageState.DEAD:
-            job_id = JobId(broker=name, place=JobPlace.DEAD, queue_id=queue_id, offset=offset)
+            job_id = JobId.of_dead_letter(name, queue_id=queue_id, offset=offset)
             time_ms, error = record.store_timestamp_ms, record.property(props.DEAD_LETTER_REASON)
         else:
             time_ms, error = found.next_delivery_ms or 0, await last_error(broker, group, record)

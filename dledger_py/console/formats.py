@@ -8,7 +8,7 @@ from urllib.parse import urlencode
 
 from dledger_py.client import Queue
 from dledger_py.client.errors import NoRoute, ResponseError
-from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+from dledger_py.remoting.commands.job_ids import JobId
 from dledger_py.values.counts import format_count
 from dledger_py.values.durations import rounded_duration
 from dledger_py.values.sizes import format_size
@@ -35,8 +35,7 @@ def queue_link(path: str, queue: Queue, /, **fields: object) -> str:
 
 def dead_letter_id(queue: Queue, offset: int) -> str:
     """Return the job id of the message at an offset of a dead-letter queue."""
-    place = JobPlace.DEAD
-    return str(JobId(broker=queue.broker, place=place, queue_id=queue.queue_id, offset=offset))
+    return str(JobId.of_dead_letter(queue.broker, queue_id=queue.queue_id, offset=offset))
 
 
 def number(value: float | None) -> str:

@@ -178,10 +178,10 @@ def resend_dead_letters(
 
 
 def _job_id(dead_letter: "Message") -> "JobId":
-    from dledger_py.remoting.commands.job_ids import JobId, JobPlace
+    from dledger_py.remoting.commands.job_ids import JobId
 
     queue, offset = dead_letter.queue, dead_letter.queue_offset
-    return JobId(broker=queue.broker, place=JobPlace.DEAD, queue_id=queue.queue_id, offset=offset)
+    return JobId.of_dead_letter(queue.broker, queue_id=queue.queue_id, offset=offset)
 
 
 def _check_selection(

@@ -72,6 +72,11 @@ class JobId:
         return f"{self.broker}:{self.topic}:{location}.{self.due_ms:x}.{self.digest:x}"
 
     @classmethod
+    def of_dead_letter(cls, broker: str, *, queue_id: int, offset: int) -> Self:
+        """Return the id of the message at an offset of a dead-letter queue."""
+        return cls(broker=broker, place=JobPlace.DEAD, queue_id=queue_id, offset=offset)
+
+    @classmethod
     def parse(cls, text: str) -> Self:
         """Parse the text form. **Raises** ValueError if the text is not a job id."""
         match = None
