@@ -3,8 +3,8 @@
 `make test` runs the first tier, and `make test-slow` runs the tests that are marked `slow`.
 
 `make test` runs a different sample of the crash points and simulation seeds each time. To repeat a
-sample, pass the seed from the report header, as in `pytest --sample-seed 42`. `make test-all` runs
-all of them.
+sample, pass the seed from the report header, as in `pytest --sample-seed 42`. `make suite NAME=all`
+runs all of them.
 """
 
 import fcntl

@@ -2,7 +2,8 @@
 
 Imports account for most of a server's startup time, and the tests start hundreds of servers. The
 member n1 has a separate fork server, so that each broker group still has members with different
-hash seeds. `make test-all` and the tests of `dledger cluster` start new interpreters, as users do.
+hash seeds. `make suite NAME=all` and the tests of `dledger cluster` start new interpreters, as
+users do.
 """
 
 import gc

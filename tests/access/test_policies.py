@@ -1,6 +1,6 @@
 """Tests for policy decisions and signatures.
 
-`make interop` also compares generated cases with Apache's classes.
+`make suite NAME=interop` also compares generated cases with Apache's classes.
 """
 
 import hmac

@@ -1,4 +1,4 @@
-"""Example results of `make bench-peers`."""
+"""Example results of `make bench NAME=peers`."""
 
 import re
 from typing import Any

@@ -1,4 +1,4 @@
-"""Tests of the console over HTTP, on an embedded cluster. `make test-console` uses a browser."""
+"""Tests the console over HTTP, on an embedded cluster. `make suite NAME=console` adds Chromium."""
 
 from itertools import product
 

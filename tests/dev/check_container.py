@@ -1,4 +1,4 @@
-"""`make test-container`: checks the image, and clients in other network namespaces. Needs root."""
+"""`make suite NAME=container`: checks the image, and clients in other network namespaces."""
 
 import os
 import subprocess

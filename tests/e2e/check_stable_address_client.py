@@ -1,7 +1,7 @@
 """Measures how long each kind of Python client call pauses when the leader fails.
 
 The pauses are measured with the members' addresses and through a stable address.
-`make test-stable-clients` runs this file, and needs HAProxy.
+`make suite NAME=stable-clients` runs this file, and needs HAProxy.
 """
 
 from collections import defaultdict

@@ -50,7 +50,7 @@ def main() -> int:
     if options.input and not (len(options.targets) == 1 and options.input.is_file()):
         parser.error(f"--input needs exactly one target and an existing file, not {options.input}")
     if find_spec("atheris") is None:
-        sys.exit("The fuzzers need atheris. Run `make fuzz`, which installs it.")
+        sys.exit("The fuzzers need atheris. Run `make suite NAME=fuzz`, which installs it.")
     names = options.targets or TARGETS
     if any(map(calls_c, names)):
         build_extension(options.clang)

@@ -1,4 +1,4 @@
-"""`make test-integrations`: runs the examples with their frameworks' own commands."""
+"""`make suite NAME=integrations`: runs the examples with their frameworks' own commands."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""`make test-integrations`: runs the JUnit example through remapped ports. Needs a JDK and mvn."""
+"""`make suite NAME=integrations`: runs the JUnit example through remapped ports."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""`make test-integrations`: runs workers and Kombu without what Windows or macOS lacks."""
+"""`make suite NAME=integrations`: runs workers and Kombu without what Windows or macOS lacks."""
 
 import pytest
 

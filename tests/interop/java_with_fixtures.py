@@ -1,7 +1,7 @@
 """Tests Apache's Java clients against the pytest fixtures.
 
-Run it with `make interop CLIENTS=java SCENARIOS=fixture`. The file's name keeps it out of `make
-test`.
+Run it with `make suite NAME=interop CLIENTS=java SCENARIOS=fixture`. The file's name keeps it out
+of `make test`.
 """
 
 import subprocess

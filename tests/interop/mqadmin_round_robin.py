@@ -1,6 +1,6 @@
 """Tests Apache's mqadmin through HAProxy in round-robin mode.
 
-`make test-stable-clients` runs it. The file's name keeps it out of `make test`.
+`make suite NAME=stable-clients` runs it. The file's name keeps it out of `make test`.
 """
 
 from mqadmin import STEPS, MQAdminRun

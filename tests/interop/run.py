@@ -1,4 +1,4 @@
-"""Test unmodified clients against our cluster: `make interop`, or `python run.py --help`.
+"""Test unmodified clients against our cluster: `make suite NAME=interop`.
 
 This program builds the client programs, and starts three brokers and a name server. Each client
 then sends and consumes in several scenarios: undisturbed (steady), with an SQL92 filter, and with

@@ -1,4 +1,4 @@
-"""`make test-kubernetes`: runs the checks in this directory in separate Linux namespaces.
+"""`make suite NAME=kubernetes`: runs the checks in this directory in separate Linux namespaces.
 
 The checks therefore cannot reach another cluster or change this machine's network, and no process
 outlives them. Arguments are passed to pytest.

@@ -42,7 +42,7 @@ def _shell(script):
 
 def set_up_node():
     """Prepare the namespaces that `python -m tests.kubernetes` has created."""
-    assert os.getpid() == 1, "These checks change the network. Run `make test-kubernetes`."
+    assert os.getpid() == 1, "These checks change the network. Run `make suite NAME=kubernetes`."
     _shell(f"""
         mount -t tmpfs tmpfs /run
         ip link set lo up

@@ -1,6 +1,6 @@
 """The S3 store's settings, retries and errors, tested with a scripted server on loopback.
 
-`make test-archive` tests the store with a real server.
+`make suite NAME=archive` tests the store with a real server.
 """
 
 import os

@@ -1,6 +1,6 @@
 """Tests that the C code behaves the same with any Python's headers, so one wheel fits all.
 
-`make test-wheel` verifies this with real interpreters.
+`make suite NAME=wheel` verifies this with real interpreters.
 """
 
 import re

@@ -30,7 +30,7 @@ _without: Final = click.option(
     "--without",
     multiple=True,
     metavar="NAME",
-    help="Leave out a broker group, such as one that has been retired; repeatable.",
+    help="Leave out a broker group, such as one that has been removed; repeatable.",
 )
 
 
@@ -135,7 +135,7 @@ def restore(
     if missing := _missing(root, names):
         fail(
             f"{root} has no backup of {', '.join(missing)}, so nothing was restored; "
-            "leave out a retired group with --without NAME"
+            "leave out a removed group with --without NAME"
         )
     for path in sorted(root.iterdir()):
         is_group = path.suffix != ".unfinished" and is_backup(RealFiles(), str(path))
@@ -195,7 +195,7 @@ def _finish(
         fail(
             f"{root} lacks {', '.join(missing)}; complete it by running `dledger machine backup` "
             "with the same directory on a member's machine (see `dledger machine list`), or "
-            "leave out a retired group with --without NAME",
+            "leave out a removed group with --without NAME",
             FAILED,
         )
     if damaged:

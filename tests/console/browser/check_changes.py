@@ -1,4 +1,4 @@
-"""`make test-console`: an operator's tasks in Chromium, on a cluster with access control."""
+"""`make suite NAME=console`: an operator's tasks in Chromium, on a cluster with access control."""
 
 import pytest
 from anyio.from_thread import start_blocking_portal

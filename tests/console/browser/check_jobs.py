@@ -1,4 +1,4 @@
-"""`make test-console`: a team looks at its jobs in Chromium, and runs, cancels and purges them."""
+"""`make suite NAME=console`: a team lists, runs, cancels and purges its jobs in Chromium."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""`make test-console`: checks each page in Chromium, with two broker groups under load."""
+"""`make suite NAME=console`: checks each page in Chromium, with two broker groups under load."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""`make test-django`: runs the example as docs/guide/applications/django.md describes it."""
+"""`make suite NAME=django`: runs the example as docs/guide/applications/django.md describes it."""
 
 import os
 import re

@@ -1,4 +1,4 @@
-"""`make test-django`: tests the backend for `django.tasks`, which needs Django 6."""
+"""`make suite NAME=django`: tests the backend for `django.tasks`, which needs Django 6."""
 
 import sys
 from datetime import UTC, datetime, timedelta

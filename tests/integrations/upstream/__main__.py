@@ -1,4 +1,4 @@
-"""`make test-celery`: runs Kombu's and Celery's own integration suites against the transport.
+"""`make suite NAME=celery`: runs Kombu's and Celery's own integration suites against the transport.
 
 The suites come from the source archives of the installed releases, which are downloaded into
 `build/upstream`. They connect to fixed ports, so each runs in its own network and PID namespaces.

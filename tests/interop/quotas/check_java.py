@@ -1,4 +1,4 @@
-"""Checks how Apache's Java clients react to quotas. Run it with `make test-quotas`.
+"""Checks how Apache's Java clients react to quotas. Run it with `make suite NAME=quotas`.
 
 Only lower bounds on durations are asserted, because a slow machine cannot violate them.
 """
