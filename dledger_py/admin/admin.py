@@ -19,9 +19,8 @@ Invariants:
 The class works under Trio and asyncio, and uses the same request codes as RocketMQ's mqadmin.
 
 See also: several modules contain functions that take an `Admin`. They handle individual messages
-(`messages`), consumer group settings and offsets (`groups`), broker settings (`settings`),
-retention rules (`retention`), queues that no consumer reads (`topics`), lite topics
-(`consumers.lite_topics`), and blocked message groups (`consumers.message_groups`).
+(`messages`), consumer groups (`groups` and `consumers`), jobs (`jobs`), retention rules
+(`retention`), and broker settings (`broker_groups.settings`).
 """
 
 import logging
