@@ -130,6 +130,7 @@ def import_definitions(
     changes = _change_documents(plan)
     if as_json:
         skipped = {"managedByBrokers": plan.left_out, "missingUsers": plan.missing_users}
+        skipped["unevenTopics"] = plan.uneven_topics
         notes = file_definitions.notes
         print_json({"dryRun": dry_run, "changes": changes, **skipped, "notes": notes})
     elif changes:
@@ -199,7 +200,13 @@ def _warn(plan: "Plan") -> None:
         hint(
             f"{WRITE_QUEUES} is higher than {READ_QUEUES}, so consumers will not receive some "
             f"messages in these topics: {_format_names([*unread_topics])}. Set both to the same "
-            "value; the default is 16"
+            "value; the default is 8"
+        )
+    if plan.uneven_topics:
+        hint(
+            "these topics keep queues or permissions that differ between broker groups: "
+            f"{_format_names(plan.uneven_topics)}. To make them equal, use updateTopic or "
+            "spreadTopics"
         )
     if plan.missing_users:
         hint(

@@ -30,6 +30,8 @@ def group(members):
         (topic('"readQueueNum": 2'), "line 3: .* 'readQueueNum'; did you mean 'readQueueNums'"),
         (topic('"read_queue_nums": 2'), "did you mean 'readQueueNums'"),
         (topic('"PERM": null'), "did you mean 'perm'"),
+        (topic('"readQueueNums": null'), "line 3: .* readQueueNums is null; expected an integer"),
+        (group('"retryMaxTimes": null'), "retryMaxTimes is null; expected an integer"),
         (
             topic('"retryMaxTimes": 2'),
             "unknown key 'retryMaxTimes'; the valid keys are attributes, ",

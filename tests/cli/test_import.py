@@ -6,6 +6,7 @@ import pytest
 
 from dledger_py.admin.definitions import definitions
 from dledger_py.broker.admin import dry_run
+from tests.admin.broker_groups import open_groups
 
 INVOICES = {"readQueueNums": 8, "writeQueueNums": 8, "attributes": {"message.type": "FIFO"}}
 
@@ -56,7 +57,7 @@ def test_a_dry_run_shows_the_settings_of_new_topics_and_groups(run_import):
     ended = run_import("--dry-run", topics=topics, groups={"shipping": {"retryMaxTimes": 3}})
 
     assert [
-        "topic Refunds new order true, perm 6, readQueueNums 16, writeQueueNums 16, "
+        "topic Refunds new order true, perm 6, readQueueNums 8, writeQueueNums 8, "
         "reserve.time 720 (30d)",
         "group shipping new consumeEnable true, retryMaxTimes 3",
     ] == [" ".join(line.split()) for line in ended.out.splitlines()[1:]]
@@ -75,7 +76,7 @@ def test_import_and_export_print_json(run_import, dledger, tmp_path):
         changed["old"],
         changed["new"],
     )
-    assert ("new", 16) == (new["result"], new["new"]["readQueueNums"])
+    assert ("new", 8) == (new["result"], new["new"]["readQueueNums"])
     assert [] == json.loads(run_import("--json", topics=topics).out)["changes"]
     assert 2 == json.loads(dledger("export", "--json", str(tmp_path / "out")).out)["topics"]
     assert dledger("export").out == dledger("export", "--json").out
@@ -163,3 +164,44 @@ def test_nothing_is_changed_if_a_group_is_rejected(run_import, dledger):
     ]:
         assert complaint in run_import(topics={"Alerts": {}}, groups=groups).err
     assert before == dledger("export").out
+
+
+async def export_file(site, folder):
+    path = folder / "definitions.json"
+    path.write_text((await definitions.read_cluster(site.admin)).as_text())
+    return path
+
+
+@pytest.mark.slow
+async def test_a_fresh_export_changes_no_topic_that_differs_between_broker_groups(tmp_path):
+    async with open_groups(tmp_path) as site:
+        await site.create("Alone", "a")
+        await site.create("Even", "a", "b")
+        await site.create("ReadOnly", "a", "b")
+        await site.admin.update_topic_perm("ReadOnly", 4, broker_address=site.addresses["b"])
+        await site.create("Resized", "a", queues=3)
+        await site.create("Resized", "b", queues=0)
+
+        result = await site.run(f"import {await export_file(site, tmp_path)}")
+
+        assert "all definitions already exist" in result.stdout
+        assert "between broker groups: Alone, ReadOnly, Resized." in result.stderr
+
+
+@pytest.mark.slow
+async def test_only_an_edited_queue_count_applies_to_every_broker_group(tmp_path):
+    async def import_topic(**settings):
+        path.write_text(json.dumps({"topicConfigTable": {"T": settings, "Alone": {}}}))
+        await site.run(f"import {path}")
+        configs = [await site.config(name, "T") for name in "ab"]
+        return [(c.read_queue_nums, c.write_queue_nums, c.perm) for c in configs]
+
+    path = tmp_path / "definitions.json"
+    async with open_groups(tmp_path) as site:
+        await site.create("Alone", "a")
+        await site.create("T", "a", queues=3)
+        await site.create("T", "b", queues=0)
+
+        assert [(3, 3, 4), (0, 0, 4)] == await import_topic(writeQueueNums=3, perm=4)
+        assert [(3, 2, 4)] * 2 == await import_topic(readQueueNums=3, writeQueueNums=2)
+        assert await site.config("b", "Alone")

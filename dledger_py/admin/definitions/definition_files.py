@@ -261,13 +261,17 @@ class _Reader:
         return {key: value for key, value in members.items() if value is not None}
 
     def _known_keys(
-        self, json_object: JsonObject, valid_keys: Collection[str], subject: str
+        self, json_object: JsonObject, valid_keys: Settings, subject: str
     ) -> Iterator[str]:
-        """Yield the known keys that have a value. A null value is treated as a missing key."""
+        """Yield the known keys that have a value.
+
+        A null value is treated as a missing key. In place of a number it is a mistake, because
+        no export has one there, so the key is yielded and its value is rejected.
+        """
         for key, value in json_object.items():
             line = json_object.lines[key]
             if key in valid_keys:
-                if value is not None:
+                if value is not None or type(valid_keys[key]) is int:
                     yield key
             elif key in _UNSUPPORTED_KEYS:
                 if value:

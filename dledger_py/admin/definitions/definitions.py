@@ -12,7 +12,7 @@ See also: `definition_files` parses the file.
 """
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -82,6 +82,8 @@ INTERNAL_TOPIC_PREFIXES: Final = ("%RETRY%", _DEAD_LETTER_PREFIX, "rmq_sys_")
 MAIN_SETTINGS: Final = ("readQueueNums", "writeQueueNums", "perm", "consumeEnable", "retryMaxTimes")
 """The settings that are shown for a new topic or consumer group even if they have the default."""
 
+_QUEUE_COUNTS: Final = ("readQueueNums", "writeQueueNums")
+
 BATCH_SIZE: Final = 100
 """The number of topics or consumer groups per request. A broker processes a batch as a unit."""
 
@@ -135,6 +137,8 @@ class Plan:
     """The topics and consumer groups that are skipped because the brokers manage them."""
     missing_users: tuple[str, ...] = ()
     """The users whose quotas are skipped in a broker group, because they do not exist there."""
+    uneven_topics: tuple[str, ...] = ()
+    """The topics whose queues or permissions stay different between the broker groups."""
 
 
 @frozen(kw_only=True)
@@ -163,13 +167,17 @@ async def read_cluster(
 ) -> Definitions:
     """Return the topics and consumer groups that users have created, and the users' quotas.
 
-    If a topic has different queue counts in different broker groups, the largest count is used.
-    If it has different retention rules, a rule that keeps more is preferred to the others.
+    If a topic differs between broker groups, the largest queue counts and the widest permission are
+    used, and a retention rule that keeps more is preferred to the others.
     """
+    return _combine((await _read_tables(admin, cluster, progress)).values())
+
+
+def _combine(all_tables: Collection[_Tables]) -> Definitions:
     topics: dict[str, Settings] = {}
     groups: dict[str, Settings] = {}
     users: dict[str, Settings] = {}
-    for tables in (await _read_tables(admin, cluster, progress)).values():
+    for tables in all_tables:
         users |= tables.users
         groups |= {
             group_name: group
@@ -179,12 +187,11 @@ async def read_cluster(
         for name, topic in tables.topics.items():
             if not tables.is_internal(TOPIC, name, topic):
                 previous = topics.get(name, topic)
-                queues = {
-                    key: max(topic[key], previous[key]) for key in topic if "QueueNums" in key
-                }
+                widest = {key: max(topic[key], previous[key]) for key in _QUEUE_COUNTS}
+                widest["perm"] = topic["perm"] | previous["perm"]
                 old, new = parse_rule(previous["attributes"]), parse_rule(topic["attributes"])
                 keeps_less = old is not None and may_keep_less(old, new)
-                topics[name] = {**(previous if keeps_less else topic), **queues}
+                topics[name] = {**(previous if keeps_less else topic), **widest}
     missing = tuple(sorted(missing_so_far()))
     return Definitions(topics=topics, groups=groups, users=users, missing_groups=missing)
 
@@ -194,18 +201,24 @@ async def plan(
     definitions: Definitions,
     cluster: str | None = None,
     progress: ProgressReporter = SILENT,
+    *,
+    keep_placement: bool = True,
 ) -> Plan:
     """Compare the definitions with each broker group, and return the necessary changes.
 
     Settings that are omitted from the definitions keep their current values. For a new topic or
-    consumer group, the value is copied from another broker group if possible. Otherwise RocketMQ's
-    default is used.
+    consumer group, the value is copied from another broker group if possible. Otherwise the
+    default of `updateTopic` or `updateSubGroup` is used.
+
+    With *keep_placement*, a topic's queues and permissions stay as they are in each broker group,
+    unless the definitions differ from what `read_cluster` returns.
 
     **Raises** DefinitionsError if a setting has an invalid value.
     """
     tables_by_address = await _read_tables(admin, cluster, progress)
     changes: dict[str, list[Change]] = {address: [] for address in tables_by_address}
-    left_out = []
+    exported = _combine(tables_by_address.values()).topics if keep_placement else {}
+    left_out, uneven_topics = [], set()
     for kind, table in ((TOPIC, definitions.topics), (GROUP, definitions.groups)):
         for name, file_settings in sorted(table.items()):
             if any(
@@ -221,8 +234,13 @@ async def plan(
             fallback_settings: Settings = next(filter(None, existing.values()), {})
             for address, old in existing.items():
                 new = _merge_settings(kind, old or fallback_settings, file_settings)
-                if new != old:
-                    changes[address].append(Change(kind=kind, name=name, old=old, new=new))
+                kept: Settings | None = new
+                if kind is TOPIC and name in exported:
+                    kept = _with_placement(old, new, file_settings, exported[name])
+                if kept != new:
+                    uneven_topics.add(name)
+                if kept is not None and kept != old:
+                    changes[address].append(Change(kind=kind, name=name, old=old, new=kept))
     missing_users = set()
     for address, tables in tables_by_address.items() if definitions.users else ():
         users = {**await read_users(admin, address), **tables.users}
@@ -233,8 +251,31 @@ async def plan(
             elif (new := {**old, **file_settings}) != old:
                 changes[address].append(Change(kind=USER, name=name, old=old, new=new))
     return Plan(
-        changes=changes, left_out=tuple(left_out), missing_users=tuple(sorted(missing_users))
+        changes=changes,
+        left_out=tuple(left_out),
+        missing_users=tuple(sorted(missing_users)),
+        uneven_topics=tuple(sorted(uneven_topics)),
     )
+
+
+def _with_placement(
+    old: Settings | None, new: Settings, entry: Settings, exported: Settings
+) -> Settings | None:
+    """Return a broker group's *new* settings, without the changes that merely repeat the export.
+
+    A file has one *entry* for all broker groups, so applying it everywhere would move keys. The
+    result is None if the broker group is to stay without the topic.
+    """
+
+    def is_unedited(keys: Sequence[str]) -> bool:
+        return all(entry[key] == exported[key] for key in keys if key in entry)
+
+    if old is None:
+        is_from_export = entry.keys() >= exported.keys()
+        return None if is_from_export and is_unedited(_QUEUE_COUNTS) else new
+    # The counts change together, or a broker group could get write queues that nobody reads.
+    unedited = filter(is_unedited, (_QUEUE_COUNTS, ("perm",)))
+    return {**new, **{key: old[key] for keys in unedited for key in keys}}
 
 
 async def check(admin: Admin, import_plan: Plan) -> None:
@@ -400,6 +441,8 @@ def _merge_settings(kind: DefinitionKind, old: Settings, updates: Settings) -> S
         rule_keys = RetentionRule().attributes()
         others = {key: value for key, value in old["attributes"].items() if key not in rule_keys}
         old = {**old, "attributes": others}
+    if kind is TOPIC and not old:
+        old = plain(new_topic_config(updates[kind.name_key]))
     merged = _deep_merge(old, {**updates, "attributes": attributes})
     record = TopicConfig if kind is TOPIC else GroupConfig
     try:

@@ -125,7 +125,7 @@ async def plan(
         },
         groups={name: existing.groups[name] for name in consumer_groups & existing.groups.keys()},
     )
-    imported = (await definitions.plan(admin, wanted, cluster)).changes
+    imported = (await definitions.plan(admin, wanted, cluster, keep_placement=False)).changes
     newest = await _newest(admin, versions)
     changes = {
         address: [

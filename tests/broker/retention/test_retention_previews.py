@@ -293,7 +293,8 @@ async def test_an_export_restores_every_rule_in_an_empty_cluster():
 @pytest.mark.parametrize("rules", [("30d", "default"), ("default", "30d"), ("30d", "7d")])
 async def test_an_export_prefers_the_rule_of_the_broker_group_that_keeps_more(monkeypatch, rules):
     def tables(rule):
-        topics = {"Orders": {"attributes": retention.with_rule({}, parse_retention(rule))}}
+        attributes = retention.with_rule({}, parse_retention(rule))
+        topics = {"Orders": {**definition_files.TOPIC.example, "attributes": attributes}}
         return definitions._Tables(topics=topics, groups={}, system_topics=frozenset())
 
     by_address = dict(enumerate(map(tables, rules)))
