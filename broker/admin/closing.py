@@ -56,6 +56,14 @@ def serve_name_server(broker: BrokerContext, connection: Connection, frame: Fram
         response = refusal(error)
         connection.respond_nowait(frame, response.code, remark=response.remark)
 
+    if not is_closed and broker.state.closure.stage != Stage.OPEN:
+        name = broker.config.broker_name
+        remark = (
+            f"broker group {name} is being retired, so reopening it moves keys; to do that, run: "
+            f"dledger admin retireBrokerGroup -b {name} --reopen"
+        )
+        connection.respond_nowait(frame, ResponseCode.INVALID_PARAMETER, remark=remark)
+        return
     command = SetClosed(stamped_ms=broker.now_ms(), is_closed=is_closed)
     broker.proposer.propose(command, on_applied, on_failed)
     broker.flush()

@@ -252,6 +252,7 @@ def _as_json(report: "Health") -> dict[str, Any]:
                 "stableAddress": group.stable_address or None,
                 "reachedNode": group.reached_node or None,
                 "closed": group.closed,
+                "retiring": group.retiring,
                 "standby": _standby_as_json(group.standby) if group.standby else None,
             }
             for group in report.groups

@@ -71,6 +71,7 @@ def test_health_as_json(dledger: Any, fake: FakeCluster) -> None:
             "stableAddress": None,
             "reachedNode": None,
             "closed": False,
+            "retiring": False,
             "standby": None,
         }
     ] == document["groups"]

@@ -13,8 +13,12 @@ from chaos.sim.nodes.mix import Feature
 from chaos.sim.nodes.plan import Fault
 from chaos.sim.nodes.scheduling import random_source
 from chaos.sim.nodes.world import World
+from dledger_py.admin.requests.requester import preferred_address
 from dledger_py.client import ClientError
 from dledger_py.client.transport.connection import Connection
+from dledger_py.remoting.commands.json_bodies import encode_body
+from dledger_py.remoting.commands.peers import SetRetirement, Stage
+from dledger_py.remoting.commands.routes import TopicList
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import PERM_WRITE, CreateTopic
 
@@ -169,7 +173,10 @@ async def _is_offered(world: World, group: str, topic: str) -> bool:
 
 
 async def set_closed(world: World, group: str, *, closed: bool) -> None:
-    """Repeat `wipeWritePerm` or `addWritePerm` until it has reached the broker group."""
+    """Repeat `wipeWritePerm` or `addWritePerm` until it has reached the broker group.
+
+    A retiring group rejects `addWritePerm`, so its retirement is ended first.
+    """
     admin, action = world.site_operator.admin, "close" if closed else "reopen"
     while True:
         try:
@@ -178,4 +185,13 @@ async def set_closed(world: World, group: str, *, closed: bool) -> None:
                 return world.event_log.add("op", f"{action} {group} succeeded")
         except ClientError as error:
             world.event_log.add("op", f"{action} {group} failed: {error}")
+            if "is being retired" in str(error):
+                with suppress(ClientError):
+                    for found in await admin.broker_groups():
+                        if found.broker_name == group:
+                            request, body = (
+                                SetRetirement(stage=Stage.OPEN),
+                                encode_body(TopicList()),
+                            )
+                            await admin.ask(preferred_address(found), request, body)
         await trio.sleep(RETRY_DELAY_S)

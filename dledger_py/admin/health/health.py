@@ -70,6 +70,8 @@ class GroupHealth:
     """The site of the active members, or empty if it is unknown."""
     closed: bool = False
     """Whether an operator has closed the broker group to producers."""
+    retiring: bool = False
+    """Whether the broker group is closed because it is being retired."""
     rejects_user: bool = False
     """Whether the broker group does not accept this user, so its leader and voters are unknown."""
 
@@ -176,7 +178,7 @@ def evaluate_health(
     findings += [finding for group in groups for finding in group.findings]
     findings += _name_conflicts(responsive_servers)
     findings += differing_group_counts(members)
-    findings += [_closed_note(group.broker_name) for group in groups if group.closed]
+    findings += [_closed_note(group) for group in groups if group.closed]
     findings += _removed_notes(responsive_servers)
     findings += _paused_topics(members)
     worst_first = list(Severity)[::-1]
@@ -217,6 +219,9 @@ def _evaluate_group(
         active_members=tuple(member.node for member in active),
         active_site=next((member.site for member in active if member.site), ""),
         closed=members[0].closed,
+        retiring=any(
+            member.index("retirementStage") for member in ([leader] if leader else active)
+        ),
         rejects_user=bool(rejections),
     )
 
@@ -354,13 +359,15 @@ def _removed_notes(name_servers: Sequence[NameServerState]) -> list[Finding]:
     ]
 
 
-def _closed_note(name: str) -> Finding:
+def _closed_note(group: GroupHealth) -> Finding:
+    name = group.broker_name
+    advice = (
+        "is being retired; to see what is left, run dledger admin retireBrokerGroup"
+        if group.retiring
+        else "is closed to producers; to reopen it, run dledger admin addWritePerm"
+    )
     return Finding(
-        severity=Severity.NOTE,
-        about="group",
-        text=f"{name} is closed to producers; to reopen it, run dledger admin addWritePerm "
-        f"-b {name}",
-        broker_name=name,
+        severity=Severity.NOTE, about="group", text=f"{name} {advice} -b {name}", broker_name=name
     )
 
 

@@ -210,7 +210,10 @@ async def _explain_closure(admin: "Admin", broker: str) -> None:
 @common_options
 @click.option("-b", "--brokerName", "broker", required=True, help="Broker group name.")
 def add_write_perm(name_servers: str, as_json: bool, broker: str) -> None:
-    """Resume routing sends to a broker group."""
+    """Resume routing sends to a broker group.
+
+    A group that is being retired rejects this command; use retireBrokerGroup --reopen instead.
+    """
     count = run_admin(name_servers, lambda admin: admin.add_write_perm(broker))
     _report_routing_change(as_json, broker, count, "sends are again routed to")
 

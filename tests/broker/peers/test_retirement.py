@@ -82,6 +82,20 @@ async def test_keys_leave_a_retiring_group_until_it_is_reopened(tmp_path):
         await send_to_b(cluster, "T")
 
 
+async def test_health_shows_a_retirement_and_add_write_perm_does_not_end_it(tmp_path):
+    async with open_cluster(tmp_path) as cluster:
+        await cluster.create_topic("T")
+        await retire(cluster)
+
+        with pytest.raises(ResponseError, match=f"retireBrokerGroup -b {B} --reopen"):
+            await cluster.admin.add_write_perm(B)
+        assert [A] == cluster.writable("T")
+        report = (await Groups(cluster.admin).run("health --json")).stdout
+        assert [False, True] == [group["retiring"] for group in json.loads(report)["groups"]]
+        assert f"{B} is being retired" in report
+        assert "addWritePerm" not in report
+
+
 async def test_a_retirement_that_would_strand_or_reorder_keys_is_refused(tmp_path):
     async with open_cluster(tmp_path) as cluster:
         await cluster.create_topic("ordered", order=True)
