@@ -112,6 +112,16 @@ def test_an_outdated_or_incomplete_member_leaves_its_group_to_others(dledger, ma
     assert chunk_name((2, 1)) in ended.err
 
 
+@pytest.mark.parametrize("options", [(), ("--accept-data-loss",)])
+def test_a_rescue_names_and_protects_the_other_groups(dledger, machine, tmp_path, options):
+    machine("data", "n0", GROUPS)
+
+    ended = dledger("log", "rescue", str(tmp_path / "data"), *options)
+
+    assert "subdirectories broker-b, broker-c; rescue each" in ended.err
+    assert "keep the subdirectories and files that are named after other broker" in ended.out
+
+
 def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, machine, tmp_path):
     machine("data", "n0", GROUPS)
     data, to = tmp_path / "data", str(tmp_path / "backup")

@@ -161,15 +161,16 @@ def take_backup(
     return TakenBackup(result=result, archive=archive, source=source, damage=damage)
 
 
-def mention_other_groups(directory: str) -> None:
+def mention_other_groups(directory: str, advice: str = "") -> None:
     """Warn if the directory contains those of other broker groups, which a command left out."""
     from dledger_py.storage import RealFiles
     from dledger_py.storage.nested_groups import nested_groups
 
     if names := nested_groups(RealFiles(), directory):
+        advice = advice or f"`{program()} machine backup` backs up all groups"
         _print_warning(
             f"this covers only one broker group, not those in the subdirectories {', '.join(names)}"
-            f"; `{program()} machine backup` backs up all groups"
+            f"; {advice}"
         )
 
 
@@ -418,6 +419,8 @@ def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) 
     best = best_extent(extents)
     extents.sort(key=lambda log: (log is best, log.last_term, log.last_index), reverse=True)
     _print_warning(best.source.limitation(best.identity.member))
+    for log in local:
+        mention_other_groups(log.directory, f"rescue each one in {log.directory} that needs it")
     place = "" if best in local else f" on the machine of {best.identity.member}"
     advice = (
         f"Nothing was changed. To perform the rescue, run{place}: {program()} log rescue "
@@ -462,9 +465,10 @@ def _warn(survivor: "LogExtent") -> None:
         f"{survivor.last_index}.\n  Acknowledged entries that were stored only on {others} are "
         f"lost. At least {survivor.committed} entries were committed; this log does not show how "
         f"many more there were.\n  All entries of {member} are kept, including those that were "
-        f"never acknowledged.\n  Never restart {others} with the old data directories; delete "
-        f"those first. {member} ignores the old members, but a majority of them would keep "
-        "the old broker group running.",
+        f"never acknowledged.\n  Never restart {others} with their old data. {member} ignores "
+        "the old members, but a majority of them would keep the old broker group running.\n  "
+        "Delete only this group's files there, and keep the subdirectories and files that are "
+        "named after other broker groups.",
         style="bold red",
     )
 
@@ -486,7 +490,7 @@ def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
         style="green",
     )
     say(
-        "  start it, then add other members with empty data directories and ledger.join = true: "
+        "  start it, then add other members with no data of this group and ledger.join = true: "
         f"{program()} admin addMember"
     )
 
