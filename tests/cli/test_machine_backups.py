@@ -139,3 +139,16 @@ def test_the_first_group_is_handled_apart_from_the_groups_inside_it(dledger, mac
 
     assert 0 == dledger(*restore).code
     assert 5 == log_extent(RealFiles(), str(data / "broker-b")).last_index
+
+
+@pytest.mark.parametrize(("members", "omitted"), [("n0,n1,n2", []), ("n0", ["n1", "n2"])])
+def test_a_restore_names_the_members_that_it_omits(dledger, machine, tmp_path, members, omitted):
+    machine("data", "n0", GROUPS)
+    to = str(tmp_path / "backup")
+    dledger("log", "backup", str(tmp_path / "data"), to)
+
+    options = ("--member=n0", f"--members={members}", "--json")
+    ended = dledger("log", "restore", to, str(tmp_path / "new"), *options)
+
+    assert bool(omitted) == ("has no standby site" in ended.err)
+    assert omitted == json.loads(ended.out)["omittedMembers"]

@@ -17,7 +17,7 @@ from secrets import randbits
 from typing import TYPE_CHECKING, Any, Self
 
 import click
-from attrs import frozen
+from attrs import evolve, frozen
 
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
@@ -281,6 +281,7 @@ class Restore:
     directory: str
     archive: "BackupArchive"
     origin: "LogSource"
+    old_members: tuple[str, ...]
     accept_data_loss: bool
     as_json: bool
 
@@ -307,13 +308,15 @@ class Restore:
             archive = check_archive(source, config, progress)
             _print_warning(archive.warning)
             _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
-            origin = backup_source(RealFiles(), source, read_manifest(RealFiles(), source))
+            manifest = read_manifest(RealFiles(), source)
+            origin = backup_source(RealFiles(), source, manifest)
             _print_warning(origin.limitation(archive.identity.member))
         return cls(
             source=source,
             directory=directory,
             archive=archive,
             origin=origin,
+            old_members=manifest.members,
             accept_data_loss=accept_data_loss,
             as_json=as_json,
         )
@@ -343,6 +346,16 @@ class Restore:
         problems = _claim_objects(self.archive, result.identity, directory)
         outcome = f"Remove this group's files from {directory} before you try again"
         _check_complete(problems, self.accept_data_loss, outcome)
+        omitted = [name for name in self.old_members if name not in result.voters]
+        # A copy under another name leaves the old machines to the original group.
+        is_copy = evolve(result.identity, member=original.member) != original
+        if omitted and not is_copy:
+            _print_warning(
+                f"the restored {result.identity.group} has no standby site, and lacks the former "
+                f"members {', '.join(omitted)}. To use such a machine again, delete its data with "
+                f"`{program()} machine remove ADDRESS`, and then run `{program()} machine add "
+                "[--site SITE] ADDRESS`"
+            )
         if not self.as_json:
             say(
                 f"restored: {directory} belongs to {result.identity}; members "
@@ -353,6 +366,7 @@ class Restore:
             "directory": directory,
             "member": member,
             "members": list(result.voters),
+            "omittedMembers": omitted,
             "cluster": result.identity.cluster,
             "group": result.identity.group,
             "lastIndex": result.end.index,
