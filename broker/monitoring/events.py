@@ -10,6 +10,7 @@ from typing import Final
 import structlog
 from attrs import define, field
 
+from dledger_py.broker.clock.group_clock import NS_PER_MS
 from dledger_py.broker.context import BrokerContext
 from dledger_py.remoting.commands.events import Event, EventList, GetEvents
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -76,9 +77,10 @@ class Events:
 
     def keep(self, key: str, subject: str, text: str) -> None:
         """Store an event without logging it, for components that log the event themselves."""
-        broker = self.broker
+        broker, clock = self.broker, self.broker.clock
         event = Event(
-            at_ms=broker.now_ms(),
+            # Until it is initialised, the group time omits the downtime or the age of a backup.
+            at_ms=broker.now_ms() if clock.initialised else clock.host.now_ns() // NS_PER_MS,
             key=key,
             level=logging.getLevelName(LEVELS[key]).lower(),
             text=text,

@@ -4,6 +4,7 @@ import pytest
 from attrs import evolve
 
 from dledger_py.admin.broker_groups.members import merged_events
+from dledger_py.broker.clock.saved_time import SavedTime
 from dledger_py.broker.monitoring.events import EVENTS_PER_KEY_MAX, Events
 from dledger_py.broker.monitoring.group_events import GroupEvents
 from dledger_py.broker.monitoring.lag import EVENTS_MAX, OTHER, LagSurvey
@@ -144,6 +145,16 @@ def test_a_member_is_reported_once_for_each_outage(events) -> None:
         group.update_followers({"n1": True, "n2": up})
 
     assert ["member.went_down n2", "member.came_back n2"] == event_lines(events)
+
+
+def test_an_event_is_not_dated_at_the_time_of_a_restored_log(member, events) -> None:
+    clock = member.context.clock
+    start_ms, clock.initialised = clock.now_ms(), False
+    clock.restore(SavedTime(time_ms=start_ms - 86_400_000, uptime_ms=0))
+
+    events.keep("leader.elected", "n0", "")
+
+    assert events.all()[0].at_ms >= start_ms
 
 
 def test_frequent_events_do_not_displace_rare_ones(events) -> None:
