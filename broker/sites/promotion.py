@@ -5,7 +5,7 @@ The coordinator keeps no state, so any member of the site can repeat an interrup
 See also: `dledger_py.raft.promotion` explains the steps and why they are safe.
 """
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Final
 
 from attrs import evolve
@@ -41,13 +41,13 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     ]
     statuses, failures = await request_statuses(broker, nodes, GetSiteStatus())
     highest_term = max((request.highest_term, *(status.term for status in statuses.values())))
+    local = {node: status for node, status in statuses.items() if status.site == site}
     for status in statuses.values():
         if status.leads and status.site != site and epoch_of(status.term) == epoch_of(highest_term):
             raise Refused(
-                f"the site {status.site!r} is running, and {status.node} is its leader; use "
-                f"'dledger site switch {site}', which loses nothing"
+                f"the site {status.site!r} is running, and {status.node} is its leader; "
+                + _switch_advice(site, local, members.voters_at(site))
             )
-    local = {node: status for node, status in statuses.items() if status.site == site}
     advice = "start them, or see 'dledger log rescue' if they are lost"
     chosen = _choose(broker, local, failures, advice)
     if chosen.state == "active" and epoch_of(chosen.term) == epoch_of(highest_term):
@@ -61,6 +61,18 @@ async def promote(broker: BrokerContext, request: PromoteSite) -> SiteStatus:
     if failures:
         raise Refused(f"{chosen.node} did not take over ({failures[chosen.node]}); {_REPEAT}")
     return _without_contact(chosen)
+
+
+def _switch_advice(site: str, local: Mapping[str, SiteStatus], voters: Collection[str]) -> str:
+    """Explain how to move to `site` while the other site is running."""
+    states = [status.state for node, status in local.items() if node in voters]
+    switch = f"use 'dledger site switch {site}'"
+    if 2 * states.count("standby") > len(voters):
+        return f"{switch}, which loses nothing"
+    switch += f" once 'dledger site status' shows most members at {site} as standby"
+    if "superseded" in states:
+        return f"run 'dledger site export' and 'dledger site rejoin {site}', and {switch}"
+    return switch
 
 
 def _without_contact(status: SiteStatus) -> SiteStatus:

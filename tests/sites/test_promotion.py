@@ -154,6 +154,8 @@ async def test_the_old_site_keeps_its_log_until_it_rejoins_and_can_then_take_ove
         await sites.start(*sites.main)
         group = await sites.wait_state("superseded", *sites.main)
         assert [group.statuses[name].messages for name in sites.main] == [3, 3, 3]
+        with pytest.raises(ResponseError, match=r"site rejoin main'.*site switch main'"):
+            await sites.promote("main")
         assert await sites.admin.rejoin_site(group, "main") == sites.main
         group = await sites.wait_state("standby", *sites.main)
         leader = await sites.admin.switch_site(group, "main")
