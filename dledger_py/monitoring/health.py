@@ -86,6 +86,8 @@ class MemberReport:
     belongs_in_routes: bool = True
     is_new: bool = False
     """Whether the member's log is empty."""
+    has_lost_data: bool = False
+    """Whether the member runs without the data directory that the leader's log names."""
     site_problem: str = ""
     """What is wrong with a standby member, or with a member whose log lacks a promotion."""
 
@@ -157,6 +159,11 @@ def _check_member(
     is_standby = member.membership == "standby"
     if member.failure is not None:
         text = f"is down: {member.failure}"
+    elif member.has_lost_data:
+        text = (
+            f"is running at {member.address}, but has lost its data; see 'dledger admin "
+            "replaceMember'"
+        )
     elif member.site_problem:
         text = member.site_problem
     elif not is_voter and not member.membership and member.is_new:

@@ -66,6 +66,18 @@ CASES: dict[str, tuple[Health, Severity, list[str]]] = {
         Severity.DEGRADED,
         ["n2 of broker-a is running at h:2, but does not follow the leader n0"],
     ),
+    "a member that has lost its disk": (
+        judged(
+            member(0, raftDirectoryIds="n2=aa"),
+            member(1),
+            member(2, raftDirectoryId="bb", **CANDIDATE),
+        ),
+        Severity.DEGRADED,
+        [
+            "n2 of broker-a is running at h:2, but has lost its data; see 'dledger admin "
+            "replaceMember'"
+        ],
+    ),
     "a member close behind": (
         judged(member(0), member(1), member(2, raftDurableIndex="744")),
         Severity.NOTE,

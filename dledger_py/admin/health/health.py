@@ -17,6 +17,7 @@ from dledger_py.admin.health.stable_addresses import (
     evaluate_stable_address,
     members_unreachable_error,
 )
+from dledger_py.admin.machines.layout import Group
 from dledger_py.admin.records import MemberState, NameServerState, StableAddressState
 from dledger_py.admin.requests.membership import at_active_site, by_group, leader_among
 from dledger_py.admin.requests.missing_groups import NO_USERS, awaits_users
@@ -302,6 +303,7 @@ def _member_report(member: MemberState, leader: MemberState | None) -> MemberRep
         room_warning=member.runtime.get("archiveRoomWarning", ""),
         belongs_in_routes=member.belongs_in_routes,
         is_new=member.index("raftLastIndex") == 0,
+        has_lost_data=leader is not None and Group(leader).has_lost_data(member),
         site_problem=site_problem(member, leader),
     )
 

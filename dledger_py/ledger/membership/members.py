@@ -472,7 +472,8 @@ class Members:
             return None
         return (
             f"{hello.sender!r} has a different data directory than the group expects: the "
-            "directory was wiped or swapped, so the member has lost the record of its votes"
+            "directory was wiped or swapped, so the member has lost the record of its votes; see "
+            "'dledger admin replaceMember'"
         )
 
     def _supersedes_ids(self, hello: Hello) -> bool:
