@@ -162,6 +162,7 @@ async def test_a_machine_that_lost_its_disk_is_filled_again(open_machines):
             await processes.stop("n2")
             shutil.rmtree(processes.group.config("n2").data_dir)
         await machines.start("n2", join=True)
+        assert "broker-a (data lost)" in (await machines.run("list")).out
         await machines.run("balance")
 
         assert await machines.members() == dict.fromkeys(FOUNDERS, voters("a", "b"))

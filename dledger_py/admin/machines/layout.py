@@ -180,6 +180,19 @@ class Layout:
     def has_lost_data(self, group: str, node: str) -> bool:
         return self.groups[group].has_lost_data(self.by_node[node].processes[group])
 
+    def problems(self, machine: Machine) -> dict[str, str]:
+        """Return why members of a machine do not serve, by broker group."""
+        problems = {}
+        for member in machine.members:
+            name = member.broker_name
+            if member.failure:
+                problems[name] = "down"
+            elif member.is_outdated:
+                problems[name] = member.site_state
+            elif name in self.groups and self.groups[name].has_lost_data(member):
+                problems[name] = "data lost"
+        return problems
+
     def is_working(self, group: str, node: str | None) -> bool:
         """Check whether a member responded and has its data. The result is false for None."""
         if node is None or not self.responding(group, [node]):

@@ -81,6 +81,8 @@ class _Planner:
             (move for site in sites for move in self._moves_at(site)),
             key=lambda move: layout.is_working(move.group, move.replaces),
         )
+        if not (self.change.joining or self.change.leaving):
+            self._obstacles += _undone_removals(layout, moves)
         steps = [*self._discards(moves), *_with_leaders(layout, moves)]
         for drop in reversed(drops):
             # A voter stays listed until its turn, so an interruption does not make it forgotten.
@@ -179,6 +181,17 @@ class _Planner:
                     )
 
 
+def _undone_removals(layout: Layout, moves: list[Move]) -> Iterator[str]:
+    """Yield an obstacle for each move that would fill a gap with a member that was removed."""
+    for move in moves:
+        process = layout.by_node[move.node].processes[move.group]
+        if move.replaces is None and not process.membership and has_data(process):
+            yield (
+                f"{move.node} was removed from {move.group}, which needs another member; add a "
+                f"machine, or add {move.node} again with `dledger machine add {process.address}`"
+            )
+
+
 def _unchecked_machines(layout: Layout, change: Change) -> Iterator[str]:
     """Yield a note for each machine about which the plan knows too little."""
     for node in sorted(change.leaving - layout.by_node.keys()):
@@ -190,6 +203,14 @@ def _unchecked_machines(layout: Layout, change: Change) -> Iterator[str]:
         silent = [name for name, process in machine.processes.items() if process.failure]
         if silent and node not in change.leaving:
             yield f"{node} is not responding for {listing(silent)}, so it gets no copy of these"
+        elif silent:  # The moves report the groups of which it is still a member.
+            address = machine.processes[silent[0]].address or "ADDRESS"
+            for name, group in layout.groups.items():
+                if node not in group.memberships and not layout.responding(name, [node]):
+                    yield (
+                        f"{node} may still have data of {name} (it is not responding); "
+                        f"`dledger machine remove {address}` deletes it later"
+                    )
 
 
 def _move(group: Group, new: str, old: str | None, site: str) -> Move:

@@ -14,7 +14,7 @@ from dledger_py.values.durations import rounded_duration
 from dledger_py.values.sizes import format_size
 
 if TYPE_CHECKING:
-    from dledger_py.admin import Admin, MemberState
+    from dledger_py.admin import Admin
     from dledger_py.admin.machines.layout import Layout, Machine
     from dledger_py.admin.machines.steps import Plan, Step
 
@@ -29,37 +29,41 @@ def _state(machine: "Machine") -> str:
     return "partly down" if any(p.failure for p in machine.processes.values()) else "running"
 
 
-def _member_text(member: "MemberState") -> str:
-    if member.failure:
-        return f"{member.broker_name} (down)"
-    status = "leader" if member.role == "leader" else member.membership
-    return member.broker_name if status == "voter" else f"{member.broker_name} ({status})"
+def _members_text(layout: "Layout", machine: "Machine") -> str:
+    problems, texts = layout.problems(machine), []
+    for member in machine.members:
+        name = member.broker_name
+        status = problems.get(name, "leader" if member.role == "leader" else member.membership)
+        texts.append(name if status == "voter" else f"{name} ({status})")
+    return ", ".join(texts)
 
 
-MACHINE: Final = (
-    Field("machine", "Machine", "node"),
-    Field("host", "Host", "host"),
-    Field("site", "Site", "site"),
-    Field("state", "State", _state),
-    Field(
-        "freeBytes",
-        ">Free",
-        "free_bytes",
-        lambda machine: machine.free_bytes and format_size(machine.free_bytes),
-    ),
-    Field(
-        "leads",
-        ">Leaders",
-        lambda machine: [member.broker_name for member in machine.leaders],
-        lambda machine: len(machine.leaders),
-    ),
-    Field(
-        "members",
-        "Members",
-        lambda machine: {member.broker_name: member.membership for member in machine.members},
-        lambda machine: ", ".join(map(_member_text, machine.members)),
-    ),
-)
+def _fields(layout: "Layout") -> tuple[Field, ...]:
+    return (
+        Field("machine", "Machine", "node"),
+        Field("host", "Host", "host"),
+        Field("site", "Site", "site"),
+        Field("state", "State", _state),
+        Field(
+            "freeBytes",
+            ">Free",
+            "free_bytes",
+            lambda machine: machine.free_bytes and format_size(machine.free_bytes),
+        ),
+        Field(
+            "leads",
+            ">Leaders",
+            lambda machine: [member.broker_name for member in machine.leaders],
+            lambda machine: len(machine.leaders),
+        ),
+        Field(
+            "members",
+            "Members",
+            lambda machine: {member.broker_name: member.membership for member in machine.members},
+            lambda machine: _members_text(layout, machine),
+        ),
+        Field("problems", "", layout.problems),
+    )
 
 
 @click.group()
@@ -84,7 +88,7 @@ def list_machines(name_servers: str, as_json: bool, cluster: str | None) -> None
     from dledger_py.admin.requests.missing_groups import NO_LEADER, report_missing
 
     layout = run_admin(name_servers, lambda admin: survey(admin, cluster))
-    print_records(layout.machines, MACHINE, as_json=as_json)
+    print_records(layout.machines, _fields(layout), as_json=as_json)
     for name, group in layout.groups.items():
         for new, old in group.arrivals.items():
             reason = group.leader.runtime.get("raftMoveBlockedBy")

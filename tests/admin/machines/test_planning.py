@@ -88,6 +88,29 @@ def test_machines_that_are_unknown_or_down_are_named():
     assert down.startswith("n2 is not responding for g00")
 
 
+def test_a_repeated_replacement_names_the_data_of_the_groups_that_have_already_moved():
+    members = {"g00": ["n1", "n2", "n3"], "g01": ["n1", "n2", "n0"]}
+    model = Model(members, ["n0", "n1", "n2", "n3"], down={"n0"})
+    (note,) = model.plan(add="n3", remove="n0").notes
+    assert note.startswith("n0 may still have data of g00 (it is not responding)")
+
+
+def test_a_removed_member_is_added_again_only_on_request():
+    members = {"g00": ["n0", "n1"], "g01": ["n1", "n2", "n0"]}
+    model = Model(members, ["n0", "n1", "n2"], leftovers={("g00", "n2")})
+    (obstacle,) = model.plan().obstacles
+    assert obstacle.startswith("n2 was removed from g00")
+    assert "g00: copy 1 GiB to n2" in model.change(add="n2")
+
+
+def test_members_that_are_superseded_or_have_lost_their_data_are_not_shown_as_normal():
+    reports = {"n1": {"siteState": "superseded"}}
+    layout = Model.of(1, wiped={("g00", "n2")}, reports=reports).layout()
+    assert [{}, {"g00": "superseded"}, {"g00": "data lost"}] == [
+        layout.problems(machine) for machine in layout.machines
+    ]
+
+
 def test_no_running_voter_moves_while_another_is_down():
     (obstacle,) = Model.of(1, machines=4, down={"n2"}).plan(add="n3", remove="n1").obstacles
     assert "start, replace or remove n2 first" in obstacle
