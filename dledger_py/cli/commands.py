@@ -33,8 +33,9 @@ from dledger_py.cli.consume import consume
 from dledger_py.cli.definitions import export_definitions, import_definitions
 from dledger_py.cli.events import events
 from dledger_py.cli.health import health
-from dledger_py.cli.log.backups import backup, rescue, restore
+from dledger_py.cli.log.backups import backup, restore
 from dledger_py.cli.log.inspection import log
+from dledger_py.cli.log.rescue import rescue
 from dledger_py.cli.machine import backups
 from dledger_py.cli.machine.changes import machine
 from dledger_py.cli.machine.files import files

@@ -1,4 +1,4 @@
-"""The `dledger log backup`, `restore` and `rescue` commands.
+"""The `dledger log backup` and `restore` commands.
 
 These commands copy a member's log, and create a new broker group from the copy.
 
@@ -21,7 +21,7 @@ from attrs import evolve, frozen
 
 from dledger_py.cli.options.durations import Duration
 from dledger_py.cli.terminal.exits import FAILED, UNREACHABLE, USAGE, fail
-from dledger_py.cli.terminal.output import columns, print_json, print_table, program, say
+from dledger_py.cli.terminal.output import print_json, program, say
 from dledger_py.cli.terminal.progress import progress_reporter
 from dledger_py.values.sizes import format_size
 
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from dledger_py.backup.backup import BackupResult
     from dledger_py.backup.manifest import BackupFile, Manifest
     from dledger_py.cli.log.backup_archive import BackupArchive
-    from dledger_py.ledger.repair.group_recovery import LogExtent
     from dledger_py.ledger.repair.log_source import LogSource
     from dledger_py.storage import Identity
 
@@ -87,7 +86,7 @@ def backup(directory: str, to: str, patience_s: float, whole_log: bool, as_json:
 
     Objects in a bucket are not copied. The command shows the time until which they are kept.
     """
-    with _reported_errors(directory):
+    with reported_errors(directory):
         copy = take_backup(directory, to, patience_s, whole_log=whole_log, as_json=as_json)
     document = copy.report(to, as_json=as_json)
     if as_json:
@@ -109,15 +108,15 @@ class TakenBackup:
     def report(self, path: str, *, as_json: bool) -> dict[str, Any]:
         """Print the warnings and, unless `as_json`, a summary. Return the JSON document."""
         manifest, archive, source = self.result.manifest, self.archive, self.source
-        _print_warning(source.limitation(manifest.identity.member))
+        print_warning(source.limitation(manifest.identity.member))
         if not self.damage:
             # The objects are kept whether or not this command has access to the bucket.
-            _print_warning(archive.failure or archive.warning)
+            print_warning(archive.failure or archive.warning)
         if not (self.damage or as_json):
             if archive.summary:
                 say(archive.summary)
             if self.result.left_out:
-                _print_warning(
+                print_warning(
                     f"{self.result.left_out} later entries were left out because they are not "
                     "known to be committed"
                 )
@@ -141,7 +140,7 @@ def take_backup(
     from dledger_py.ledger.repair.log_source import backup_source, source_note
     from dledger_py.storage import RealFiles
 
-    directory, to = _without_trailing_slash(directory), _without_trailing_slash(to)
+    directory, to = without_trailing_slash(directory), without_trailing_slash(to)
     with progress_reporter(as_json=as_json) as progress:
         result = back_up(
             RealFiles(),
@@ -168,7 +167,7 @@ def mention_other_groups(directory: str, advice: str = "") -> None:
 
     if names := nested_groups(RealFiles(), directory):
         advice = advice or f"`{program()} machine backup` backs up all groups"
-        _print_warning(
+        print_warning(
             f"this covers only one broker group, not those in the subdirectories {', '.join(names)}"
             f"; {advice}"
         )
@@ -181,16 +180,16 @@ def verify_backup(directory: str, config: Path | None = None, *, as_json: bool) 
     from dledger_py.ledger.repair.log_source import backup_source
     from dledger_py.storage import RealFiles
 
-    with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-        path = _without_trailing_slash(directory)
+    with reported_errors(directory), progress_reporter(as_json=as_json) as progress:
+        path = without_trailing_slash(directory)
         result = check_backup(RealFiles(), path, progress=progress)
         archive = None if result.damage else check_archive(path, config, progress)
     source = backup_source(RealFiles(), path, result.manifest)
-    _print_warning(source.limitation(result.manifest.identity.member))
+    print_warning(source.limitation(result.manifest.identity.member))
     damage = result.damage + _incompleteness(result.missing_chunks)
     if archive is not None:
         damage += archive.problems
-        _print_warning(archive.warning)
+        print_warning(archive.warning)
     if not as_json:
         manifest = result.manifest
         say(f"backup of {manifest.identity}, taken at {manifest.taken}")
@@ -212,7 +211,7 @@ def source_document(source: "LogSource") -> dict[str, Any]:
     return {"source": {"state": source.state, "site": source.site}, "outdated": source.is_outdated}
 
 
-def _print_warning(warning: str | None) -> None:
+def print_warning(warning: str | None) -> None:
     if warning:
         print(f"dledger: {warning}", file=sys.stderr)
 
@@ -302,15 +301,15 @@ class Restore:
         from dledger_py.ledger.repair.log_source import backup_source
         from dledger_py.storage import RealFiles
 
-        source = _without_trailing_slash(source)
-        with _reported_errors(source), progress_reporter(as_json=as_json) as progress:
-            check_unused(RealFiles(), _without_trailing_slash(directory))
+        source = without_trailing_slash(source)
+        with reported_errors(source), progress_reporter(as_json=as_json) as progress:
+            check_unused(RealFiles(), without_trailing_slash(directory))
             archive = check_archive(source, config, progress)
-            _print_warning(archive.warning)
+            print_warning(archive.warning)
             _check_complete(archive.problems, accept_data_loss, "Nothing was restored")
             manifest = read_manifest(RealFiles(), source)
             origin = backup_source(RealFiles(), source, manifest)
-            _print_warning(origin.limitation(archive.identity.member))
+            print_warning(origin.limitation(archive.identity.member))
         return cls(
             source=source,
             directory=directory,
@@ -329,12 +328,12 @@ class Restore:
         from dledger_py.storage import RealFiles
 
         directory, original = self.directory, self.archive.identity
-        with _reported_errors(self.source), progress_reporter(as_json=self.as_json) as progress:
+        with reported_errors(self.source), progress_reporter(as_json=self.as_json) as progress:
             self.archive.copy_to(cluster or original.cluster, group or original.group, progress)
             result = restore_member(
                 RealFiles(),
                 self.source,
-                _without_trailing_slash(directory),
+                without_trailing_slash(directory),
                 member=member,
                 members=members,
                 cluster=cluster,
@@ -350,7 +349,7 @@ class Restore:
         # A copy under another name leaves the old machines to the original group.
         is_copy = evolve(result.identity, member=original.member) != original
         if omitted and not is_copy:
-            _print_warning(
+            print_warning(
                 f"the restored {result.identity.group} has no standby site, and lacks the former "
                 f"members {', '.join(omitted)}. To use such a machine again, delete its data with "
                 f"`{program()} machine remove ADDRESS`, and then run `{program()} machine add "
@@ -377,14 +376,14 @@ class Restore:
 def _claim_objects(archive: "BackupArchive", identity: "Identity", directory: str) -> list[str]:
     """Keep the objects for a restored member, and describe whatever went wrong."""
     try:
-        return archive.claim_for(identity, _without_trailing_slash(directory))
+        return archive.claim_for(identity, without_trailing_slash(directory))
     except OSError as error:
         return [f"cannot keep the backup's objects from being deleted: {error}"]
 
 
 def _check_complete(problems: Sequence[str], accept_data_loss: bool, outcome: str) -> None:
     for problem in problems:
-        _print_warning(problem)
+        print_warning(problem)
     if problems and not accept_data_loss:
         fail(
             f"the restored group might not be able to read all its messages. {outcome}. To restore "
@@ -393,124 +392,8 @@ def _check_complete(problems: Sequence[str], accept_data_loss: bool, outcome: st
         )
 
 
-@click.command()
-@click.argument("directories", metavar="DIR…", nargs=-1, required=True, type=click.Path())
-@click.option(
-    "--accept-data-loss",
-    "accept_data_loss",
-    is_flag=True,
-    help="Perform the rescue. Without this option, nothing is changed.",
-)
-@json_option
-def rescue(directories: tuple[str, ...], accept_data_loss: bool, as_json: bool) -> None:
-    """Recover a broker group from one stopped member.
-
-    Use this when a majority of the group is permanently lost, and name all surviving directories.
-    The one with the best log becomes the only member of the group. For a directory on another
-    machine, name a file with the output of `dledger log rescue --json DIR` on that machine.
-
-    Without --accept-data-loss, the command only shows its choice and which data would be lost.
-    """
-    from dledger_py.cli.log.rescue_reports import read_report
-    from dledger_py.ledger.repair.group_recovery import best_extent, log_extent
-    from dledger_py.storage import RealFiles
-
-    local, reported = [], []
-    for directory in directories:
-        if Path(directory).is_file():
-            reported += read_report(Path(directory))
-            continue
-        with _reported_errors(directory), progress_reporter(as_json=as_json) as progress:
-            local.append(log_extent(RealFiles(), _without_trailing_slash(directory), progress))
-    identities = {log.identity for log in local}
-    extents = local + [log for log in reported if log.identity not in identities]
-    groups = {(log.identity.cluster, log.identity.group) for log in extents}
-    if len(groups) > 1:
-        fail(
-            f"these directories belong to {len(groups)} different broker groups: "
-            f"{', '.join(map(str, sorted(groups)))}"
-        )
-    best = best_extent(extents)
-    extents.sort(key=lambda log: (log is best, log.last_term, log.last_index), reverse=True)
-    _print_warning(best.source.limitation(best.identity.member))
-    for log in local:
-        mention_other_groups(log.directory, f"rescue each one in {log.directory} that needs it")
-    place = "" if best in local else f" on the machine of {best.identity.member}"
-    advice = (
-        f"Nothing was changed. To perform the rescue, run{place}: {program()} log rescue "
-        f"--accept-data-loss {best.directory}"
-    )
-    if not accept_data_loss:
-        _show_extents(extents, advice, as_json=as_json)
-    elif best in local:
-        _rescue(best, as_json=as_json)
-    else:
-        fail(f"{best.identity.member} has the best log. {advice}")
-
-
-def _show_extents(extents: "list[LogExtent]", advice: str, *, as_json: bool) -> None:
-    if as_json:
-        print_json({"reach": [_extent_document(log) for log in extents], "rescued": False})
-        return
-    table_columns = columns(
-        "Directory", "Member", ">Last term", ">Last index", ">Committed", "Members"
-    )
-    rows = [
-        (
-            log.directory,
-            log.identity.member,
-            log.last_term,
-            log.last_index,
-            log.committed,
-            ",".join(log.members),
-        )
-        for log in extents
-    ]
-    print_table(table_columns, rows)
-    _warn(extents[0])
-    say(advice)
-
-
-def _warn(survivor: "LogExtent") -> None:
-    member = survivor.identity.member
-    others = ", ".join(survivor.others) or "the other members"
-    say(
-        f"WARNING: {member} would continue as the only member, with entries up to "
-        f"{survivor.last_index}.\n  Acknowledged entries that were stored only on {others} are "
-        f"lost. At least {survivor.committed} entries were committed; this log does not show how "
-        f"many more there were.\n  All entries of {member} are kept, including those that were "
-        f"never acknowledged.\n  Never restart {others} with their old data. {member} ignores "
-        "the old members, but a majority of them would keep the old broker group running.\n  "
-        "Delete only this group's files there, and keep the subdirectories and files that are "
-        "named after other broker groups.",
-        style="bold red",
-    )
-
-
-def _rescue(extent: "LogExtent", *, as_json: bool) -> None:
-    from dledger_py.ledger.repair.group_recovery import rescue_member
-    from dledger_py.storage import RealFiles
-
-    if not as_json:
-        _warn(extent)
-    with _reported_errors(extent.directory), progress_reporter(as_json=as_json) as progress:
-        result = rescue_member(RealFiles(), extent.directory, randbits, progress)
-    if as_json:
-        print_json({"reach": [_extent_document(extent)], "rescued": True, "term": result.end.term})
-        return
-    member = result.identity.member
-    say(
-        f"rescued: {member} is the only member, starting with term {result.end.term}",
-        style="green",
-    )
-    say(
-        "  start it, then add other members with no data of this group and ledger.join = true: "
-        f"{program()} admin addMember"
-    )
-
-
 @contextmanager
-def _reported_errors(directory: str) -> Iterator[None]:
+def reported_errors(directory: str) -> Iterator[None]:
     """Convert errors into a message on standard error and an exit code."""
     from dledger_py.archive.object_store import ObjectStoreError
     from dledger_py.backup.backup import BackupError, NotEmpty
@@ -567,7 +450,7 @@ def _print_summary(verdict: str, manifest: "Manifest", source: "LogSource") -> N
     )
 
 
-def _without_trailing_slash(directory: str) -> str:
+def without_trailing_slash(directory: str) -> str:
     return directory.rstrip("/") or "/"
 
 
@@ -594,17 +477,3 @@ def _as_document(directory: str, manifest: "Manifest", damage: tuple[str, ...]) 
         "files": len(manifest.files),
         "sizeBytes": manifest.size_bytes,
     }
-
-
-def _extent_document(extent: "LogExtent") -> dict[str, Any]:
-    return {
-        "directory": extent.directory,
-        "member": extent.identity.member,
-        "lastTerm": extent.last_term,
-        "lastIndex": extent.last_index,
-        "committed": extent.committed,
-        "members": list(extent.members),
-        "cluster": extent.identity.cluster,
-        "group": extent.identity.group,
-        "terms": extent.terms,
-    } | source_document(extent.source)
