@@ -7,8 +7,3 @@ from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
 def alone_deaths(level: FeatureLevel) -> int:
     """Return after how many deaths a suspect is delivered alone, so that further deaths count."""
     return ALONE_DEATHS if level.has(COHORTS) else SUSPECT_DEATHS
-
-
-def parse_deaths(text: str | None) -> int:
-    """Parse the property `CONSUMER_DEATHS`, which a producer may have set to any text."""
-    return int(text) if text and text.isascii() and text.isdigit() and len(text) <= 10 else 0

@@ -17,7 +17,7 @@ from dledger_py.broker.consume.retry_messages import dead_letter_properties, ret
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.delay.lanes import timer_lane
 from dledger_py.broker.original_topics import retried_topic
-from dledger_py.broker.pop.death_counts import alone_deaths, parse_deaths
+from dledger_py.broker.pop.death_counts import alone_deaths
 from dledger_py.broker.pop.retry_queues import FIRST_PRIORITY, ORDINARY, SUSPECTS, retry_queue_count
 from dledger_py.broker.produce.message_types import PRIORITY, topic_type
 from dledger_py.broker.record_copies import DELAY_PROPERTIES
@@ -28,7 +28,7 @@ from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message
 from dledger_py.broker.state.timer_wheel import queue_for_time
 from dledger_py.broker.state.topics import pop_retry_topic
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_deaths
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import Record
 

@@ -11,7 +11,6 @@ from typing import Final
 from attrs import define, evolve, field
 
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.pop.death_counts import parse_deaths
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
     UNAVAILABLE_MS,
@@ -22,7 +21,7 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.store.message_reader import BYTES_MAX
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_deaths
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 

@@ -34,6 +34,7 @@ from dledger_py.remoting.commands.pop import (
     SUSPECT_ALONE_MS_MAX,
     SUSPECT_DEATHS,
     SUSPECT_DRAIN_MS_MAX,
+    parse_deaths,
 )
 from dledger_py.remoting.wire.properties import CONSUMER_DEATHS
 
@@ -164,8 +165,7 @@ class SuspectGuard:
 
 def deaths_of(message: Message) -> int:
     """Return how many consumers in a row have died with *message*."""
-    text = message.properties.get(CONSUMER_DEATHS, "")
-    return int(text) if text.isascii() and text.isdecimal() and len(text) < 10 else 0
+    return parse_deaths(message.properties.get(CONSUMER_DEATHS))
 
 
 def _is_leased(popped: PoppedMessage) -> bool:

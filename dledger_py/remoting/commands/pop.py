@@ -576,3 +576,8 @@ def _rows(text: str | None) -> list[tuple[str, str, str]]:
             first, second, third = part.split(" ")[:3]
             rows.append((first, second, third))
     return rows
+
+
+def parse_deaths(text: str | None) -> int:
+    """Parse the property `CONSUMER_DEATHS`, which a producer may have set to any text."""
+    return int(text) if text and text.isascii() and text.isdigit() and len(text) <= 10 else 0
