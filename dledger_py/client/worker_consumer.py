@@ -65,6 +65,9 @@ class WorkerConsumer(PopConsumer):
             hold_s=hold_s,
             **asdict(options),
         )
+        self.before_nack: Callable[[Message, float | None, str | None], None] | None = None
+        self.before_reject: Callable[[Message, str | None], None] | None = None
+        """These see a failure before it takes effect, and may give the message another outcome."""
         self._slot_waits: dict[PoppedMessage, anyio.CancelScope] = {}
         self._slot_sharer = evolve(
             self._sharer,
@@ -72,6 +75,18 @@ class WorkerConsumer(PopConsumer):
             waiting=lambda: list(self._slot_waits),
             release=self._release_waiting,
         )
+
+    def fail_message(
+        self, message: Received, after_s: float | None, reason: str | None = None
+    ) -> None:
+        if self.before_nack and (popped := self._in_progress.get(id(message))):
+            self.before_nack(popped.message, after_s, reason)
+        super().fail_message(message, after_s, reason)
+
+    def reject(self, message: Received, reason: str | None = None) -> None:
+        if self.before_reject and (popped := self._in_progress.get(id(message))):
+            self.before_reject(popped.message, reason)
+        super().reject(message, reason)
 
     def on_retries_exhausted(self, callback: Callable[[Message, str | None], None]) -> None:
         """Pass a message and its reason to *callback* when a `nack` makes it a dead letter."""

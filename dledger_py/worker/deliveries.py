@@ -3,6 +3,7 @@
 Invariants:
 
 * A message is acknowledged only after its handler has returned.
+* A handler's own `nack` or `reject` is treated like raising `Retry` or `Reject` for that message.
 * A message whose handler is cancelled is returned to the broker without counting an attempt.
 * A message that has used up its attempts by killing its consumers is rejected without a call.
 * A thread that exceeds its time limit keeps its slot until it returns, so the number of threads
@@ -48,6 +49,8 @@ class HandlerRunner:
         self._watchdog = watchdog
         self._signature = handler.signature
         self._decode = handler.signature.decode
+        self._undecided: set[int] = set()
+        """The `id` of each message that a running call has, until its outcome is reported."""
 
     async def handle(self, message: Message) -> None:
         """Deliver one message."""
@@ -76,6 +79,17 @@ class HandlerRunner:
             await self._run(bodies, decoded.copy(), decoded)  # The handler may change its list.
         for message in decoded:
             message.ack()
+
+    def report_nack(self, message: Message, after_s: float | None, reason: str | None) -> None:
+        """Apply `attempts` and `backoff` if it is the handler that has called `nack`."""
+        retry = Retry() if reason is None else Retry(reason)
+        retry.after_s = after_s  # Unlike `Retry`, `nack` accepts a delay of any length.
+        self._fail_all(self._take_undecided((message,)), retry, reason)
+
+    def report_reject(self, message: Message, reason: str | None) -> None:
+        """Count and log the dead letter if it is the handler that has called `reject`."""
+        reject = Reject() if reason is None else Reject(reason)
+        self._fail_all(self._take_undecided((message,)), reject, reason)
 
     def record_exhausted(self, message: Message, reason: str | None) -> None:
         """Record that the broker has refused to retry a failed message."""
@@ -112,6 +126,7 @@ class HandlerRunner:
         """Call the handler, and report a failure. The caller acknowledges the messages."""
         counters, started_at = self.counters, perf_counter()
         counters.in_progress += 1
+        self._undecided.update(map(id, messages))
         if self._watchdog is not None and counters.in_progress == 1:
             self._watchdog.add(self.handler)
         try:
@@ -121,8 +136,9 @@ class HandlerRunner:
                 error = await self._call_with_limit(body, argument)
             else:
                 return await self._run_thread_with_limit(body, argument, messages)
-            self._report(messages, error)
+            self._report(self._take_undecided(messages), error)
         finally:
+            self._undecided.difference_update(map(id, messages))
             counters.in_progress -= 1
             if self._watchdog is not None and not counters.in_progress:
                 self._watchdog.remove(self.handler)
@@ -156,7 +172,7 @@ class HandlerRunner:
             await anyio.sleep(self.handler.timeout_s or 0)
             is_overdue = True
             self.counters.overdue += 1
-            self._report(messages, self._time_out())
+            self._report(self._take_undecided(messages), self._time_out())
 
         async with anyio.create_task_group() as timer:
             timer.start_soon(fail_at_limit)
@@ -165,7 +181,13 @@ class HandlerRunner:
         if is_overdue:
             self.counters.overdue -= 1
         else:
-            self._report(messages, error)
+            self._report(self._take_undecided(messages), error)
+
+    def _take_undecided(self, messages: Sequence[Message]) -> list[Message]:
+        """Return the *messages* whose outcome is still to be reported, which the caller must do."""
+        undecided = [message for message in messages if id(message) in self._undecided]
+        self._undecided.difference_update(map(id, undecided))
+        return undecided
 
     def _time_out(self) -> TimeLimitExceeded:
         self.counters.timed_out += 1
@@ -180,10 +202,27 @@ class HandlerRunner:
             self.counters.succeeded += len(messages)
             return
         _record_in_span(error)
-        text = reason = describe(error)
+        reason = describe(error)
         traceback = None if isinstance(error, Reject | Retry) else error
         if traceback is not None or error.__cause__ is not None:
             reason = Failure.of(reason, error)
+        if not messages:
+            logger.warning(
+                "handler %s failed after it had called nack() or reject(): %s",
+                self.handler.name,
+                reason,
+                exc_info=traceback,
+            )
+        self._fail_all(messages, error, reason, traceback)
+
+    def _fail_all(
+        self,
+        messages: Sequence[Message],
+        error: BaseException,
+        reason: str | None,
+        traceback: BaseException | None = None,
+    ) -> None:
+        text = describe(error)
         for message in messages:
             level, outcome = self._fail(message, error, reason)
             logger.log(
@@ -198,10 +237,10 @@ class HandlerRunner:
             )
             traceback = None  # One traceback is enough for a batch.
 
-    def _fail(self, message: Message, error: BaseException, reason: str) -> tuple[int, str]:
+    def _fail(self, message: Message, error: BaseException, reason: str | None) -> tuple[int, str]:
         """Retry or reject *message*, and return the level and the wording for the log."""
         handler, attempt = self.handler, message.delivery_attempt
-        if isinstance(error, UnknownTask) and postpone(message, reason):
+        if isinstance(error, UnknownTask) and postpone(message, reason or describe(error)):
             self.counters.retried += 1
             return logging.INFO, "is left for another worker without counting the attempt"
         if isinstance(error, Reject) or (handler.attempts and attempt >= handler.attempts):

@@ -83,6 +83,8 @@ class GroupRunner:
             for tag in runner.handler.tags or ("*",):
                 self._routes[runner.handler.topic, tag] = (runner, slots)
         consumer.on_retries_exhausted(self._record_exhausted)
+        consumer.before_nack = self._report_nack
+        consumer.before_reject = self._report_reject
 
     async def run(self) -> None:
         """Handle messages until the consumer has stopped and every handler has returned."""
@@ -150,6 +152,14 @@ class GroupRunner:
                     return
                 if is_suspect(message):
                     wait.deadline = min(wait.deadline, anyio.current_time() + COHORT_WAIT_S)
+
+    def _report_nack(self, message: Message, after_s: float | None, reason: str | None) -> None:
+        runner, _ = self._route(message)
+        runner.report_nack(message, after_s, reason)
+
+    def _report_reject(self, message: Message, reason: str | None) -> None:
+        runner, _ = self._route(message)
+        runner.report_reject(message, reason)
 
     def _record_exhausted(self, message: Message, reason: str | None) -> None:
         runner, _ = self._route(message)

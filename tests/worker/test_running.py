@@ -220,6 +220,64 @@ async def test_batches_are_full_omit_invalid_bodies_and_are_flushed_by_a_stop(ro
     await rocketmq.assert_delivered("Orders", b"7", to="billing")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("kind", ["batch", "thread", "block"])
+async def test_a_nack_follows_the_attempts_and_the_backoff(rocketmq, kind, ordered):
+    app, times = Worker(), []
+
+    def fail(message):
+        if message.body == b"a":
+            times.append(rocketmq.clock.now())
+            message.nack(300 if len(times) == 2 else None, reason="no stock")
+            message.nack()  # Only the first outcome counts.
+
+    async def batch(messages: list[Message]):
+        for message in messages:
+            fail(message)
+
+    def thread(message: sync.Message):
+        fail(message)
+
+    async def block(message: Message):
+        if message.body == b"a":
+            times.append(rocketmq.clock.now())
+            async with message.ack_on_success(300 if len(times) == 2 else None):
+                raise KeyError("no stock")
+            raise KeyError("too late")
+
+    options = {"attempts": 3, "backoff": 100, "batch": 5 if kind == "batch" else None}
+    app.handler("Orders", group="billing", ordered=ordered, **options)(locals()[kind])
+    await rocketmq.create_topic("Orders")
+    async with app.running(rocketmq.address) as running:
+        await running.client.send_batch("Orders", [b"a", b"b"], group="key")
+        letter = await rocketmq.assert_dead_letter("billing", b"a", within=timedelta(minutes=10))
+        await rocketmq.assert_delivered("Orders", b"b", to="billing")
+
+    pauses = [round((later - earlier).total_seconds(), -2) for earlier, later in pairwise(times)]
+    assert [100, 300] == pauses
+    assert "no stock" in letter.dead_letter_reason
+    assert (kind == "block") == bool(letter.dead_letter_traceback)
+    counts = counters(running, kind)
+    assert (1, 2, 1) == (counts.succeeded, counts.retried, counts.dead_lettered)
+
+
+@on_asyncio
+async def test_a_message_that_its_handler_rejects_is_counted_as_a_dead_letter(rocketmq):
+    app = Worker()
+
+    @app.handler("Orders", group="billing")
+    async def bill(message: Message):
+        message.reject("no stock")
+
+    async with app.running(rocketmq.address) as running:
+        await running.client.send("Orders", b"a")
+        assert ["no stock"] == await reasons(rocketmq, b"a")
+
+    counts = counters(running, "bill")
+    assert (0, 0, 1) == (counts.succeeded, counts.retried, counts.dead_lettered)
+
+
 @on_asyncio
 async def test_a_partial_batch_is_handled_after_its_wait_and_fails_as_a_whole(rocketmq):
     app = Worker()
