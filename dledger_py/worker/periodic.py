@@ -2,7 +2,8 @@
 
 A job's topic has two kinds of messages. A *tick* calls the job's function. A *timer* is a delayed
 message that is due at the next tick. The worker that receives it enqueues that tick, and sends the
-next timer. A timer without a tick only asks for the next timer, and so starts or repairs the chain.
+next timer. A *request* is a timer without a delay that starts or repairs the chain. It says how far
+to look back for ticks that had no timer.
 
 Invariants:
 
@@ -22,7 +23,7 @@ from datetime import datetime
 from typing import Any, Final
 
 import anyio
-from attrs import evolve, frozen
+from attrs import define, evolve, field, frozen
 
 from dledger_py.client import Client, ClientError, Message, open_tasks
 from dledger_py.client.worker_consumer import broker_time_s, was_run_early
@@ -49,8 +50,17 @@ difference allows for a slow send and for the clocks of different broker groups.
 CATCH_UP_TICKS_MAX: Final = 60
 """Limits the burst after an outage, but covers a minute of the shortest interval."""
 
-REPAIR_INTERVAL_S: Final = 60.0
-"""How soon a timer is replaced if it was purged, or received by a worker with another schedule."""
+REPAIR_INTERVAL_S: Final = 20.0
+"""How often workers ask to replace a timer that was purged, or ended by another schedule."""
+
+REPAIR_OVERLAP_S: Final = 25.0
+"""How far a request looks back beyond its worker's previous one, which the broker may have dropped
+in favour of another worker's, up to an interval earlier. The interval, the overlap and
+`SEND_DURATION_S_MAX` must add up to less than `CATCH_UP_TICKS_MAX` seconds.
+"""
+
+SEND_DURATION_S_MAX: Final = 10.0
+"""How long the client retries the send of a request, with its default timeout."""
 
 RETRY_PAUSE_S: Final = 2.0
 """The pause after a failed send."""
@@ -69,11 +79,20 @@ def topic_of(name: object) -> str:
 
 
 @frozen
+class TimerRequest:
+    """The body of a request. It has a duration, because its sender's clock may be wrong."""
+
+    look_back_s: float
+
+
+@define(eq=False)
 class Scheduler:
     """Sends the ticks and timers of one job."""
 
     topic: str
     schedule: Schedule
+    _started_at: float = field(init=False, default=0.0)
+    """When the worker started, by `time.monotonic`."""
 
     def handlers(
         self, function: Function, local_names: Mapping[str, Any], **options: Any
@@ -107,19 +126,28 @@ class Scheduler:
             timeout_s=None,
         )
 
-    async def _handle_timer(self, due_s: int | None, message: Message, mq: Client) -> None:
-        """Enqueue the ticks since *due_s*, and send the timer for the next one."""
+    async def _handle_timer(self, timer: int | TimerRequest, message: Message, mq: Client) -> None:
+        """Enqueue the ticks that are due, and send the timer for the next one."""
         broker_s, started_at = broker_time_s(message), anyio.current_time()
-        if due_s is not None and was_run_early(message):
-            await self._run_by_hand(mq, message.message_id, int(broker_s), due_s)
+        if isinstance(timer, TimerRequest):
+            now_s, due_s = broker_s, self._first_requested_tick(timer, message, broker_s)
+        elif was_run_early(message):
+            await self._run_by_hand(mq, message.message_id, int(broker_s), timer)
             return
-        now_s = max(broker_s, due_s or 0)  # The estimate of the broker's time lags a little.
-        if due_s is not None and self.schedule.tick_after(due_s - 1) == due_s:
+        else:
+            now_s, due_s = max(broker_s, timer), timer  # The estimated time lags a little.
+        if due_s <= now_s and self.schedule.tick_after(due_s - 1) == due_s:
             for tick_s in self._ticks_to_enqueue(due_s, now_s):
                 await self._send_tick(mq, tick_s, key=f"{TICK}-{tick_s}")
         next_s = self.schedule.tick_after(now_s)
         delay_s = max(0.0, next_s - broker_s - (anyio.current_time() - started_at))
         await self._send_timer(mq, next_s, delay=delay_s, key=f"{TIMER}-{next_s}")
+
+    def _first_requested_tick(self, request: TimerRequest, message: Message, now_s: float) -> int:
+        since_s = message.stored_at.timestamp() - request.look_back_s
+        # A slow send makes that time too late. Allow for it as far as this worker has had the job.
+        started_s = now_s - (time.monotonic() - self._started_at)
+        return self.schedule.tick_after(min(since_s, max(started_s, since_s - SEND_DURATION_S_MAX)))
 
     async def _run_by_hand(self, mq: Client, timer_id: str, now_s: int, due_s: int) -> None:
         """Enqueue one additional run, and replace the timer that an operator has delivered."""
@@ -128,25 +156,32 @@ class Scheduler:
 
     async def keep_timer(self, mq: Client) -> AsyncIterator[None]:
         """Ask for a timer when the worker starts, and again for as long as it runs."""
-        has_started = await self._ask_for_timer(mq, key=None)
+        self._started_at = started_at = time.monotonic()
+        has_started = await self._ask_for_timer(mq, started_at, key=None)
         async with open_tasks() as tasks:
-            tasks.start_soon(self._repair_timer, mq, has_started)
+            tasks.start_soon(self._repair_timer, mq, started_at, has_started)
             yield
 
-    async def _repair_timer(self, mq: Client, has_started: bool) -> None:
+    async def _repair_timer(self, mq: Client, started_at: float, has_started: bool) -> None:
         while not has_started:
             await anyio.sleep(RETRY_PAUSE_S)
-            has_started = await self._ask_for_timer(mq, key=None)
+            has_started = await self._ask_for_timer(mq, started_at, key=None)
+        checked_at = time.monotonic()
         while True:
             await anyio.sleep(REPAIR_INTERVAL_S)
-            now_s = time.time()
+            now, now_s = time.monotonic(), time.time()
+            since = max(started_at, checked_at - REPAIR_OVERLAP_S)
+            # A new worker looks back less far, so its request must not replace that of another.
+            key = f"repair-{now_s // REPAIR_INTERVAL_S:.0f}" if since > started_at else None
             # The key of an earlier timer would expire, so a distant tick would collect many.
-            if self.schedule.tick_after(now_s) - now_s < CATCH_UP_S:
-                await self._ask_for_timer(mq, key=f"repair-{now_s // REPAIR_INTERVAL_S:.0f}")
+            is_distant = self.schedule.tick_after(now_s - (now - since)) - now_s >= CATCH_UP_S
+            if is_distant or await self._ask_for_timer(mq, since, key=key):
+                checked_at = now
 
-    async def _ask_for_timer(self, mq: Client, *, key: str | None) -> bool:
+    async def _ask_for_timer(self, mq: Client, since: float, *, key: str | None) -> bool:
+        """Ask for the next timer, and for the ticks after the monotonic time *since*."""
         try:
-            await self._send_timer(mq, None, delay=None, key=key)
+            await self._send_timer(mq, TimerRequest(time.monotonic() - since), delay=None, key=key)
         except ClientError as error:
             logger.warning("cannot schedule %s, and will keep trying: %s", self.topic, error)
             return False
@@ -157,10 +192,10 @@ class Scheduler:
         await mq.send(self.topic, json=tick, tag=TICK, group=TICK, idempotency_key=key)
 
     async def _send_timer(
-        self, mq: Client, due_s: int | None, *, delay: float | None, key: str | None
+        self, mq: Client, timer: int | TimerRequest, *, delay: float | None, key: str | None
     ) -> None:
         await mq.send(
-            self.topic, json=due_s, tag=TIMER, group=TIMER, delay=delay, idempotency_key=key
+            self.topic, json=timer, tag=TIMER, group=TIMER, delay=delay, idempotency_key=key
         )
 
     def _ticks_to_enqueue(self, due_s: int, now_s: float) -> deque[int]:

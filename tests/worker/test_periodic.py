@@ -1,13 +1,17 @@
 """Tests of periodic jobs."""
 
 import threading
+import time
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
+from types import SimpleNamespace
 
+import anyio
 import pytest
 import trio
 
 from dledger_py.admin import Admin, job_actions, jobs
+from dledger_py.client import ClientError
 from dledger_py.client.sync import Client
 from dledger_py.worker import Worker, periodic
 from dledger_py.worker.periodic_schedules import parse_schedule
@@ -118,6 +122,53 @@ def test_a_timer_that_went_to_an_old_worker_is_replaced(rocketmq, rocketmq_worke
         monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 60)
         rocketmq.clock.advance(minutes=10)
     assert [10] == minutes(ticks)
+
+
+@pytest.mark.slow
+def test_a_new_job_catches_up_if_its_broker_group_was_down(rocketmq, rocketmq_worker, monkeypatch):
+    ticks, failures, send = [], [], periodic.Scheduler._send_timer
+
+    async def fail_for_a_while(self, mq, due_s, *, delay, key):
+        if not failures or failures[-1] - failures[0] < 2.5:
+            failures.append(time.monotonic())
+            raise ClientError("the broker group is down")
+        if key is None:
+            await anyio.sleep(2)  # The client retries the send until the group is back.
+        await send(self, mq, due_s, delay=delay, key=key)
+
+    monkeypatch.setattr(periodic.Scheduler, "_send_timer", fail_for_a_while)
+    monkeypatch.setattr(periodic, "RETRY_PAUSE_S", 0.1)
+    rocketmq.clock.advance(days=2)  # The worker's own clock is of no use.
+    before = rocketmq.clock.now()
+    with rocketmq_worker(job(ticks, every=1)):
+        after = rocketmq.clock.now()
+        block_until(lambda: len(ticks) >= 6)
+    assert before - timedelta(seconds=0.5) < ticks[0] <= after + timedelta(seconds=1.5)
+    assert {timedelta(seconds=1)} == {later - earlier for earlier, later in pairwise(ticks)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("every_s", [600, 86400])
+def test_the_tick_of_a_cancelled_timer_runs_late(rocketmq, rocketmq_worker, monkeypatch, every_s):
+    async def cancel_timer():
+        admin = Admin(rocketmq.address)
+        (timer,) = (await jobs.list_jobs(admin, "periodic-report", "scheduled")).jobs
+        await job_actions.cancel(admin, "periodic-report", timer.id)
+
+    def now_s():
+        return rocketmq.clock.now().timestamp()
+
+    ticks = []
+    monkeypatch.setattr(periodic, "REPAIR_INTERVAL_S", 0.1)
+    clock = SimpleNamespace(time=lambda: time.time() + offset_s, monotonic=time.monotonic)
+    monkeypatch.setattr(periodic, "time", clock)
+    rocketmq.clock.advance(seconds=(-3 - now_s()) % every_s)
+    offset_s, due_s = now_s() - time.time(), (now_s() // every_s + 1) * every_s
+    with rocketmq_worker(job(ticks, every=every_s)) as worker:
+        block_until(lambda: worker.statistics().handlers["periodic-report.timer"].succeeded)
+        trio.run(cancel_timer)
+        block_until(lambda: ticks)
+    assert [due_s] == [tick.timestamp() for tick in ticks]
 
 
 @pytest.mark.slow
