@@ -117,8 +117,7 @@ class LongPolls:
         self._by_queue.setdefault((pull.topic, pull.queue_id), {})[pull] = None
         self._queue_ids[pull.topic].add(pull.queue_id)
         self._by_owner.setdefault(pull.owner, {}).setdefault(pull.group, set()).add(pull)
-        self._sequence += 1
-        heapq.heappush(self._by_deadline, (pull.deadline_ms, self._sequence, pull))
+        self.add_deadline(pull, pull.deadline_ms)
         self._held.add(pull.charged_to)
         self.busy = True
         self._on_hold()
@@ -127,6 +126,11 @@ class LongPolls:
             # heap early.
             self._by_deadline = [entry for entry in self._by_deadline if not entry[2].ended]
             heapq.heapify(self._by_deadline)
+
+    def add_deadline(self, pull: HeldPull, deadline_ms: int) -> None:
+        """Make a suspended pull time out at `deadline_ms`, unless it has an earlier deadline."""
+        self._sequence += 1
+        heapq.heappush(self._by_deadline, (deadline_ms, self._sequence, pull))
 
     def wake(
         self, topic: str, queue_id: int, tags_codes: Iterable[int], group: str | None = None

@@ -181,6 +181,10 @@ class AckHandler:
         An invisible time of 0 makes the message available again immediately.
         """
         broker = self.broker
+        if request.outcome is Outcome.RELEASE:
+            group = broker.client_table.consumer_group(request.consumer_group)
+            if group is not None and len(group.clients) > 1:
+                broker.held_pops.record_release(context.connection, request)
         if not broker.leadership.leads:
             self.relayed.offer(context, request)
             return broker.leadership.relay(context)

@@ -4,6 +4,10 @@ Each pop waits on two keys (see `consume.long_polls`), one for its topic and one
 When either key wakes the pop, both waits end. A new message completes only the pop that leases it.
 The other pops keep waiting.
 
+A consumer that has returned a message *yields*: its pops wait briefly before they take a retry.
+A pop on the leader would otherwise always win against one on a follower or behind a proxy, which
+needs a round trip, and the message would never reach a consumer that can handle it.
+
 Invariant: A pop never leases a message after its consumer has left the consumer group or
 unsubscribed from the topic, even if the connection stays open.
 """
@@ -22,7 +26,7 @@ from dledger_py.broker.pop.lite_requests import lite_client_id
 from dledger_py.broker.state import names
 from dledger_py.limits import ReachedLimits
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
-from dledger_py.remoting.commands.pop import Notification, PopMessage
+from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Notification, PopMessage
 from dledger_py.remoting.router import Connection, RequestContext
 
 EMPTY_SEARCHES_MAX: Final = 10_000
@@ -30,6 +34,24 @@ EMPTY_SEARCHES_MAX: Final = 10_000
 
 The cache is cleared when it is full. Each suspended pop then repeats its search.
 """
+
+YIELD_MS_RANGE: Final = (100, 200)
+"""How long a pop yields. The time is random, so that each consumer has a chance if all yield."""
+
+RELEASE_MEMORY_MS: Final = 1_000
+"""How long a consumer continues to yield after a message that it has released is due."""
+
+POSTPONEMENT_MEMORY_MS: Final = 3_600_000
+"""The same for a release with a reason, which means that the consumer cannot handle the message.
+
+With a short time, several such consumers could pass the message among themselves forever.
+"""
+
+YIELDING_GROUPS_MAX: Final = 1_000
+"""The number of consumer groups for which one connection can yield."""
+
+_YIELDS_KEY: Final = "yields until"
+"""The key of the connection attribute that says until when it yields in each consumer group."""
 
 _CLOSE_CALLBACK_KEY: Final = "held pops watch"
 _DEPARTURES_KEY: Final = "departures from groups"
@@ -89,6 +111,21 @@ class HeldPops:
         departure = connection.attributes.get(_DEPARTURES_KEY, {}).get(request.consumer_group)
         return departure is not None and departure[0] > since and request.topic not in departure[1]
 
+    def record_release(self, connection: Connection, request: ChangeInvisibleTime) -> None:
+        """Make the pops of the consumer that has released a message yield to other consumers."""
+        ends_ms, group = connection.attributes.setdefault(_YIELDS_KEY, {}), request.consumer_group
+        memory_ms = POSTPONEMENT_MEMORY_MS if request.reason else RELEASE_MEMORY_MS
+        end_ms = self.environment.monotonic_ms() + request.invisible_time + memory_ms
+        if group in ends_ms or len(ends_ms) < YIELDING_GROUPS_MAX:
+            ends_ms[group] = max(end_ms, ends_ms.get(group, 0))
+
+    def yield_ms(self, connection: Connection, group: str) -> int:
+        """Return how long a consumer's pop must leave a redelivered message to other consumers."""
+        end_ms = connection.attributes.get(_YIELDS_KEY, {}).get(group)
+        if end_ms is None or end_ms <= self.environment.monotonic_ms():
+            return 0
+        return self.environment.host.random.randint(*YIELD_MS_RANGE)
+
     def admits(self, owner: str) -> bool:
         """Check whether an owner may suspend another request, and record it if not."""
         if self.polls.has_room(owner, 2):
@@ -132,9 +169,18 @@ class HeldPops:
             )
             for wait_topic, wait_queue_id in wait_keys
         ]
+        if isinstance(request, PopMessage) and not request.order:
+            retries = held_pulls[1]
+            retries.has_match = lambda: not self._yields(connection, retries) and has_match()
         for pull in held_pulls:
             self.polls.hold(pull)
         return held_pulls
+
+    def _yields(self, connection: Connection, pull: HeldPull) -> bool:
+        """Check whether a pop must leave a new retry to others. If so, it searches soon."""
+        if delay_ms := self.yield_ms(connection, pull.group):
+            self.polls.add_deadline(pull, self.environment.monotonic_ms() + delay_ms)
+        return delay_ms > 0
 
     def release(self, held_pulls: list[HeldPull]) -> None:
         """Stop waiting on all keys."""

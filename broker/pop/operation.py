@@ -295,6 +295,10 @@ class PopOperation:
             deadline_ms = self.until_ms
             if blocked_until_ms is not None:
                 free_in_ms = max(0, blocked_until_ms - broker.now_ms())
+                if self.request.order and free_in_ms > RECHECK_MS:
+                    # An ordered message returns to its own queue, and not as a retry.
+                    group = self.request.consumer_group
+                    free_in_ms += broker.held_pops.yield_ms(self.context.connection, group)
                 deadline_ms = min(deadline_ms, broker.monotonic_ms() + free_in_ms)
             self._held_pulls = broker.held_pops.hold(
                 self.request,

@@ -1,0 +1,114 @@
+"""Tests that a message that one consumer returns reaches another one, wherever that one waits."""
+
+import pytest
+import trio
+
+from dledger_py.remoting.commands.clients import Heartbeat
+from dledger_py.remoting.commands.heartbeats import (
+    ConsumerData,
+    HeartbeatData,
+    encode_heartbeat,
+    tag_subscription,
+)
+from dledger_py.remoting.commands.pop import ChangeInvisibleTime, Notification, Outcome
+from tests.broker.pop.pop_harness import GROUP, PopHarness, PopResult, pop, waiting
+from tests.broker.pop.pop_requests import popped, populate
+from tests.broker.running_brokers import brokers, dial
+
+YIELD_MS = 250
+"""This is longer than a consumer leaves a message to the others."""
+
+
+def release(handle, after_ms=0, reason="unknown task"):
+    topic = handle.real_topic(GROUP, "orders")
+    return ChangeInvisibleTime.reporting(
+        Outcome.RELEASE, handle, after_ms, group=GROUP, stored_topic=topic, reason=reason
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old_member", [0, 2], ids=["leader", "other follower"])
+async def test_a_pop_on_a_follower_receives_what_another_consumer_returns(tmp_path, old_member):
+    async with brokers(tmp_path, 3) as group:
+        await group.start()
+        await group.wait_initialised()
+        members = [await group.wait_leader(), *await group.wait_followers()]
+        homes = members[old_member], members[1]
+        async with dial(homes[0]) as old, dial(homes[1]) as new, trio.open_nursery() as nursery:
+            await populate(old, 1)
+            subscriptions = (tag_subscription("orders", "*", 1),)
+            data = (ConsumerData(group_name=GROUP, subscription_data_set=subscriptions),)
+            for name in ("old", "new"):
+                body = encode_heartbeat(HeartbeatData(client_id=name, consumer_data_set=data))
+                await old.call(Heartbeat(), body)
+            (handle,) = (await popped(old)).handles
+            await group.wait_all_applied()
+            winners = []
+
+            async def receive(client) -> None:
+                if (await popped(client, poll_time=15_000)).handles:
+                    winners.append(client)
+
+            nursery.start_soon(receive, old)
+            nursery.start_soon(receive, new)
+            await group.wait_until(lambda: all(m.broker.context.held_pops.waiting for m in homes))
+            await old.call(release(handle))
+            await group.wait_until(lambda: bool(winners))
+            nursery.cancel_scope.cancel()
+
+    assert [new] == winners
+
+
+def returned(tmp_path, *, consumers=2, reason="unknown task", **how):
+    """Return a harness, and the connection of a consumer that returns a message and pops again."""
+    harness = PopHarness(tmp_path).populate()
+    for number in range(1, consumers):
+        harness.beat(GROUP, "orders", client_id=f"other {number}")
+    harness.send(b"0")
+    old = harness.connect()
+    (handle,) = harness.pop(by=old, **how).handles
+    harness.ask(release(handle, 1000, reason), by=old)
+    harness.ask(pop(poll_time=15_000, **how), by=old)
+    old.answers.clear()
+    return harness, old
+
+
+@pytest.mark.parametrize("order", [False, True])
+@pytest.mark.parametrize("reason", ["unknown task", None])
+def test_a_proxy_can_pop_a_returned_message_first(tmp_path, reason, order) -> None:
+    harness, old = returned(tmp_path, reason=reason, order=order)
+    proxy = harness.connect()
+    how = {"consumer_group": GROUP, "topic": "orders", "queue_id": -1, "order": order}
+    harness.ask(Notification(poll_time=15_000, **how), by=proxy)
+    harness.advance(1000)
+
+    assert ["true"] == [answer.fields["hasMsg"] for answer in proxy.answers]
+    assert [b"0"] == harness.pop(order=order).bodies
+    assert not old.answers
+
+
+@pytest.mark.parametrize("order", [False, True])
+def test_a_message_that_no_other_consumer_takes_comes_back(tmp_path, order) -> None:
+    harness, old = returned(tmp_path, order=order)
+    harness.advance(1000)
+    harness.advance(YIELD_MS)
+
+    assert [b"0"] == PopResult(old.answers[0]).bodies
+
+
+def test_a_lone_consumer_does_not_wait_for_others(tmp_path) -> None:
+    harness, old = returned(tmp_path, consumers=1)
+    harness.advance(1000)
+
+    assert [b"0"] == PopResult(old.answers[0]).bodies
+
+
+def test_first_deliveries_and_the_retries_of_other_consumers_do_not_wait(tmp_path) -> None:
+    harness, old = returned(tmp_path)
+    harness.send(b"1")
+    (handle,) = PopResult(old.answers[0]).handles
+    poll = waiting(harness)
+    harness.change(handle, 0, retry=True)
+    harness.advance(1)
+
+    assert [b"1"] == PopResult(poll()).bodies
