@@ -22,7 +22,7 @@ from dledger_py.client.pop.suspects import deaths_of
 from dledger_py.client.subscriptions import Selection, checked_group, parse_subscriptions
 from dledger_py.client.transport.tasks import Starter, open_tasks
 from dledger_py.remoting.commands.pop import ALONE_DEATHS, SUSPECT_DEATHS
-from dledger_py.remoting.wire.properties import TIMER_DEQUEUE_MS, TIMER_OUT_MS
+from dledger_py.remoting.wire.properties import FIRST_POP_TIME, TIMER_DEQUEUE_MS, TIMER_OUT_MS
 
 HOLD_S_MAX: Final = 12 * 3600.0
 """The longest time for which brokers hold the leases of a silent consumer."""
@@ -197,6 +197,11 @@ def was_run_early(message: Received) -> bool:
     """Check whether an operator has delivered a delayed *message* before its time."""
     times = message.properties
     return int(times.get(TIMER_DEQUEUE_MS, 0)) < int(times.get(TIMER_OUT_MS, 0))
+
+
+def is_redelivered(message: Received) -> bool:
+    """Check whether a consumer has received *message* before, even if that was not an attempt."""
+    return message.delivery_attempt > 1 or FIRST_POP_TIME in message.properties
 
 
 def is_suspect(message: Message) -> bool:

@@ -554,13 +554,27 @@ def test_stored_messages_keep_their_topic_group_and_format(url, address):
         with mq.pop_consumer("a|b-workers", "a|b") as messages:
             next(messages).ack()
         mq.send("a|b", stored("waiting"))
-    for _ in range(2):  # Closing a connection does not count an attempt.
+    for is_redelivered in (False, True):  # Closing a connection does not count an attempt.
         with Connection(url) as connection, connection.SimpleQueue("a.b") as queue:
             message = queue.get(timeout=WAIT_S)
             assert "waiting" == message.payload
-            assert not message.delivery_info["redelivered"]
+            assert is_redelivered == message.delivery_info["redelivered"]
+            assert 1 == message.channel._popped[message.delivery_tag][1].delivery_attempt
     with Connection(url) as connection, connection.SimpleQueue("a.b") as queue:
         queue.get(timeout=WAIT_S).requeue()
+        assert queue.get(timeout=WAIT_S).delivery_info["redelivered"]
+
+
+@pytest.mark.slow
+def test_a_message_whose_consumer_was_killed_is_marked_as_redelivered(url):
+    program = (
+        "import os, sys, kombu, dledger_py.integrations.kombu\n"
+        "queue = kombu.Connection(sys.argv[1]).SimpleQueue('killed')\n"
+        "queue.put('task')\n"
+        f"os._exit(7 + queue.get(timeout={WAIT_S}).delivery_info['redelivered'])"
+    )
+    assert 7 == subprocess.run([sys.executable, "-c", program, url], check=False).returncode
+    with Connection(url) as connection, connection.SimpleQueue("killed") as queue:
         assert queue.get(timeout=WAIT_S).delivery_info["redelivered"]
 
 

@@ -22,6 +22,7 @@ from dledger_py.client import NoRoute
 from dledger_py.client.deadlines import one_timeout
 from dledger_py.client.declared_topics import current_queues
 from dledger_py.client.sync import Message
+from dledger_py.client.worker_consumer import is_redelivered
 from dledger_py.integrations.kombu import celery_state, formats, temporary_queues, work_queues
 from dledger_py.integrations.kombu.bindings import StoredBinding
 from dledger_py.integrations.kombu.formats import Payload
@@ -399,7 +400,7 @@ class Channel(virtual.Channel):
             if formats.is_expired(payload):
                 source.ack(popped)
                 continue
-            payload["properties"]["delivery_info"]["redelivered"] = popped.delivery_attempt > 1
+            payload["properties"]["delivery_info"]["redelivered"] = is_redelivered(popped)
             if (message := self._as_message(payload)) is not None:
                 self._popped[message.delivery_tag] = (source, popped)
                 return self._record_delivery(message, no_ack)
