@@ -102,6 +102,12 @@ class Subscriptions:
             topic_filters.get(topic) == expression for topic_filters in self._consumers.values()
         )
 
+    def differing_expressions(self, topic: str) -> set[str]:
+        """Return the consumers' expressions for `topic`, or nothing if all consumers agree."""
+        if self._differ_since_ms is None:
+            return set()
+        return {filters[topic] for filters in self._consumers.values() if topic in filters}
+
     def includes(self, topic: str) -> bool:
         """Check whether any consumer subscribes to `topic`."""
         return any(topic in topic_filters for topic_filters in self._consumers.values())

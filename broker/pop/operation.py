@@ -108,6 +108,8 @@ class PopOperation:
     """The most deaths that the gate allowed a suspect to have when the search started."""
     _is_alone: bool = field(default=False, init=False)
     """Whether the pop has found a suspect that must be alone."""
+    _widened_tags: str | None = field(default=None, init=False)
+    """The result of `PopQueues.widened_tags` when the search started."""
     _stamped_ms: int = field(default=0, init=False)
     _results: Sequence[PopResponse] = field(default=(), init=False)
     _pops: Sequence[PopHandle] = field(default=(), init=False)
@@ -135,8 +137,12 @@ class PopOperation:
             return True
         if (deaths_max := self.gate.deaths_max(request)) is None:
             return self._withhold(suspects.RECHECK_MS)
-        if self.state is not PopState.PAUSED or deaths_max != self._deaths_max:
-            self._deaths_max = deaths_max
+        tags = self.queues.widened_tags(request)
+        has_new_filter = tags != self._widened_tags  # A consumer has joined or left the group.
+        if has_new_filter and not self._revalidate():
+            return True
+        if self.state is not PopState.PAUSED or deaths_max != self._deaths_max or has_new_filter:
+            self._deaths_max, self._widened_tags = deaths_max, tags
             self._allowance = self.broker.quotas.reads.allowance(
                 self.request.consumer_group, self._user, max(1, self.request.max_msg_nums)
             )
@@ -492,6 +498,7 @@ class PopOperation:
             bodies,
             remaining_count,
             is_alone=self._is_alone,
+            has_other_tags=self._widened_tags is not None,
         )
         self._count_delivery(len(response.body))
         self.state = PopState.DONE

@@ -10,6 +10,7 @@ import structlog
 from attrs import define, field
 
 from dledger_py.broker.clients.group_creation import ensure_group, exists_or_can_be_created
+from dledger_py.broker.clients.subscriptions import normalise_expression
 from dledger_py.broker.consume.long_polls import ANY_QUEUE
 from dledger_py.broker.consume.retry_filters import own_retries_filter
 from dledger_py.broker.consume_checks import (
@@ -17,6 +18,7 @@ from dledger_py.broker.consume_checks import (
     check_readable,
     consuming_group,
     filter_of,
+    is_by_tag,
 )
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import (
@@ -32,6 +34,7 @@ from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
 from dledger_py.broker.state.positions import needs_subscription
+from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION
 from dledger_py.remoting.commands.pop import (
     FROM_FIRST,
     Notification,
@@ -98,7 +101,23 @@ class PopQueues:
         self.broker.filter_warnings.check(
             request.consumer_group, request.topic, request.exp_type, request.exp
         )
-        return filter_of(request.exp_type, request.exp)
+        return filter_of(request.exp_type, self.widened_tags(request) or request.exp)
+
+    def widened_tags(self, request: PopMessage) -> str | None:
+        """Return a pop's tags together with those of its group, or None if that adds nothing.
+
+        The group has one offset per queue, so a pop skips messages for all of its consumers.
+        """
+        if not request.returns_other_tags or not is_by_tag(request.exp_type):
+            return None
+        group = self.broker.client_table.consumer_group(request.consumer_group)
+        others = group and group.consumer_subscriptions.differing_expressions(request.topic)
+        if not others:
+            return None
+        own = normalise_expression(TAG_EXPRESSION, request.exp or "")
+        # Another consumer's SQL92 expression becomes a tag that no message has.
+        union = normalise_expression(TAG_EXPRESSION, "||".join((own, *others)))
+        return None if union == own else union
 
     def _warn_if_fifo(self, group: str, topic: str) -> None:
         """Log a warning, once, if a consumer group makes unordered pops on a FIFO topic."""

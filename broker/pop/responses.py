@@ -57,6 +57,7 @@ def build_response(
     remaining_count: int,
     *,
     is_alone: bool,
+    has_other_tags: bool,
 ) -> Response[PopReply]:
     """Build the response from the leased messages and their encoded records."""
     if results[0].part.is_suspect and request.order:
@@ -106,6 +107,7 @@ def build_response(
         msg_offset_info=message_offsets(queues),
         order_count_info=order_counts(queues) if request.order else None,
         suspect=(is_alone and request.confirms_suspects) or None,
+        has_other_tags=has_other_tags or None,
     )
     return Response(
         header,

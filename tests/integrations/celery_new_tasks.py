@@ -2,9 +2,9 @@
 
 from celery import shared_task
 
-from dledger_py.client import postponing
+from dledger_py.client.pop import postponements
 
-postponing.WAIT_S_MAX = 0
+postponements.WAIT_S_MAX = 0
 
 
 @shared_task(name="added")

@@ -1,10 +1,14 @@
 """Tests that a worker leaves the tasks that it does not know for another worker."""
 
+from threading import Event
+
 import pytest
 
-from dledger_py.client import postponing
+from dledger_py.client.pop import postponements
+from dledger_py.client.sync import Message, connect
 from dledger_py.worker import Worker
 from dledger_py.worker.outcomes import UnknownTask
+from tests.polling import PATIENCE_S
 
 
 @pytest.mark.slow
@@ -25,9 +29,61 @@ def test_the_hour_of_a_retry_starts_when_it_first_meets_an_old_worker(rocketmq, 
 
 
 def test_a_flood_returns_slowly_enough_for_the_worker_to_reach_other_tasks():
-    spacing = postponing._Spacing()
+    spacing = postponements._Spacing()
     delays_s = [spacing.next_s() for _ in range(40_000)]
 
     assert delays_s[19] < 0.5
     assert 50 < delays_s[2999] < 61
-    assert pytest.approx(postponing.SPACING_TOTAL_S_MAX) == delays_s[-1]
+    assert pytest.approx(postponements.SPACING_TOTAL_S_MAX) == delays_s[-1]
+
+
+def billing(tags, seen, gate=None, **options):
+    app = Worker()
+
+    @app.handler("Orders", group="billing", tags=tags, **options)
+    def bill(message: Message) -> None:
+        if gate is not None:
+            gate.wait(PATIENCE_S)
+        seen.append((message.text, message.delivery_attempt))
+
+    return app
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("new_tags", "ordered"), [("a || b", False), ("*", False), ("b", True)])
+def test_an_old_worker_leaves_a_new_tag_for_the_new_workers(
+    rocketmq, rocketmq_worker, new_tags, ordered
+):
+    rocketmq.create_topic("Orders", queues=1)
+    old_seen, new_seen, gate = [], [], Event()
+    with (
+        rocketmq_worker(billing("a", old_seen, ordered=ordered)) as old,
+        rocketmq_worker(billing(new_tags, new_seen, gate, ordered=ordered, concurrency=1)),
+    ):
+        for number in range(12):
+            tag = "ab"[number % 3 > 0]
+            old.client.send(
+                "Orders", f"{tag}{number:02}", tag=tag, group="key" if ordered else None
+            )
+        gate.set()  # Until now, only the old worker was asking for messages.
+        for _ in range(60):
+            if len(old_seen + new_seen) < 12:
+                rocketmq.clock.advance(seconds=2)
+
+    assert {"a"} >= {text[0] for text, _ in old_seen}
+    assert list(range(12)) == sorted(int(text[1:]) for text, _ in old_seen + new_seen)
+    assert {1} == {attempt for _, attempt in old_seen + new_seen}
+    assert not ordered or new_seen == sorted(new_seen)
+
+
+@pytest.mark.slow
+def test_a_retry_with_a_tag_that_no_worker_handles_becomes_a_dead_letter(rocketmq, rocketmq_worker):
+    with connect(rocketmq.address) as mq:
+        mq.send("Orders", "retried", tag="b")
+        with mq.pop_consumer("billing", {"Orders": "a || b"}) as messages:
+            next(messages).nack(retry_after=60)
+    seen = []
+    with rocketmq_worker(billing("a", seen)):
+        rocketmq.clock.advance(minutes=70)
+        assert "tag 'b'" in rocketmq.assert_dead_letter("billing").dead_letter_reason
+    assert [] == seen

@@ -15,6 +15,7 @@ Invariants:
 * A message does not expire before the application has seen it (see `prefetch`). When the
   consumer returns an undelivered message, it asks the broker not to count a delivery attempt.
 * A message does not wait here while another consumer of the group is idle (see `sharing`).
+* A message with a tag that another consumer of the group subscribes to is returned, not skipped.
 * In ordered mode, each queue's messages are delivered one at a time, and the broker withholds the
   rest of the queue meanwhile. A failed message is returned to the broker, together with the
   messages after it. If a pop's response is lost, the consumer recovers the messages by repeating
@@ -44,11 +45,12 @@ from dledger_py.client.errors import ClientClosed, ClientError, ConsumerFailed
 from dledger_py.client.logs import escaping_logger
 from dledger_py.client.messages import Message, Received, timeout_or_default
 from dledger_py.client.pop.acks import REPORT_TIMEOUT_S
-from dledger_py.client.pop.errors import fatal_pop_error
+from dledger_py.client.pop.errors import POP_CODES, fatal_pop_error
 from dledger_py.client.pop.extensions import Extender, consumer_closed
-from dledger_py.client.pop.handles import OrderKey, PoppedMessage, parse_messages
+from dledger_py.client.pop.handles import OrderKey, PoppedMessage, mark_other_tags, parse_messages
 from dledger_py.client.pop.order import PopOrder
 from dledger_py.client.pop.outcomes import OutcomeReporter
+from dledger_py.client.pop.postponements import return_other_tag
 from dledger_py.client.pop.prefetch import CHECK_FRACTION, Prefetch, longest_transit_s
 from dledger_py.client.pop.receivers import Receivers
 from dledger_py.client.pop.routes import PopRoutes
@@ -104,13 +106,6 @@ SHARE_INTERVAL_S = 0.25
 EMPTY_RESPONSE_PAUSE_S = 0.05
 RELEASE_DELAY_S = 1.0
 """The delay before redelivering a message whose handler was cancelled."""
-
-POP_CODES = (
-    ResponseCode.SUCCESS,
-    ResponseCode.PULL_NOT_FOUND,
-    ResponseCode.POLLING_FULL,
-    ResponseCode.POLLING_TIMEOUT,
-)
 
 
 @frozen(eq=False)
@@ -284,6 +279,11 @@ class PopConsumer:
         if popped is None:
             return None
         self._in_progress[id(popped.message)] = popped
+        if (
+            popped.has_other_tag
+        ):  # It is returned only now, so that it keeps its place in the order.
+            return_other_tag(self, popped)
+            return None
         if self._metrics is not None:
             self._metrics.record_delivery(popped.message, self.group)
         return popped.message
@@ -529,6 +529,8 @@ class PopConsumer:
         if reply.code == ResponseCode.SUCCESS:
             popped_messages = self._parse(queue, reply)
             hold_s = 0.0 if self._services.requester.is_apache(queue) else self._hold_s
+            if subscription.tags and not self._services.requester.is_apache(queue):
+                mark_other_tags(popped_messages, subscription, reply.header, ordered=self._ordered)
             transit_s = longest_transit_s(len(reply.body), anyio.current_time() - pop.started_at)
             for popped in popped_messages:
                 popped.hold_s, popped.transit_s = hold_s, transit_s
@@ -562,6 +564,7 @@ class PopConsumer:
             by_message_group=self._keyed if self._ordered else None,
             hold_time=int(self._hold_s * 1000) or None,
             confirms_suspects=True,
+            returns_other_tags=bool(subscription.tags) or None,
             **identity,
         )
 
@@ -571,9 +574,9 @@ class PopConsumer:
     def _accept(self, subscription: Subscription, popped_messages: Sequence[PoppedMessage]) -> None:
         by_key: dict[OrderKey, list[PoppedMessage]] = {}
         for popped in popped_messages:
-            if subscription.matches_tag(popped.message.tag):
+            if popped.has_other_tag or subscription.matches_tag(popped.message.tag):
                 by_key.setdefault(popped.order_key, []).append(popped)
-            else:  # The tag matched only because of a hash collision.
+            else:  # No consumer subscribes to the tag, which usually matched by a hash collision.
                 self._outcomes.acknowledge(popped)
         for key, messages in by_key.items():
             if self._metrics is not None:

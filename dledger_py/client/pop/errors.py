@@ -11,6 +11,14 @@ from dledger_py.client.errors import (
 from dledger_py.client.subscriptions import Subscription
 from dledger_py.remoting.wire.codes import ResponseCode
 
+POP_CODES = (
+    ResponseCode.SUCCESS,
+    ResponseCode.PULL_NOT_FOUND,
+    ResponseCode.POLLING_FULL,
+    ResponseCode.POLLING_TIMEOUT,
+)
+"""The response codes of a pop that are not errors."""
+
 
 def fatal_pop_error(
     group: str, subscription: Subscription, error: ClientError

@@ -282,6 +282,7 @@ class PopReply(Reply):
     msg_offset_info: str | None = None
     order_count_info: str | None = None
     suspect: bool | None = None  # Extension: see `PopMessage.confirms_suspects`.
+    has_other_tags: bool | None = None  # Extension: see `PopMessage.returns_other_tags`.
 
 
 @define(kw_only=True)  # A frozen class takes twice as long to decode.
@@ -323,6 +324,12 @@ class PopMessage(Request[PopReply]):
 
     The response then identifies a suspect that must be alone, and a death before that renewal is
     not held against it.
+    """
+    returns_other_tags: bool | None = None
+    """Whether the consumer releases messages that are for other consumers. This is an extension.
+
+    The pop's tag filter then includes the tags of all the group's consumers, so that it does not
+    skip their messages. The response says whether that has added any tags.
     """
     sequence_id: int | None = None
     """A random id for a series of pops, each of which starts after the previous one has ended.

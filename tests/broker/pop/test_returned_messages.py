@@ -112,3 +112,17 @@ def test_first_deliveries_and_the_retries_of_other_consumers_do_not_wait(tmp_pat
     harness.advance(1)
 
     assert [b"1"] == PopResult(poll()).bodies
+
+
+@pytest.mark.parametrize("returns_other_tags", [True, None])
+def test_a_waiting_pop_can_include_the_tags_of_a_new_consumer(tmp_path, returns_other_tags) -> None:
+    harness = PopHarness(tmp_path).populate()
+    harness.beat(GROUP, "orders", "a", version=2)
+    poll = waiting(harness, exp="a", returns_other_tags=returns_other_tags)
+    harness.beat(GROUP, "orders", "a || b", client_id="new", version=3)
+    for tag in "cba":
+        harness.send(tag.encode(), tag=tag)
+
+    result = PopResult(poll())
+    assert [b"b" if returns_other_tags else b"a"] == result.bodies
+    assert returns_other_tags == result.reply.has_other_tags

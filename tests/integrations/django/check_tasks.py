@@ -14,7 +14,8 @@ from django.tasks.exceptions import InvalidTask
 from django.test import override_settings
 
 from dledger_py.admin import Admin
-from dledger_py.client import AccessDenied, deadlines, postponing
+from dledger_py.client import AccessDenied, deadlines
+from dledger_py.client.pop import postponements
 from dledger_py.client.produce import topic_creation
 from dledger_py.client.sync import connect
 from dledger_py.integrations.django import handle_tasks, prepare_worker, schedule_task
@@ -207,7 +208,7 @@ def test_a_rejected_task_fails_immediately(jobs, work, events, rocketmq):
 
 
 def test_a_message_can_call_only_a_task_and_imports_nothing(jobs, work, rocketmq, monkeypatch):
-    monkeypatch.setattr(postponing, "WAIT_S_MAX", 1)
+    monkeypatch.setattr(postponements, "WAIT_S_MAX", 1)
     jobs.record.enqueue("good")
     good = rocketmq.assert_delivered("tasks-default").json()
     names = ("not_a_task", "lazy", "computed", "record.func", "calls.append", "task")

@@ -1,0 +1,82 @@
+"""Returns a message that this consumer cannot handle, so that another consumer can receive it.
+
+See also: docs/decisions/worker-consumers.md.
+"""
+
+import random
+import time
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Final
+
+from dledger_py.client.messages import Received, as_datetime
+from dledger_py.client.pop.handles import PoppedMessage
+from dledger_py.remoting.wire.properties import FIRST_POP_TIME, LAST_ERROR
+
+if TYPE_CHECKING:
+    from dledger_py.client.pop.consumer import PopConsumer
+
+WAIT_S_MAX: Final = 3600.0
+"""How long a task may wait for a worker that knows it. This is longer than a deployment."""
+
+DELAY_FRACTION: Final = 0.1
+DELAY_S_MIN: Final = 1.0
+DELAY_S_MAX: Final = 60.0
+"""The delay is a fraction of the time waited, within these limits: about 100 deliveries in all."""
+
+SPACING_S: Final = 0.02
+"""The average time between the returns of a process's tasks. They precede new tasks, so a flood of
+them would otherwise keep the worker from reaching the tasks that it knows.
+"""
+
+SPACING_TOTAL_S_MAX: Final = 600.0
+
+_SINCE: Final = "unknown since %Y-%m-%d %H:%M:%S UTC"
+"""The start of a postponed task's last error, which passes this time on to the next worker."""
+
+
+class _Spacing:
+    """Adds to each delay in proportion to the number of tasks that were postponed just before."""
+
+    _end = 0.0
+
+    def next_s(self) -> float:
+        now = time.monotonic()
+        self._end = min(max(self._end, now) + SPACING_S, now + SPACING_TOTAL_S_MAX)
+        return self._end - now
+
+
+_spacing = _Spacing()
+
+
+def return_other_tag(consumer: "PopConsumer", popped: PoppedMessage) -> None:
+    """Leave a message for a consumer that subscribes to its tag, or finally reject it."""
+    reason = f"the consumer does not subscribe to the tag {popped.message.tag!r}"
+    if not postpone_popped(consumer, popped, reason):
+        consumer.reject(popped.message, reason)
+
+
+def postpone_popped(consumer: "PopConsumer", popped: PoppedMessage, reason: str) -> bool:
+    """Release a delivered message with a delay, or return False if it has waited long enough."""
+    since = _unknown_since(popped.message)
+    waited_s = 0.0 if since is None else (popped.message.stored_at - since).total_seconds()
+    if waited_s >= WAIT_S_MAX:
+        return False
+    delay_s = min(max(DELAY_S_MIN, waited_s * DELAY_FRACTION), DELAY_S_MAX)
+    # If all tasks returned together, an idle old worker would receive most of them again.
+    delay_s = delay_s * random.uniform(0.5, 1.5) + _spacing.next_s()
+    reason = f"{since or as_datetime(popped.since_ms):{_SINCE}}: {reason}"
+    consumer.release(popped.message, delay_s, reason)
+    return True
+
+
+def _unknown_since(message: Received) -> datetime | None:
+    """Return when a worker first postponed *message*, or None if this is the first time."""
+    if (error := message.properties.get(LAST_ERROR)) is not None:
+        with suppress(ValueError):
+            return datetime.strptime(error.partition(": ")[0], _SINCE).replace(tzinfo=UTC)
+        return None  # A worker that knows the task has tried it since.
+    # Older brokers store no errors. A resent dead letter is a new message, but keeps the property.
+    text = message.properties.get(FIRST_POP_TIME, "")
+    is_time = text.isascii() and text.isdecimal() and len(text) < 20
+    return max(as_datetime(int(text)), message.born_at) if is_time else None
