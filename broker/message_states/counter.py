@@ -209,7 +209,10 @@ class _GroupCount:
                 row.ready_since_ms.append(checkpoint.until_ms)
         undelivered = []
         for sequence in leases.sequences(queue.order):
-            row.counts.update(state for _offset, state in leases.sequence_states(sequence, now_ms))
+            if next(reversed(sequence.held)) < queue.purged_end:
+                continue
+            states = leases.sequence_states(sequence, now_ms)
+            row.counts.update(state for offset, state in states if offset >= queue.purged_end)
             if not (until_ms := sequence.blocked_until_ms()):
                 undelivered.append(next(iter(sequence.held)))
             elif until_ms <= now_ms:

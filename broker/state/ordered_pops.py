@@ -76,6 +76,11 @@ class OrderedMessage:
         """Whether the message may be the cause of its consumers' deaths."""
         return self.deaths >= SUSPECT_DEATHS
 
+    @property
+    def is_returned(self) -> bool:
+        """Whether no consumer has the message. One whose connection has closed may still run it."""
+        return self.failed or (self.released and not self.deaths)
+
     def is_from(self, pop_id: PopId) -> bool:
         """Check whether this pop delivered the message."""
         return self.pop_ms == pop_id.pop_ms and self.first_offset in (None, pop_id.first_offset)

@@ -14,6 +14,9 @@ from dledger_py.broker.state.pops import Pops
 DeferredRow = tuple[str, str, int, tuple[tuple[int, int], ...]]
 """(group, topic, queue id, the (key, offset) of each deferred key)."""
 
+PurgedRow = tuple[str, str, int, int]
+"""(group, topic, queue id, the offset below which the messages are purged)."""
+
 
 class Mark(NamedTuple):
     """A delivery that has failed, or whose consumers have died, as stored in a snapshot."""
@@ -152,6 +155,11 @@ def error_rows(pops: Pops) -> list[ErrorRow]:
             if message.error
         ]
     return sorted(rows)
+
+
+def purged_rows(pops: Pops) -> list[PurgedRow]:
+    """Return one row for each queue that kept leases when it was purged, in sorted order."""
+    return sorted((*key, queue.purged_end) for key, queue in pops.queues() if queue.purged_end)
 
 
 def deferred_rows(pops: Pops) -> list[DeferredRow]:

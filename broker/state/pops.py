@@ -39,7 +39,7 @@ for a pop, and `pop.redelivery` handles the messages that are due.
 import heapq
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 from attrs import define, field
@@ -155,6 +155,10 @@ class PopQueue:
     """The checkpoints whose invisible time is a retry delay."""
     in_flight: int = 0
     """The number of unacknowledged messages, including those that wait for their key."""
+    purged_end: int = 0
+    """The messages below this offset were purged while an ordered consumer had them. They block
+    their sequences until their leases end, and are never delivered again.
+    """
     counted_keyed: int = field(default=0, eq=False)
     """This queue's share of `Pops.keyed_messages`."""
     _by_lowest: list[tuple[int, PopId]] = field(factory=list, eq=False)
@@ -168,8 +172,8 @@ class PopQueue:
 
     @property
     def progress(self) -> int:
-        """The first offset that is in flight, or `next_offset` if there is none."""
-        lowest = self.order.first_offset(self.next_offset)
+        """The first offset that is in flight and not purged, or `next_offset` if there is none."""
+        lowest = max(self.order.first_offset(self.next_offset), self.purged_end)
         heap = self._by_lowest
         while heap:
             cached_lowest, pop_id = heap[0]
@@ -508,6 +512,8 @@ class Pops:
             message.released, message.failed = released, failed
             if failed:  # The consumer has survived the message.
                 message.deaths = 0
+            if queue is not None and offset < queue.purged_end and (released or failed):
+                self.drop_purged(group_queue[0], queue, stamped_ms)
             return message.pop_ms
         checkpoint = queue.checkpoints.get(pop_id) if queue is not None else None
         if queue is None or checkpoint is None or not checkpoint.bit(offset):
@@ -574,6 +580,29 @@ class Pops:
             self.keyed_messages.add(group_queue[0], -queue.counted_keyed)
             self._unindex_attempt(group_queue, queue)
 
+    def purge(self, group_queue: GroupQueue, end: int, stamped_ms: int) -> None:
+        """Like `drop`, but keep the leases of ordered messages. `end` is the end of the queue."""
+        queue = self._queues.get(group_queue)
+        self.drop(group_queue)
+        if queue is None or not queue.order.held:
+            return
+        kept = PopQueue(end, order=queue.order, in_flight=len(queue.order.held), purged_end=end)
+        kept.order.deferred.clear()
+        for sequence in (kept.order, *kept.order.by_key.values()):
+            sequence.attempt_id = ""  # A repeated pop must not receive the messages again.
+        self.restore(group_queue, kept)
+        self.drop_purged(group_queue[0], kept, stamped_ms)
+        self.complete(group_queue)
+
+    def drop_purged(self, group: str, queue: PopQueue, stamped_ms: int) -> None:
+        """Remove the purged messages whose leases have ended. The caller must call `complete`."""
+        order, rows = queue.order, queue.rows
+        for offset in list(takewhile(queue.purged_end.__gt__, order.held)):
+            if order.held[offset].is_returned or order.held[offset].until_ms <= stamped_ms:
+                order.remove(offset)
+                queue.in_flight -= 1
+        self.rows.add(group, queue.rows - rows)
+
     def _index_attempt(self, group_queue: GroupQueue, queue: PopQueue) -> None:
         if queue.order.attempt_id and group_queue[1].startswith(QUEUE_NAME_PREFIX):
             self._lite_attempts.setdefault(queue.order.attempt_id, set()).add(group_queue)
@@ -595,7 +624,8 @@ class Pops:
         group_queues = [
             group_queue
             for group_queue, queue in self._queues.items()
-            if queue.progress < starts.get(group_queue[1:], 0)
+            if queue.order.first_offset(queue.next_offset) < starts.get(group_queue[1:], 0)
+            or queue.progress < starts.get(group_queue[1:], 0)
         ]
         for group_queue in group_queues:
             self.trim_queue(group_queue, starts[group_queue[1:]], excuses=excuses)

@@ -20,7 +20,7 @@ from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
-from dledger_py.broker.state.pop_rows import DeferredRow, ErrorRow, KeyRow, Mark, Release
+from dledger_py.broker.state.pop_rows import DeferredRow, ErrorRow, KeyRow, Mark, PurgedRow, Release
 from dledger_py.broker.state.pops import MESSAGES_MAX, Checkpoint, PopQueue
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.request_modes import RequestMode
@@ -290,6 +290,13 @@ def restore_deferred(tables: Tables, row: DeferredRow) -> None:
         raise MalformedCommand(f"invalid deferred message groups for topic {row[1]!r}")
     tables.pops.rows.add(row[0], not queue.order.is_active)
     queue.order.deferred = dict(row[3])
+
+
+def restore_purged(tables: Tables, row: PurgedRow) -> None:
+    queue = tables.pops.get(row[:3])
+    if queue is None or not 0 < row[3] <= queue.next_offset:
+        raise MalformedCommand(f"invalid purged messages for topic {row[1]!r}")
+    queue.purged_end = row[3]
 
 
 def restore_key(tables: Tables, row: KeyRow) -> None:

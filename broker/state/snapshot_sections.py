@@ -105,6 +105,7 @@ class SectionKind(IntEnum):
     PURGES = 48
     DEAD_LETTER_MARKS = 49
     RESIZES = 52
+    PURGED_POPS = 53
 
 
 @frozen(kw_only=True)
@@ -474,6 +475,12 @@ SECTIONS: Final[dict[SectionKind, Section]] = {
         lambda tables: tables.resizes.rows(),
         lambda tables, row: tables.resizes.put(row),
         key=attrgetter("topic"),
+    ),
+    SectionKind.PURGED_POPS: _table_section(
+        pop_rows.PurgedRow,
+        lambda tables: pop_rows.purged_rows(tables.pops),
+        snapshot_rows.restore_purged,
+        key=itemgetter(0, 1, 2),
     ),
 }
 """The definition of each kind of section, in the order in which the sections are written."""

@@ -22,8 +22,9 @@ from dledger_py.remoting.commands.offset_ranges import Ranges, joined
 class PurgeMessages:
     """Drop the messages of a topic that a consumer group has not finished, and their retries.
 
-    Messages that have been popped are dropped too, so they are not retried if they fail later. A
-    lite group's offsets do not move; `ResetLiteOffsets` does that.
+    Messages that have been popped are dropped too, so they are not retried if they fail later. An
+    ordered message keeps its lease, so that its successor cannot start while it is running. A lite
+    group's offsets do not move; `ResetLiteOffsets` does that.
     """
 
     stamped_ms: int
@@ -48,10 +49,12 @@ class PurgeMessages:
             return Applied(Declined(reason=Reason.TABLE_FULL, detail=detail), [reached])
         effects: list[Effect] = []
         for reset in resets:
+            for queue_id, end in reset.queues:
+                tables.pops.purge((self.group, reset.topic, queue_id), end, self.stamped_ms)
             effects += reset.move_offsets(tables)
         for topic in self._pop_retry_topics(tables):  # Pop consumers need no pending reset.
             for queue_id, end in tables.queues.ends(topic).items():
-                tables.pops.drop((self.group, topic, queue_id))
+                tables.pops.purge((self.group, topic, queue_id), end, self.stamped_ms)
                 tables.offsets.put(self.group, topic, queue_id, end)
             effects.append(OffsetsReset(self.group, topic))
         for key in keys:

@@ -150,7 +150,11 @@ class ResetOffsets:
     queues: tuple[QueuePosition, ...]
 
     def apply(self, tables: Tables, position: int) -> Applied:
-        return self.check(tables) or Applied(Done(changed=True), self.move_offsets(tables))
+        if declined := self.check(tables):
+            return declined
+        for queue_id, _offset in self.queues:
+            tables.pops.drop((self.group, self.topic, queue_id))
+        return Applied(Done(changed=True), self.move_offsets(tables))
 
     def check(self, tables: Tables) -> Applied | None:
         """Return the declined result if the reset is impossible."""
@@ -181,12 +185,11 @@ class ResetOffsets:
         return None
 
     def move_offsets(self, tables: Tables) -> list[Effect]:
-        """Carry out a reset that has passed `check`."""
+        """Carry out a reset that has passed `check`, except for the messages in flight."""
         group, topic = self.group, self.topic
         for queue_id, offset in self.queues:
             tables.offsets.put(group, topic, queue_id, offset)
             tables.resets.put(group, topic, queue_id, (offset, self.stamped_ms))
-            tables.pops.drop((group, topic, queue_id))
         self._record_skip(tables)
         rule = tables.retention_rule(topic)
         if rule is not None and rule.until_consumed:

@@ -551,6 +551,12 @@ def _lease(
     """Pop the messages of one lease request, or return the reason why it is declined."""
     group_queue = (pop.group, request.topic, request.queue_id)
     before = _state_before(tables, group_queue)
+    if (queue := tables.pops.get(group_queue)) is not None and queue.purged_end:
+        in_flight = queue.in_flight
+        tables.pops.drop_purged(pop.group, queue, stamped_ms)
+        if queue.in_flight < in_flight:  # The request may be for the messages that were dropped.
+            effects += _complete(tables, group_queue, before)
+            return Reason.OUTDATED
     result = _pop(tables, group_queue, pop, request, stamped_ms)
     if isinstance(result, Reason):
         return result

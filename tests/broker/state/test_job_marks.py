@@ -11,10 +11,13 @@ from dledger_py.broker.state.codec import decode_command, encode_command
 from dledger_py.broker.state.commands.delays import encode_move
 from dledger_py.broker.state.commands.jobs import MarkDeadLetters, PurgeMessages
 from dledger_py.broker.state.commands.log import RaiseFeatureLevel
+from dledger_py.broker.state.commands.pops import Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import DeleteTopic, EnsureGroups, PutTopic
 from dledger_py.broker.state.groups import GroupConfig
+from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.put_messages import encode_put_messages
-from dledger_py.broker.state.replies import Declined, Done
+from dledger_py.broker.state.replies import Declined, Done, Reason
+from dledger_py.broker.state.snapshot import SnapshotPoint, encode_snapshot, restore_snapshot
 from dledger_py.ledger.machine import LOSS_COMMAND
 from dledger_py.remoting.commands.offset_ranges import contains, outside
 from tests.broker.state.example_commands import MOVE, machine_of
@@ -84,3 +87,24 @@ def test_purges_are_limited_and_end_with_their_topic(monkeypatch):
 @pytest.mark.parametrize("command", [PURGE, evolve(MARK, ranges=((0, 1),))])
 def test_the_commands_do_nothing_below_level_8(command):
     assert state(7).state_digest() == state(7, encode_command(command)).state_digest()
+
+
+def ordered_pop(stamped_ms, offset):
+    request = LeaseRequest(
+        topic="t", queue_id=0, first_offset=offset, next_offset=offset + 1, runs=((offset, 1),)
+    )
+    pop = Pop(group="g", invisible_ms=100, ordered=True, attempt_id="a", lease_requests=(request,))
+    return PopMessages(stamped_ms=stamped_ms, pops=(pop,))
+
+
+def test_a_purged_lease_blocks_its_queue_until_it_expires_and_is_never_delivered_again():
+    later = encode_put_messages(10, [("t", 0, 0, b"x")])
+    purged = state(8, *map(encode_command, (ordered_pop(5, 0), PURGE)), later)
+    tables, _at = restore_snapshot(
+        encode_snapshot(purged, SnapshotPoint(index=1, term=1, position=1))
+    )
+    assert 12 == tables.offsets.get("g", "t", 0)
+    pops = [ordered_pop(*row) for row in [(11, 0), (11, 12), (105, 0), (105, 0), (105, 12)]]
+    outcomes = [pop.apply(tables, 0).reply.outcomes[0][0] for pop in pops]
+    assert [*[Reason.OUTDATED] * 4, (0,)] == outcomes
+    assert 1 == tables.pops.count

@@ -16,6 +16,7 @@ from dledger_py.broker.state.archive import Archive
 from dledger_py.broker.state.cbor import encode
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.delays import encode_move
+from dledger_py.broker.state.commands.pops import Pop, PopMessages
 from dledger_py.broker.state.commands.topics_and_groups import (
     DeleteTopic,
     EnsureTopics,
@@ -29,6 +30,7 @@ from dledger_py.broker.state.errors import SnapshotRefused
 from dledger_py.broker.state.feature_level import FeatureLevel
 from dledger_py.broker.state.groups import GroupConfig, Groups
 from dledger_py.broker.state.idempotency_keys import IdempotencyKeys
+from dledger_py.broker.state.lease_requests import LeaseRequest
 from dledger_py.broker.state.lite_subscriptions import LiteSubscriptions
 from dledger_py.broker.state.lite_topics import GroupProgress, LiteTopics, Parent
 from dledger_py.broker.state.locks import Locks, QueueLock
@@ -80,6 +82,14 @@ AT = SnapshotPoint(index=7, term=3, position=4096)
 
 def tables_of(machine: ReplicatedState) -> list[object]:
     return [getattr(machine, field.name) for field in attrs.fields(ReplicatedState)]
+
+
+def ordered_pop(topic: str) -> PopMessages:
+    request = LeaseRequest(topic=topic, queue_id=0, first_offset=0, next_offset=1, runs=((0, 1),))
+    pop = Pop(
+        group="shop", invisible_ms=60_000, ordered=True, attempt_id="", lease_requests=(request,)
+    )
+    return PopMessages(stamped_ms=1_700_000_009_700, pops=(pop,))
 
 
 def example(version: int = snapshot.VERSION) -> ReplicatedState:
@@ -175,6 +185,7 @@ def example(version: int = snapshot.VERSION) -> ReplicatedState:
             encode_command(PutTopic(stamped_ms=1_700_000_009_600, name="%DLQ%shop")),
             encode_put_messages(1_700_000_009_600, [("%DLQ%shop", 0, 0, b"dead")] * 3),
             encode_command(EXAMPLES["74-mark-dead-letters"]),
+            encode_command(ordered_pop("%DLQ%shop")),
             encode_command(evolve(EXAMPLES["73-purge-messages"], topic="%DLQ%shop")),
             encode_command(EXAMPLES["55-remove-peer"]),
             encode_command(EXAMPLES["56-place-topic"]),
@@ -407,7 +418,7 @@ def test_every_field_of_the_state_is_in_the_snapshot() -> None:
         Pops: {"rows", "keyed_messages", "_queues", "_lite_attempts"},  # The last is derived.
         PopQueue: {
             "failed",
-            *("next_offset", "checkpoints", "order"),
+            *("next_offset", "checkpoints", "order", "purged_end"),
             # These are derived from the others.
             *("in_flight", "counted_keyed", "_by_lowest", "_by_time"),
         },
