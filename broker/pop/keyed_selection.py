@@ -27,6 +27,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.errors import ArchiveUnavailable
 from dledger_py.broker.message_access import matches
 from dledger_py.broker.pop.key_scan import KeyScan
+from dledger_py.broker.pop.running_keys import RunningKeys
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
     QueueBlocked,
@@ -80,6 +81,7 @@ class KeyedSelection:
     order: OrderedQueue
     proposed: Sequence[SelectedMessages]
     """The lease requests that are in flight for this queue. Their keys count as blocked."""
+    running: RunningKeys | None
     first_offset: int
     """The first offset that has not been admitted, including by the proposals in flight."""
     limit: int
@@ -161,6 +163,8 @@ class KeyedSelection:
             until_ms = first.until_ms if first.until_ms > now_ms else sequence.blocked_until_ms()
             if not is_retry and until_ms > now_ms:
                 self._blocked_ms.append(until_ms)
+            elif self._runs_elsewhere(key):
+                continue
             elif not first.deaths or not first.is_suspect:
                 candidates.append((not is_retry, offset, key))
             elif first.deaths > self.query.deaths_max:
@@ -171,6 +175,13 @@ class KeyedSelection:
         for _is_new, _offset, key in sorted(candidates)[: self._keys_max]:
             sequence = self.order.by_key[key]
             self._free[key] = deliverable_prefix(sequence, list(islice(sequence.held, self.limit)))
+
+    def _runs_elsewhere(self, key: int) -> bool:
+        """Check whether the key must wait for another queue, and if so, arrange to check again."""
+        if self.running is None or key not in self.running:
+            return False
+        self._blocked_ms.append(self.broker.now_ms() + RECHECK_MS)
+        return True
 
     def _room(self) -> int:
         """Return how many more messages the queue may admit, after the lease requests in flight."""
@@ -227,7 +238,8 @@ class KeyedSelection:
             if (next_offset := stopped_at.get(key, scan.next_offset)) > deferred[key]
         )
         for refill in self._refills:
-            if refill.offsets and refill.key not in by_key and len(self._free) < self._keys_max:
+            is_free = refill.key not in by_key and not self._runs_elsewhere(refill.key)
+            if refill.offsets and is_free and len(self._free) < self._keys_max:
                 self._free[refill.key] = list(refill.offsets[: self.limit])
 
     def _look_ahead(self) -> None:
@@ -251,7 +263,7 @@ class KeyedSelection:
                 self._admitted.append((offset, key))
                 counts[key] += 1
                 if key not in self._free:
-                    if not is_known and key not in self._reserved:
+                    if not is_known and key not in self._reserved and not self._runs_elsewhere(key):
                         self._free[key] = [offset]
                 elif not is_known or self._free[key][-1] >= next(reversed(by_key[key].held)):
                     self._free[key].append(offset)

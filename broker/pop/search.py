@@ -11,6 +11,7 @@ from typing import Final
 from attrs import define, evolve, field
 
 from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.pop.running_keys import keys_of
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
     UNAVAILABLE_MS,
@@ -21,7 +22,7 @@ from dledger_py.broker.pop.selected import (
 )
 from dledger_py.broker.pop.selection import PopSelection
 from dledger_py.broker.store.message_reader import BYTES_MAX
-from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, parse_deaths
+from dledger_py.remoting.commands.pop import SUSPECT_DEATHS, Origin, parse_deaths
 from dledger_py.remoting.wire import properties as props
 from dledger_py.remoting.wire.message import decode_records
 
@@ -113,16 +114,16 @@ class Search:
     def _examine(self, query: QueueQuery) -> bool:
         """Add a queue's messages to `parts`, and return whether the response is complete."""
         try:
-            part = self.selection.select(
-                query, self.messages_max - self._messages, BYTES_MAX - self._bytes
-            )
+            part = self._select(query, self.messages_max - self._messages)
         except InFlightLimitReached:
             self.is_full = True
             return False
         if isinstance(part, QueueBlocked):
             self.blocked_ms.append(part.until_ms)
             return False
-        if part is not None and part.is_suspect:
+        if part is None:
+            return False
+        if part.is_suspect:
             if query.has_suspects:
                 part = self._with_records(query, part)
                 (record,) = decode_records(part.read(self.selection.broker.reader, nowait=True))
@@ -134,8 +135,11 @@ class Search:
             self.parts.clear()  # Nothing has been leased yet.
             self._messages = self._bytes = 0
         # Previously failed messages get a separate response. Otherwise, a second failure would stop
-        # the consumer before it reached the other queues' messages.
-        if part is None or (part.follows_failure and self._messages):
+        # the consumer before it reached the other queues' messages. An ordered retry also gets
+        # one, because another queue of the same response could contain its key.
+        is_retry = query.ordered and query.origin is not Origin.TOPIC and part.count > 0
+        is_separate = part.follows_failure or is_retry
+        if is_separate and self._messages:
             return False
         if part.is_archived:
             part = self._with_records(query, part)
@@ -143,13 +147,27 @@ class Search:
         self._messages += part.count
         self._bytes += part.size
         return (
-            part.follows_failure
+            is_separate
             or part.is_suspect
             or (self.one_queue and self._messages > 0)
             or self._messages >= self.messages_max
             or self._bytes >= BYTES_MAX
             or len(self.parts) >= LEASE_REQUESTS_MAX
         )
+
+    def _select(self, query: QueueQuery, limit: int) -> SelectedMessages | QueueBlocked | None:
+        """Select messages. With order per queue, stop at a key that another queue is running."""
+        part = self.selection.select(query, limit, BYTES_MAX - self._bytes)
+        if not (query.ordered and isinstance(part, SelectedMessages) and part.count) or part.keys:
+            return part
+        if (running := self.selection.running_keys(query)) is None:
+            return part
+        part = self._with_records(query, part)
+        for count, key in enumerate(keys_of(part.read(self.selection.broker.reader, nowait=True))):
+            if key in running:
+                blocked = QueueBlocked(self.selection.broker.now_ms() + RECHECK_MS)
+                return self._select(query, count) if count else blocked
+        return part
 
     def _with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:
         self.unread = part

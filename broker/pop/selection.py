@@ -25,6 +25,7 @@ from attrs import define, evolve, field
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
 from dledger_py.broker.pop.keyed_selection import KeyedSelection, admission_room, deliverable_prefix
+from dledger_py.broker.pop.running_keys import RunningKeys, running_keys
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
     Cursor,
@@ -76,6 +77,8 @@ class PopSelection:
 
     broker: BrokerContext
     _cursors: dict[GroupQueue, Cursor] = field(factory=dict, init=False)
+    _proposals: dict[tuple[str, str], list[SelectedMessages]] = field(factory=dict, init=False)
+    """The lease requests in flight, by group and topic, even if their cursor has been dropped."""
 
     def select(
         self, query: QueueQuery, limit: int, bytes_max: int
@@ -144,6 +147,10 @@ class PopSelection:
         return evolve(
             part, fetched=FetchedRecords(body=body, messages=part.count, next_offset=next_offset)
         )
+
+    def running_keys(self, query: QueueQuery) -> RunningKeys | None:
+        """Return the keys that an ordered pop must leave, because other queues are running them."""
+        return running_keys(self.broker, query.group_queue, self._proposals)
 
     def available_at_ms(self, query: QueueQuery) -> float:
         """Return 0 if a pop might find a message, ignoring its filter.
@@ -229,12 +236,16 @@ class PopSelection:
         cursor = self._cursor(part.group_queue)
         cursor.next_offset = part.lease_request.next_offset
         cursor.proposed.append(part)
+        self._proposals.setdefault(part.group_queue[:2], []).append(part)
         cursor.scanned_to = 0
         return cursor
 
     def mark_completed(self, part: SelectedMessages, cursor: Cursor, *, succeeded: bool) -> None:
         """Record a proposal's completion. If the proposal was declined or lost, drop the cursor."""
         cursor.proposed.remove(part)
+        (proposals := self._proposals[part.group_queue[:2]]).remove(part)
+        if not proposals:
+            del self._proposals[part.group_queue[:2]]
         is_obsolete = not succeeded or not (cursor.proposed or cursor.scanned_to)
         if is_obsolete and self._cursors.get(part.group_queue) is cursor:
             del self._cursors[part.group_queue]
@@ -353,6 +364,7 @@ class PopSelection:
             query=query,
             order=OrderedQueue() if queue is None else queue.order,
             proposed=() if cursor is None else cursor.proposed,
+            running=self.running_keys(query),
             first_offset=queue.next_offset
             if queue and is_refill_only
             else self._next_offset(query),
