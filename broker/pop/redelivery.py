@@ -7,7 +7,7 @@ time. Each queue has at most one entry in flight. Messages in a chunk that canno
 flight, and the other messages of the queue overtake them.
 
 If many failed messages wait for their retry, they move early and wait in the timer wheel, so that
-they leave room for other messages in flight.
+they leave room for other messages in flight. They also move early if they block an ordered pop.
 
 Invariants:
 - This task keeps no essential state, so a new leader derives everything from the replicated state.
@@ -114,20 +114,32 @@ class Redelivery(Scheduler[GroupQueue]):
     retried: int = field(default=0, init=False)
     dead_lettered: int = field(default=0, init=False)
     _unreadable: PassedOver = field(factory=PassedOver, init=False)
+    _moving_early: set[GroupQueue] = field(factory=set, init=False)
+
+    def move_early(self, group_queue: GroupQueue) -> None:
+        """Move the returned messages of a queue to the timer wheel, however few they are."""
+        if group_queue not in self._moving_early:
+            self._moving_early.add(group_queue)
+            self.schedule(group_queue)
 
     def all_keys(self) -> Iterable[GroupQueue]:
         return [group_queue for group_queue, _queue in self.broker.state.pops.queues()]
 
     def due_ms(self, group_queue: GroupQueue) -> int | None:
         queue = self.broker.state.pops.get(group_queue)
+        if group_queue in self._moving_early and not (
+            queue and any(queue.returned(self.broker.state.feature_level))
+        ):
+            self._moving_early.remove(group_queue)
         if queue is None:
             return None
-        if self.broker.state.pops.has_too_many_failed(queue):
+        if group_queue in self._moving_early or self.broker.state.pops.has_too_many_failed(queue):
             return min(self.broker.now_ms(), queue.due_ms or 0)
         return queue.due_ms
 
     def role_changed(self) -> None:
         self._unreadable.clear()
+        self._moving_early.clear()
         super().role_changed()
 
     def first_needed_position(self) -> int | None:
@@ -186,7 +198,7 @@ class Redelivery(Scheduler[GroupQueue]):
         batch_chunk_ids = frozenset[ChunkId]()
         parts = (
             (pop_id, checkpoint, *part)
-            for pop_id, checkpoint in self._movable(queue, now_ms)
+            for pop_id, checkpoint in self._movable(group_queue, queue, now_ms)
             for part in self._split_by_chunk(group_queue, checkpoint.in_flight())
         )
         for pop_id, checkpoint, chunk_ids, offsets in parts:
@@ -209,7 +221,9 @@ class Redelivery(Scheduler[GroupQueue]):
             spans += pop_spans
             delivery = Delivery(
                 pop_ms=pop_id.pop_ms,
-                until_ms=checkpoint.until_ms if pop_id in queue.failed else 0,
+                until_ms=checkpoint.until_ms
+                if checkpoint.released or pop_id in queue.failed
+                else 0,
                 was_attempted=not checkpoint.released,
                 has_failed=pop_id in queue.failed,
                 was_interrupted=checkpoint.deaths > 0,
@@ -228,13 +242,20 @@ class Redelivery(Scheduler[GroupQueue]):
             errors=errors,
         )
 
-    def _movable(self, queue: PopQueue, now_ms: int) -> Iterator[tuple[PopId, Checkpoint]]:
+    def _movable(
+        self, group_queue: GroupQueue, queue: PopQueue, now_ms: int
+    ) -> Iterator[tuple[PopId, Checkpoint]]:
         """Yield the checkpoints that are due, and then those that should move early."""
         yield from queue.due(now_ms)
-        if self.broker.state.pops.has_too_many_failed(queue):
-            for pop_id in sorted(queue.failed):
-                if queue.checkpoints[pop_id].until_ms > now_ms:
-                    yield pop_id, queue.checkpoints[pop_id]
+        state = self.broker.state
+        early: Iterable[PopId] = ()
+        if group_queue in self._moving_early:
+            early = queue.returned(state.feature_level)
+        elif state.pops.has_too_many_failed(queue):
+            early = queue.failed
+        for pop_id in sorted(early):
+            if queue.checkpoints[pop_id].until_ms > now_ms:
+                yield pop_id, queue.checkpoints[pop_id]
 
     def _split_by_chunk(
         self, group_queue: GroupQueue, offsets: Sequence[int]

@@ -86,7 +86,7 @@ class RunningKeys:
 
     @cached_property
     def _unrecorded_keys(self) -> set[int] | None:
-        """Read the keys that run in order per queue. If that would block, any key may be running."""
+        """Read the keys that run in order per queue. Return None if that would block."""
         spans = [span for part in self.proposed if not part.keys for span in part.spans]
         try:
             for group_queue, order in self.orders.items():

@@ -11,6 +11,7 @@ from typing import Final
 from attrs import define, evolve, field
 
 from dledger_py.broker.errors import ArchiveUnavailable
+from dledger_py.broker.pop.handovers import with_keys
 from dledger_py.broker.pop.running_keys import keys_of
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
@@ -158,7 +159,9 @@ class Search:
     def _select(self, query: QueueQuery, limit: int) -> SelectedMessages | QueueBlocked | None:
         """Select messages. With order per queue, stop at a key that another queue is running."""
         part = self.selection.select(query, limit, BYTES_MAX - self._bytes)
-        if not (query.ordered and isinstance(part, SelectedMessages) and part.count) or part.keys:
+        if isinstance(part, QueueBlocked):
+            return self._handover(query) or part
+        if not (query.ordered and part and part.count) or part.keys:
             return part
         if (running := self.selection.running_keys(query)) is None:
             return part
@@ -168,6 +171,15 @@ class Search:
                 blocked = QueueBlocked(self.selection.broker.now_ms() + RECHECK_MS)
                 return self._select(query, count) if count else blocked
         return part
+
+    def _handover(self, query: QueueQuery) -> SelectedMessages | None:
+        part, broker = self.selection.unblock(query), self.selection.broker
+        if part is None or not query.keyed:
+            return part
+        queue = broker.state.pops.get(query.group_queue)
+        assert queue is not None
+        records = self._with_records(query, part).read(broker.reader, nowait=True)
+        return with_keys(part, list(queue.order.held), records)
 
     def _with_records(self, query: QueueQuery, part: SelectedMessages) -> SelectedMessages:
         self.unread = part

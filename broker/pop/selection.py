@@ -24,7 +24,9 @@ from attrs import define, evolve, field
 
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.filters.sql import SqlFilter
+from dledger_py.broker.pop.handovers import handover, needs_early_move, needs_handover
 from dledger_py.broker.pop.keyed_selection import KeyedSelection, admission_room, deliverable_prefix
+from dledger_py.broker.pop.redelivery import Redelivery
 from dledger_py.broker.pop.running_keys import RunningKeys, running_keys
 from dledger_py.broker.pop.selected import (
     RECHECK_MS,
@@ -76,6 +78,7 @@ class PopSelection:
     """Searches queues for messages that a pop can lease."""
 
     broker: BrokerContext
+    redelivery: Redelivery
     _cursors: dict[GroupQueue, Cursor] = field(factory=dict, init=False)
     _proposals: dict[tuple[str, str], list[SelectedMessages]] = field(factory=dict, init=False)
     """The lease requests in flight, by group and topic, even if their cursor has been dropped."""
@@ -103,7 +106,7 @@ class PopSelection:
         if queue is not None and query.ordered and queue.checkpoints:
             # Messages from unordered pops are in flight. Ordered consumption starts once they have
             # been acknowledged or redelivered.
-            return QueueBlocked(max(queue.due_ms or 0, broker.now_ms() + RECHECK_MS))
+            return QueueBlocked(broker.now_ms() + RECHECK_MS)
         if self._is_keyed(query, queue):
             return self._select_keyed(query, queue, limit, bytes_max)
         if topic.startswith(QUEUE_NAME_PREFIX) and (skip := self._skip_trimmed_lite(query)):
@@ -148,6 +151,15 @@ class PopSelection:
             part, fetched=FetchedRecords(body=body, messages=part.count, next_offset=next_offset)
         )
 
+    def unblock(self, query: QueueQuery) -> SelectedMessages | None:
+        """Act on retries from another kind of pop, and return a handover if one is needed."""
+        broker, queue = self.broker, self.broker.state.pops.get(query.group_queue)
+        if queue is None or self._is_in_flight(query.group_queue):
+            return None
+        if needs_early_move(broker, query, queue):
+            self.redelivery.move_early(query.group_queue)
+        return handover(broker, query, queue) if needs_handover(broker, query, queue) else None
+
     def running_keys(self, query: QueueQuery) -> RunningKeys | None:
         """Return the keys that an ordered pop must leave, because other queues are running them."""
         return running_keys(self.broker, query.group_queue, self._proposals)
@@ -159,8 +171,12 @@ class PopSelection:
         """
         broker = self.broker
         queue = broker.state.pops.get(query.group_queue)
+        if queue and (
+            needs_handover(broker, query, queue) or needs_early_move(broker, query, queue)
+        ):
+            return 0  # Only a pop on the leader can unblock the queue.
         if queue is not None and query.ordered and queue.checkpoints:
-            return math.inf
+            return broker.now_ms() + RECHECK_MS  # Nothing announces their end.
         until_ms = math.inf
         if queue is not None and queue.order.is_active:
             until_ms = self.blocked_until_ms(query)

@@ -126,6 +126,9 @@ PRIORITY_NUMBERS: Final = 8
 MOVES: Final = 8
 """A new member can replace another, and the log can name the preferred leader."""
 
+MODE_CHANGES: Final = 8
+"""A waiting retry does not block the pops of another kind (see `mode_changes`)."""
+
 HIGHEST: Final = 8
 """The highest level that this build supports."""
 

@@ -45,7 +45,7 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
-from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS
+from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, MODE_CHANGES, FeatureLevel
 from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
@@ -220,6 +220,15 @@ class PopQueue:
             checkpoint = self.checkpoints.get(pop_id)
             if checkpoint is not None and checkpoint.until_ms == until_ms:
                 yield pop_id, checkpoint
+
+    def may_move_early(self, pop_id: PopId, level: FeatureLevel) -> bool:
+        """Check whether a checkpoint has been returned, so that it can wait in the timer wheel."""
+        is_released = self.checkpoints[pop_id].released and level.has(MODE_CHANGES)
+        return is_released or pop_id in self.failed
+
+    def returned(self, level: FeatureLevel) -> Iterator[PopId]:
+        """Yield the checkpoints that may move early."""
+        return (pop_id for pop_id in self.checkpoints if self.may_move_early(pop_id, level))
 
     def has(self, pop_id: PopId) -> bool:
         """Check whether any message is in flight under this handle."""

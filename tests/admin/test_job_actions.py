@@ -15,6 +15,7 @@ from dledger_py.admin.messages import dead_letters
 from dledger_py.admin.requests import requester
 from dledger_py.broker.jobs import waiting_jobs
 from dledger_py.broker.leadership import feature_levels
+from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state import pops
 from dledger_py.client import Client, ClientError, ResponseError, connect, job_requests
 from dledger_py.embedded import Options, ThreadedCluster, open_cluster
@@ -25,6 +26,7 @@ from tests.polling import wait_until
 HOUR_S = 3600
 NUMBERS = count()
 ORDERED = {"ordered": True, "order_by": "message_group"}
+BY_QUEUE = {"ordered": True, "order_by": "queue"}
 
 
 @pytest.fixture(scope="module")
@@ -466,3 +468,96 @@ async def test_a_resent_dead_letter_keeps_its_message_group_and_priority(shop, o
 
     await shop.receive(1, (copies := []).append)
     assert option == {name: getattr(copies[0], name) for name in option}
+
+
+def consumer_of(shop, **options):
+    return shop.client.pop_consumer(shop.name, shop.name, from_="first", **options)
+
+
+@pytest.mark.parametrize("end", ["ack", "nack"])
+@pytest.mark.slow
+async def test_a_purged_job_blocks_its_key_until_it_ends_and_is_not_retried(shop, end):
+    await shop.send("running", group="k")
+    async with consumer_of(shop, **ORDERED) as consumer:
+        running = await anext(consumer)
+        await shop.send("purged", group="k")
+        await job_actions.purge(shop.admin, shop.name, shop.name)
+        await shop.send("next", group="k")
+        await shop.send("other", group="other")
+        message = await anext(consumer)
+        assert b"other" == message.body
+        message.ack()
+        await shop.wait_for(blocked=1)
+        running.ack() if end == "ack" else running.nack(retry_after=HOUR_S)
+        message = await anext(consumer)
+        assert b"next" == message.body
+        message.ack()
+    await shop.wait_for()
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [({}, ORDERED), ({}, BY_QUEUE), (ORDERED, {}), (BY_QUEUE, {})]
+)
+@pytest.mark.slow
+async def test_a_retry_does_not_stall_its_queue_when_order_is_switched_on_or_off(
+    shop, before, after
+):
+    await shop.send("failed", group="k")
+    await shop.fail(1, **before)
+    await shop.send("healthy", group="other")
+    assert ["healthy"] == await shop.receive(1, **after)
+    await shop.wait_for(retrying=1)
+    await shop.advance(HOUR_S)
+    assert ["failed"] == await shop.receive(1, **after)
+    await shop.wait_for()
+
+
+@pytest.mark.slow
+async def test_a_retry_does_not_stall_a_deferred_backlog_when_order_is_switched_off(
+    shop, monkeypatch
+):
+    monkeypatch.setattr(keyed_selection, "KEY_SHARE", 1)
+    await shop.send("failed", "b", "c", group="k")
+    await shop.fail(1, **ORDERED)
+    await shop.send("d", group="k")
+    assert ["b", "c", "d"] == await shop.receive(3)
+    await shop.wait_for(retrying=1)
+
+
+@pytest.mark.slow
+async def test_a_retry_blocks_only_its_key_after_a_switch_to_order_per_key(shop):
+    await shop.send("failed", "successor", group="k")
+    await shop.send("prefetched", group="other")
+    await shop.fail(1, **BY_QUEUE)
+    await shop.send("healthy", group="third")
+    assert ["healthy", "prefetched"] == await shop.receive(2, **ORDERED)
+    await shop.wait_for(retrying=1, blocked=1)
+    await shop.advance(HOUR_S)
+    assert ["failed"] == await shop.receive(1, **ORDERED)
+
+
+@pytest.mark.parametrize("order", [ORDERED, BY_QUEUE])
+@pytest.mark.parametrize("first", ["resent", "later"])
+@pytest.mark.slow
+async def test_a_resent_dead_letter_does_not_run_beside_another_job_of_its_key(shop, order, first):
+    await shop.send("resent", group="k")
+    await shop.receive(1, lambda message: message.reject("no"), **order)
+    await shop.wait_for(dead=1)
+    steps = {"resent": shop.resend, "later": lambda: shop.send("later", group="k")}
+    async with consumer_of(shop, **order) as consumer:
+        await steps.pop(first)()
+        running = await anext(consumer)
+        second, step = steps.popitem()
+        await step()
+        with trio.move_on_after(0.5):
+            pytest.fail(f"{(await anext(consumer)).body} runs beside {running.body}")
+        if order is ORDERED:
+            await shop.send("other", group="other")
+            message = await anext(consumer)
+            assert b"other" == message.body
+            message.ack()
+        running.ack()
+        message = await anext(consumer)
+        assert second == message.body.decode()
+        message.ack()
+    await shop.wait_for()

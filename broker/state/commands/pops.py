@@ -41,6 +41,7 @@ from dledger_py.broker.state.lease_requests import (
     LeaseRequest,
     Run,
 )
+from dledger_py.broker.state.mode_changes import hand_over
 from dledger_py.broker.state.ordered_pops import OrderedQueue
 from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.put_messages import Message, PutMessages, decode_put_messages
@@ -324,7 +325,7 @@ _DUE: Final = converter(DueMessages)
 class RedeliverMessages:
     """Move messages that were not acknowledged in time to their retry topic.
 
-    A message that has failed can move before it is due, and then waits in the timer wheel.
+    A message that has been returned can move before it is due, and then waits in the timer wheel.
 
     A consumer may acknowledge one of the messages or change its invisible time while this command
     is pending. In that case, the command has no effect, and the leader proposes a new one for the
@@ -369,7 +370,8 @@ class RedeliverMessages:
             if checkpoint is None or checkpoint.pending & mask != pending:
                 return "a message was acknowledged or changed after the redelivery was proposed"
             assert queue is not None
-            if checkpoint.until_ms > due.stamped_ms and pop_id not in queue.failed:
+            is_early = checkpoint.until_ms > due.stamped_ms
+            if is_early and not queue.may_move_early(pop_id, tables.feature_level):
                 return "the invisible time of a message has not expired"
         for topic, queue_id in self.messages.queues:
             config = tables.topics.get(topic)
@@ -557,6 +559,9 @@ def _lease(
         if queue.in_flight < in_flight:  # The request may be for the messages that were dropped.
             effects += _complete(tables, group_queue, before)
             return Reason.OUTDATED
+    if hand_over(tables, pop.group, request, stamped_ms, ordered=pop.ordered):
+        effects += _complete(tables, group_queue, before)
+        return Reason.OUTDATED  # The pop must search again.
     result = _pop(tables, group_queue, pop, request, stamped_ms)
     if isinstance(result, Reason):
         return result

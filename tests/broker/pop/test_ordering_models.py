@@ -10,8 +10,10 @@ from dledger_py.broker.pop import keyed_selection
 from dledger_py.broker.state.names import LITE_INDEX
 from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
 from tests.broker.pop.pop_harness import GROUP
+from tests.broker.pop.pop_harness import pop as pop_request
 
 LEASE_MS = 1_000
+HOUR_MS = 3_600_000
 
 
 @define
@@ -152,3 +154,36 @@ def test_lite_pops_deliver_every_lite_topic_in_order(tmp_path, seed):
         0,
         0,
     )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+def test_waiting_retries_stall_nothing_and_keep_their_delay_when_the_mode_changes(tmp_path, seed):
+    harness, rng = OrderingHarness(tmp_path).populate(), random.Random(seed)
+    modes = [{}, {"order": True}, {"order": True, "by_message_group": True}]
+    sent, handled, delayed = set(), set(), set()
+    for number in range(12):
+        mode = rng.choice(modes)
+        words = [f"{key}{number}" for key in rng.sample("abcdefghijklmnopqrstuvwxyz", 3)]
+        harness.send_keyed(" ".join(words))
+        sent.update(map(str.encode, words))
+        for _ in range(8):
+            # A follower forwards a pop only if a message seems to be available.
+            is_forwarded = harness.pop_queues.available(pop_request(init_mode=0, **mode))
+            result = harness.pop(invisible_time=LEASE_MS, init_mode=0, **mode)
+            assert is_forwarded or not result.bodies
+            blocked = set()
+            for body, handle in zip(result.bodies, result.handles, strict=True):
+                assert body not in handled | delayed
+                sequence = body[0] if mode.get("by_message_group") else None
+                if sequence in blocked or rng.random() < 0.2:
+                    assert harness.change(handle, HOUR_MS, suspend=True).code == 0
+                    delayed |= set() if sequence in blocked else {body}
+                    blocked |= {sequence} if mode else set()
+                else:
+                    harness.ack(handle)
+                    handled.add(body)
+            harness.advance(1)
+            harness.restore_own_snapshot()
+        if not mode and not result.bodies:
+            assert sent == handled | delayed
