@@ -45,7 +45,8 @@ from dledger_py.broker.state.commands.topics_and_groups import EnsureTopics, Put
 from dledger_py.broker.state.feature_level import LOST_CHUNKS
 from dledger_py.broker.state.handles import PopId, StoredError
 from dledger_py.broker.state.lease_requests import offsets_to_runs
-from dledger_py.broker.state.pops import Checkpoint, GroupQueue, PopQueue
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
+from dledger_py.broker.state.pops import GroupQueue, PopQueue
 from dledger_py.broker.state.replies import Declined
 from dledger_py.broker.state.topics import (
     PERM_READ,

@@ -18,7 +18,8 @@ from dledger_py.broker.state.feature_level import MODE_CHANGES
 from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import KeyedLeaseRequest, LeaseRequest
 from dledger_py.broker.state.ordered_pops import OrderedQueue, OrderedState
-from dledger_py.broker.state.pops import Checkpoint, PopQueue
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
+from dledger_py.broker.state.pops import PopQueue
 from dledger_py.broker.state.tables import Tables
 from dledger_py.remoting.commands.lite import QUEUE_NAME_PREFIX
 

@@ -37,7 +37,6 @@ for a pop, and `pop.redelivery` handles the messages that are due.
 """
 
 import heapq
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice, takewhile
 from typing import Final
@@ -46,7 +45,7 @@ from attrs import define, field
 
 from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.state.feature_level import EXACT_ATTEMPTS, MODE_CHANGES, FeatureLevel
-from dledger_py.broker.state.handles import PopId, StoredError
+from dledger_py.broker.state.handles import PopId
 from dledger_py.broker.state.lease_requests import (
     DeferringLeaseRequest,
     KeyedLeaseRequest,
@@ -56,6 +55,7 @@ from dledger_py.broker.state.lease_requests import (
     runs_to_offsets,
 )
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
 from dledger_py.broker.state.replies import Reason
 from dledger_py.broker.state.teams import Shares
 from dledger_py.limits import Usage
@@ -93,54 +93,6 @@ STALE_MAX: Final = 64
 
 GroupQueue = tuple[str, str, int]
 """(group, topic, queue id). A *key*, in contrast, is the hash of a message group."""
-
-
-@define
-class Checkpoint:
-    """The messages that one pop received from one queue."""
-
-    offsets: Sequence[int]
-    pending: int
-    """Bit *i* is set while `offsets[i]` is in flight."""
-    until_ms: int
-    changed: bool = field(default=False, eq=False, kw_only=True)
-    """Whether the consumer changed the invisible time. Only the test clock reads this field, and it
-    is not stored in snapshots.
-    """
-    released: bool = field(default=False, kw_only=True)
-    """Whether the consumer returned the message without attempting to process it."""
-    deaths: int = field(default=0, kw_only=True)
-    """1 if the consumer's connection has closed. The records count the earlier deaths."""
-    error: StoredError | None = field(default=None, kw_only=True)
-
-    @property
-    def lowest(self) -> int:
-        """The lowest offset that is still in flight."""
-        return self.offsets[(self.pending & -self.pending).bit_length() - 1]
-
-    def interrupt(self, _alone_deaths: int) -> None:
-        """Record that the consumer may have died. Redelivery decides whether that is an attempt."""
-        self.deaths = 1
-
-    def in_flight(self) -> tuple[int, ...]:
-        """Return the in-flight offsets in ascending order."""
-        return tuple(
-            offset for number, offset in enumerate(self.offsets) if self.pending >> number & 1
-        )
-
-    def bit(self, offset: int) -> int:
-        """Return the bit for an offset if it is in flight, and 0 otherwise."""
-        try:
-            return self.pending & 1 << self.offsets.index(offset)
-        except ValueError:
-            return 0
-
-    def bits(self, runs: Iterable[Run]) -> int:
-        """Like `bit`, for all the offsets in the runs."""
-        offsets, mask = self.offsets, 0
-        for first, count in runs:
-            mask |= (1 << bisect_left(offsets, first + count)) - (1 << bisect_left(offsets, first))
-        return self.pending & mask
 
 
 @define

@@ -20,8 +20,9 @@ from dledger_py.broker.state.locks import QueueLock
 from dledger_py.broker.state.moves import Recall
 from dledger_py.broker.state.names import LITE_INDEX
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedQueue
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
 from dledger_py.broker.state.pop_rows import DeferredRow, ErrorRow, KeyRow, Mark, PurgedRow, Release
-from dledger_py.broker.state.pops import MESSAGES_MAX, Checkpoint, PopQueue
+from dledger_py.broker.state.pops import MESSAGES_MAX, PopQueue
 from dledger_py.broker.state.queues import QueueRange
 from dledger_py.broker.state.request_modes import RequestMode
 from dledger_py.broker.state.tables import Tables

@@ -3,7 +3,8 @@
 from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.pop.key_scan import key_of
 from dledger_py.broker.state.ordered_pops import NEVER_POPPED, OrderedMessage, OrderedState
-from dledger_py.broker.state.pops import Checkpoint, PopQueue
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
+from dledger_py.broker.state.pops import PopQueue
 from dledger_py.client.messages import Message
 from dledger_py.client.telemetry.probes import Watch
 from dledger_py.embedded.journal import Journal, LitePosition, is_readable_by

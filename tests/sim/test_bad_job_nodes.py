@@ -8,7 +8,8 @@ from chaos.sim.nodes.mix import BAD_JOBS, Feature, Mix, Workload
 from chaos.sim.nodes.run import run
 from dledger_py.broker.pop import redelivered_copies
 from dledger_py.broker.pop.keyed_selection import KeyedSelection
-from dledger_py.broker.state.pops import Checkpoint, PopQueue
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
+from dledger_py.broker.state.pops import PopQueue
 
 APPLICATIONS = Mix.of(Workload.APPLICATIONS, Feature.PRIORITIES, *BAD_JOBS)
 LEASES = Mix.of(Workload.ATTEMPTS, Workload.APPLICATIONS)

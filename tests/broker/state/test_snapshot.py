@@ -41,7 +41,8 @@ from dledger_py.broker.state.names import HALF_TOPIC
 from dledger_py.broker.state.offsets import Offsets
 from dledger_py.broker.state.ordered_pops import OrderedMessage, OrderedQueue, OrderedState
 from dledger_py.broker.state.packed_table import PackedTable
-from dledger_py.broker.state.pops import Checkpoint, PopQueue, Pops
+from dledger_py.broker.state.pop_checkpoints import Checkpoint
+from dledger_py.broker.state.pops import PopQueue, Pops
 from dledger_py.broker.state.put_messages import encode_put_messages
 from dledger_py.broker.state.queues import QueueRange, Queues
 from dledger_py.broker.state.quotas import UserQuotas
