@@ -279,9 +279,7 @@ class PopConsumer:
         if popped is None:
             return None
         self._in_progress[id(popped.message)] = popped
-        if (
-            popped.has_other_tag
-        ):  # It is returned only now, so that it keeps its place in the order.
+        if popped.has_other_tag:  # Returning it earlier would lose its place in the order.
             return_other_tag(self, popped)
             return None
         if self._metrics is not None:
