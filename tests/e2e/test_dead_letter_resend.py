@@ -78,12 +78,14 @@ async def test_a_resent_dead_letter_does_not_displace_waiting_ordered_messages(r
                 await resend_dead_letter(
                     mq, await rocketmq.assert_dead_letter("shop"), "shop", None
                 )
-                (await anext(messages)).ack()
                 first.ack()
                 second = await anext(messages)
                 second.ack()
+                resent = await anext(messages)
+                resent.ack()
 
     assert (b"second", 0) == (second.body, second.reconsume_times)
+    assert b"bad" == resent.body
 
 
 async def test_a_popped_dead_letter_is_resent_to_a_group_that_switched_to_pulling(rocketmq) -> None:
