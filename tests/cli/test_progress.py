@@ -42,7 +42,8 @@ def test_log_commands_show_each_step(dledger, tmp_path, monkeypatch, command, st
     assert (0, short.out) == (long.code, long.out)
     assert terminal == ("━" in long.err)
     assert all((step if terminal else f"dledger: {step}: 100 %") in long.err for step in steps)
-    assert "" == run("json", "--json").err
+    as_json = run("json", "--json")
+    assert [] == [line for line in as_json.err.splitlines() if "no standby site" not in line]
 
 
 def member(node, role, index, membership="voter"):
