@@ -84,7 +84,8 @@ class WorkerConsumer(PopConsumer):
         super().fail_message(message, after_s, reason)
 
     def reject(self, message: Received, reason: str | None = None) -> None:
-        if self.before_reject and (popped := self._in_progress.get(id(message))):
+        popped = self._in_progress.get(id(message))
+        if self.before_reject and popped and not popped.has_other_tag:
             self.before_reject(popped.message, reason)
         super().reject(message, reason)
 
