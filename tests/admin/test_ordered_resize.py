@@ -11,7 +11,7 @@ from attrs import evolve
 
 from dledger_py.admin import GroupsMissing
 from dledger_py.admin.queues import ordered_resize
-from dledger_py.admin.queues.ordered_resize import Resizer, plan, prepare, survey
+from dledger_py.admin.queues.ordered_resize import Resizer, Survey, plan, prepare, survey
 from dledger_py.client import connect
 from dledger_py.client.errors import Indefinite, Refused, ResponseError, SendRefused
 from dledger_py.remoting.commands.json_bodies import encode_body
@@ -88,15 +88,27 @@ async def test_no_key_is_reordered_while_queues_and_groups_come_and_go(tmp_path,
             sent[key].append(number)
             await wait_until(lambda: len(sent[key]) - len(received[key]) < 30)  # Limit the backlog.
 
+    async def note_draining(found, undelivered=Survey.undelivered):
+        if any("T" in leader.broker.context.state.resizes.paused for leader in leaders):
+            draining.set()
+        return await undelivered(found)
+
+    def may_consume():
+        """Keep a backlog, which a moved key would overtake, unless the resize waits for it."""
+        backlog = sum(map(len, sent.values())) - sum(map(len, received.values()))
+        return backlog > 60 or draining.is_set() or done.is_set()
+
     async def consume():
         async for message in consumer:
-            await trio.sleep(0.01)  # A backlog is what a moved key would overtake.
+            await wait_until(may_consume)
             received[message.group].append(int(message.body))
             message.ack()
 
     async with open_groups(tmp_path) as site:
         await site.create("T", "a", queues=2, order=True)
-        done = trio.Event()
+        done, draining = trio.Event(), trio.Event()
+        monkeypatch.setattr(Survey, "undelivered", note_draining)
+        leaders = [await group.wait_leader() for group in site.groups.values()]
         async with (
             site.client.consumer("billing", "T", ordered=True) as consumer,
             trio.open_nursery() as nursery,
@@ -106,10 +118,11 @@ async def test_no_key_is_reordered_while_queues_and_groups_come_and_go(tmp_path,
                 for key in "pqrstu":
                     producers.start_soon(produce, key)
                 for options, after in (("-w 3 --add b", "a:3;b:3"), ("--remove a", "b:3")):
-                    total = sum(map(len, sent.values())) + 30
+                    total = sum(map(len, sent.values())) + 70
                     await wait_until(lambda total=total: sum(map(len, sent.values())) > total)
                     result = await site.run(f"resizeTopic -t T {options} --route-wait 0.5")
                     assert f"T is open with {after}" in result.stdout
+                    draining = trio.Event()
                 done.set()
             await wait_until(
                 lambda: sum(map(len, received.values())) >= sum(map(len, sent.values()))

@@ -3,7 +3,6 @@
 from contextlib import asynccontextmanager
 
 import pytest
-import trio
 from attrs import evolve
 
 from dledger_py.broker.admin.runtime_table import RuntimeTable
@@ -99,21 +98,26 @@ async def test_the_logged_preference_overrides_the_setting_without_a_back_off(tm
 async def test_a_handover_by_preference_waits_for_a_successor_that_is_slow_to_prepare(
     tmp_path, monkeypatch
 ):
-    prepared = []
+    prepared, timeouts_s, prepare = [], [], leadership.Leadership.prepare
 
-    async def prepare_slowly(loader):
-        await trio.sleep(leadership.PREPARE_TIMEOUT_S + 0.2)  # This is the simulated disk.
+    async def record_timeout(self, successor, timeout_s):
+        timeouts_s.append(timeout_s)
+        await prepare(self, successor, timeout_s)
+
+    async def record_role(loader):
         prepared.append(loader.ledger.view.role)
 
     async with brokers(tmp_path, 2) as group:
         await group.start()
         await group.wait_initialised()
         (follower,) = await group.wait_followers()
-        monkeypatch.setattr(DeduplicationLoader, "prepare", prepare_slowly)
+        monkeypatch.setattr(DeduplicationLoader, "prepare", record_role)
+        monkeypatch.setattr(leadership.Leadership, "prepare", record_timeout)
         await change(await group.wait_leader(), change="prefer", node=follower.node)
         await group.wait_until(lambda: follower.leads)
 
-    assert ["follower"] == prepared
+    assert "follower" == prepared[0]
+    assert timeouts_s[0] > leadership.PREPARE_TIMEOUT_S
 
 
 async def test_a_learner_that_could_not_serve_clients_is_not_swapped_in(tmp_path, monkeypatch):
