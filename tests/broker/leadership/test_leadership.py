@@ -1,7 +1,7 @@
 """Tests of forwarding writes to the leader, including retries and timeouts."""
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from types import SimpleNamespace
 
@@ -156,6 +156,35 @@ async def test_the_leaders_response_is_returned_unchanged() -> None:
     assert {"queueOffset": "7"} == answer.fields
     assert (b"message", "1", 0) == (request.body, request.fields["producerGroup"], request.flag)
     assert ("n0", "10.0.0.9:54321") == (request.fields[FORWARDED_BY], request.fields[BORN_HOST])
+
+
+@pytest.mark.parametrize("steps", range(4))
+async def test_writes_are_forwarded_again_after_the_actor_has_crashed(steps) -> None:
+    """Writes arrive at every step of the restart, and some of them wait for the dial lock."""
+
+    async def crash() -> None:
+        raise ValueError("a bug")
+
+    async with server() as leader:
+        leader.handlers[FORWARD] = responding_with(0)
+        async with gate(leader) as member:
+            shared = member.leadership._nursery
+            crashed = shared.current
+            member.relay()
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            crashed.start_soon(crash)
+            for number in range(2, 22):
+                member.client = Connection(number)
+                with suppress(TooBusy):
+                    member.relay()
+                await trio.lowlevel.checkpoint()
+            await wait_until(lambda: shared.current not in (None, crashed))
+            answer = await member.answer(body=b"after")
+
+    assert 0 == answer.code
+    assert b"after" in [request.body for request in leader.requests]
+    assert 0 == member.leadership.in_flight
 
 
 async def test_a_request_that_would_outgrow_a_frame_does_not_break_the_link() -> None:
