@@ -234,13 +234,17 @@ class ResetHandler:
         return search.deferred
 
     def _checked_offset(self, request: ResetOffsets, offset: int) -> int:
-        """Return `offset`. **Raises** Refused if it is outside the range of the queue."""
+        """Return the target of a reset. **Raises** Refused if it is outside the queue.
+
+        RocketMQ also accepts the offset after the end. It is treated as the end, because it would
+        otherwise skip the next message.
+        """
         topic, queue_id = request.topic, request.queue_id
         first = self.broker.queues.min_offset(topic, queue_id)
         end = self.broker.queues.next_offset(topic, queue_id)
-        if not first <= offset <= end + 1:  # These are RocketMQ's bounds.
+        if not first <= offset <= end + 1:
             raise Refused(f"Target offset {offset} not in consume queue range [{first}-{end}]")
-        return offset
+        return min(offset, end)
 
     def _continue_search(self, search: _Search) -> None:
         """Search the next few queues, then either finish or yield to other requests."""

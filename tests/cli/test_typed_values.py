@@ -122,6 +122,8 @@ def test_a_dry_run_predicts_a_reset_and_changes_nothing(run, cluster, create_top
             (f"{reset} -s 0", (end, first, 3, 0)),
             (f"{reset} -s {in_an_hour_s}", (first, end, 0, 3)),
             (f"{reset} -q 0 -o {second}", (end, second, 2, 0)),
+            (f"{reset} -q 0 -o {end + 1}", (second, end, 0, 2)),
+            (f"{reset} -q 0 -o {second}", (end, second, 2, 0)),
         ],
     )
 

@@ -82,7 +82,7 @@ async def preview_reset(
         after: int | None = end
         if offset != NO_OFFSET and queue_id >= 0:
             reply = await admin.ask(addresses[broker], GetMinOffset(topic=topic, queue_id=number))
-            after = _checked(offset, reply.header.offset, end + 1)  # These are RocketMQ's bounds.
+            after = min(_checked(offset, reply.header.offset, end + 1), end)  # As on the broker.
         elif at_ms >= 0 and number == ALL_LITE_TOPICS:
             after = None
         elif at_ms >= 0:

@@ -21,7 +21,9 @@ from dledger_py.remoting.commands.resets import (
 )
 from dledger_py.remoting.commands.send import SendMessage
 from dledger_py.remoting.commands.topics import CreateTopic, DeleteTopic
+from dledger_py.remoting.wire.message import decode_records
 from tests.broker.harness import BrokerHarness, header
+from tests.broker.pop.pop_harness import PopHarness, pop
 
 GROUP = "shop"
 START_MS = 1_700_000_000_000
@@ -110,7 +112,7 @@ def moved(harness: BrokerHarness, request: PullMessage, **how) -> tuple[int, int
         (reset(45, queue_id=0), {0: 5}),
         (reset(45, queue_id=0, offset=-1), {0: 5}),
         (reset(45, queue_id=0, offset=3), {0: 3}),
-        (reset(45, queue_id=0, offset=11), {0: 11}),
+        (reset(45, queue_id=0, offset=11), {0: 10}),
         (reset(-1, queue_id=1), {1: 1}),
     ],
     ids=str,
@@ -118,6 +120,14 @@ def moved(harness: BrokerHarness, request: PullMessage, **how) -> tuple[int, int
 def test_a_reset_chooses_the_expected_offsets(harness, request_, found) -> None:
     assert found == targets(harness.ask(request_))
     assert found == {q: committed(harness, q) for q in (0, 1) if committed(harness, q) is not None}
+
+
+@pytest.mark.parametrize("read", [pull(10), pop(queue_id=0)], ids=["pull", "pop"])
+def test_a_reset_to_one_past_the_end_does_not_skip_the_next_message(tmp_path, read) -> None:
+    harness = with_messages(PopHarness(tmp_path))
+    harness.ask(reset(queue_id=0, offset=11))
+    harness.ask(SendMessage(producer_group="p", topic="orders", queue_id=0), b"next")
+    assert [b"next"] == [record.body for record in decode_records(harness.ask(read).body)]
 
 
 @pytest.mark.parametrize(
