@@ -151,6 +151,7 @@ class EffectPerformer:
                 broker.registrar.changed(shared)
                 self.peers.changed(shared, peer=peer)  # It may now need their subscribers.
             case SubscribersAdded(topics):
+                broker.new_subscriptions.forget_recorded(topics)
                 self.peers.changed(topics)
             case GroupsChanged(groups):
                 for group in groups:

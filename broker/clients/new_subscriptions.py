@@ -1,11 +1,14 @@
-"""Records on the leader that a consumer group has subscribed to a topic.
+"""Records that a consumer group has subscribed to a topic.
 
 A subscription to a topic without history (see `state.positions`) is proposed immediately.
 Otherwise, the group may be new only to this broker group, so the subscription waits until
 `new_group_checks` has queried the others.
+
+A consumer may stop before any leader has recorded its subscription. Every member therefore
+remembers the unrecorded subscriptions that it sees in heartbeats, and proposes them if elected.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -14,15 +17,25 @@ from attrs import define, field
 
 from dledger_py.broker.clients.client_table import ConsumerGroup
 from dledger_py.broker.errors import NoLeader
+from dledger_py.broker.indexed_dict import IndexedDict
 from dledger_py.broker.proposing.proposer import Proposer
 from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.offsets import Subscribe
 from dledger_py.broker.state.positions import history_end_for_new_group, needs_subscription
 from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.broker.state.tables import Tables
+from dledger_py.limits import has_room
 from dledger_py.remoting.commands.heartbeats import MessageModel
 
 ROWS_PER_ENTRY_MAX: Final = 1_000  # With maximum-length names, a full entry is 250 kB.
+
+UNRECORDED_MAX: Final = 10_000
+"""The limit on remembered subscriptions, which the consumer groups share."""
+
+UNRECORDED_MS: Final = 60_000
+"""When a follower forgets a subscription that its leader has not recorded. A much later election
+must not re-create a consumer group that has been deleted since.
+"""
 
 Callback = Callable[[Exception | None], None]
 """A callback that receives None on success, or the error to send to the client."""
@@ -54,16 +67,50 @@ class NewSubscriptions:
     waiting: dict[tuple[str, str], WaitingSubscription] = field(factory=dict, init=False)
     added: trio.Event = field(factory=trio.Event, init=False)
     """Set when a subscription starts to wait."""
+    unrecorded: IndexedDict[tuple[str, str], int] = field(factory=IndexedDict, init=False)
+    """When a heartbeat announced each (group, topic) pair, on the monotonic clock."""
+
+    def remember(self, groups: Iterable[ConsumerGroup], now_ms: int) -> None:
+        """Keep these groups' subscriptions until they are recorded. Any member may call this."""
+        unrecorded = self.unrecorded
+        for pair in self._needed(groups):
+            used = unrecorded.count_with(0, pair[0])
+            if has_room(UNRECORDED_MAX, total=len(unrecorded), used=used):
+                unrecorded[pair] = now_ms
+
+    def forget_recorded(self, topics: Iterable[str]) -> None:
+        """Forget the subscriptions that have been recorded, so that an operator can end them."""
+        for topic in topics:
+            for pair in self.unrecorded.keys_with(1, topic):
+                if not needs_subscription(self._state, *pair):
+                    del self.unrecorded[pair]
+
+    def expire(self, now_ms: int) -> None:
+        """Forget the subscriptions that a leader has had enough time to record."""
+        for pair, seen_ms in list(self.unrecorded.items()):
+            if now_ms - seen_ms > UNRECORDED_MS:
+                del self.unrecorded[pair]
 
     def add_connected(self, groups: Iterable[ConsumerGroup]) -> None:
         """Record the subscriptions that these groups' consumers list in their heartbeats."""
-        rows = (
-            self._row(group.name, topic)
+        self._add_all(self._needed(groups))
+
+    def add_all_known(self, groups: Iterable[ConsumerGroup]) -> None:
+        """Like `add_connected`, but include the subscriptions of consumers that have stopped."""
+        remembered = [pair for pair in self.unrecorded if needs_subscription(self._state, *pair)]
+        self._add_all(dict.fromkeys([*remembered, *self._needed(groups)]))
+
+    def _needed(self, groups: Iterable[ConsumerGroup]) -> Iterator[tuple[str, str]]:
+        return (
+            (group.name, topic)
             for group in groups
             if group.message_model is MessageModel.CLUSTERING
             for topic in group.subscriptions
             if needs_subscription(self._state, group.name, topic)
         )
+
+    def _add_all(self, pairs: Iterable[tuple[str, str]]) -> None:
+        rows = (self._row(*pair) for pair in pairs)
         ready = (row for row in rows if self._wait_if_unsure(row) is None)
         while batch := tuple(islice(ready, ROWS_PER_ENTRY_MAX)):
             self.propose(batch)

@@ -387,6 +387,7 @@ class ClientSharing(SupervisedTask):
             # Create the group here if necessary, because the member that reported the client may be
             # a follower.
             ensure_groups(broker, (shared_client.group,))
+            broker.new_subscriptions.remember(changes.changed, now_ms)
             if broker.leadership.leads:
                 broker.new_subscriptions.add_connected(changes.changed)
 

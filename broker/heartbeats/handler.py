@@ -150,6 +150,7 @@ class HeartbeatHandler:
             is_complete = is_complete and not broker.config.stable_address
             return Response(HeartbeatReply(subscription_changed=not is_complete))
         changes = broker.client_table.beat(data, client, heartbeat_ms)
+        broker.new_subscriptions.remember(changes.changed, heartbeat_ms)
         if not is_proxied:  # A proxy's connection also carries other consumers' requests.
             self._release_unsubscribed_polls(connection, data, changes)
             self.relayed.beat(connection)
@@ -269,7 +270,8 @@ class HeartbeatHandler:
         The member could not do so when the heartbeats arrived, because it was a follower.
         """
         consumers = self.broker.client_table.consumer_groups()
-        ensure_groups(self.broker, (group.name for group in consumers))
+        stopped = [group for group, _topic in self.broker.new_subscriptions.unrecorded]
+        ensure_groups(self.broker, [*(group.name for group in consumers), *stopped])
         self._record_subscriptions()
 
     def expire(self) -> None:
@@ -278,10 +280,15 @@ class HeartbeatHandler:
         self.pop_owners.expire_orphaned()
         self.relayed.check_links()
         self._record_subscriptions()  # A proposal may have failed, or the feature level has risen.
+        if self.broker.leadership.leads or self._follows_leader():
+            self.broker.new_subscriptions.expire(self.broker.monotonic_ms())
+
+    def _follows_leader(self) -> bool:
+        return self.broker.view().leader not in (None, self.broker.config.node)
 
     def _record_subscriptions(self) -> None:
         if self.broker.leadership.leads:
-            self.broker.new_subscriptions.add_connected(self.broker.client_table.consumer_groups())
+            self.broker.new_subscriptions.add_all_known(self.broker.client_table.consumer_groups())
 
     def _without_rejected_groups(self, heartbeat: HeartbeatData) -> HeartbeatData:
         consumers = heartbeat.consumer_data_set

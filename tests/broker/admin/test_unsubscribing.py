@@ -4,11 +4,19 @@ import pytest
 
 from dledger_py.admin import Admin
 from dledger_py.broker.state.change_times import SUBSCRIPTION, subscription_name
+from dledger_py.broker.state.codec import encode_command
 from dledger_py.broker.state.commands.locks import LockQueues
-from dledger_py.broker.state.commands.offsets import CommitOffsets, ResetOffsets
+from dledger_py.broker.state.commands.offsets import (
+    CommitOffsets,
+    ResetOffsets,
+    Subscribe,
+    Unsubscribe,
+)
 from dledger_py.broker.state.feature_level import UNSUBSCRIBING
 from dledger_py.broker.state.readers import readers_of, topics_read_by
+from dledger_py.broker.state.subscribers import SubscriberRow
 from dledger_py.client import ResponseError
+from dledger_py.ledger.machine import RoleView
 from dledger_py.remoting.commands.clients import Heartbeat
 from dledger_py.remoting.commands.groups import CreateGroup, GroupConfig, UnsubscribeGroup
 from dledger_py.remoting.commands.heartbeats import (
@@ -186,3 +194,48 @@ async def test_every_broker_group_is_changed_unless_one_of_them_refuses(tmp_path
 
         assert 2 == await admin.unsubscribe(GROUP, TOPIC)
         assert [[], []] == [readers_of(state, TOPIC) for state in states]
+
+
+def visit_follower(harness, group):
+    """Start and stop a consumer while this member is not the leader."""
+    harness.leadership.leads = False
+    harness.ledger.view = RoleView(role="follower", term=7, leader=None, ready=False)
+    consumer = harness.connect()
+    harness.beat(group, TOPIC, by=consumer)
+    consumer.close()
+
+
+def elect(harness):
+    harness.leadership.leads = True
+    harness.heartbeats.role_changed()
+    harness.end_iteration()
+
+
+def test_a_consumer_that_stops_before_a_leader_is_elected_subscribes(harness):
+    visit_follower(harness, "brief")
+    harness.ticks_ms += 3_600_000
+    harness.heartbeats.expire()
+    elect(harness)
+    assert "brief" in readers_of(harness.machine, TOPIC)
+    assert "brief" in harness.machine.groups
+
+
+def test_a_new_leader_does_not_restore_a_subscription_that_has_ended(harness):
+    visit_follower(harness, "brief")
+    row = SubscriberRow("brief", TOPIC, harness.now_ms, ())
+    for command in (
+        Subscribe(stamped_ms=harness.now_ms, rows=(row,)),
+        Unsubscribe(stamped_ms=harness.now_ms, group="brief", topic=TOPIC),
+    ):
+        harness.ledger.apply(encode_command(command))
+    elect(harness)
+    assert "brief" not in readers_of(harness.machine, TOPIC)
+
+
+def test_a_follower_forgets_a_consumer_that_the_leader_never_saw(harness):
+    visit_follower(harness, "brief")
+    harness.ledger.view = RoleView(role="follower", term=8, leader="n1", ready=False)
+    harness.ticks_ms += 3_600_000
+    harness.heartbeats.expire()
+    elect(harness)
+    assert "brief" not in readers_of(harness.machine, TOPIC)
