@@ -3,7 +3,7 @@
 A lite pop is an ordered pop (see `operation`) whose queues are lite topics.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 
 from attrs import define, field
@@ -18,6 +18,7 @@ from dledger_py.broker.pop.selected import QueueQuery
 from dledger_py.broker.produce.message_types import LITE, topic_type
 from dledger_py.broker.state.lite_subscriptions import LiteClient
 from dledger_py.broker.state.lite_topics import LiteTopic
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.remoting.commands.attribute_names import LITE_PARENT, MESSAGE_TYPE
 from dledger_py.remoting.commands.lite import lite_queue_name
 from dledger_py.remoting.commands.pop import (
@@ -71,6 +72,19 @@ class LiteQueues(PopQueues):
         is_bound = state.groups.options(request.consumer_group).lite_parent == request.topic
         return is_bound and topic_type(state.topics.get(request.topic)) == LITE
 
+    def has_lost(self, request: PopMessage, group_queues: Iterable[GroupQueue]) -> bool:
+        """Check whether a subscription has ended while the messages were being leased or read."""
+        client, parent = (request.consumer_group, lite_client_id(request) or ""), request.topic
+        return not all(
+            self._is_subscribed(client, parent, _lite_name(group_queue, parent))
+            for group_queue in group_queues
+        )
+
+    def _is_subscribed(self, client: LiteClient, parent: str, name: str) -> bool:
+        state = self.broker.state
+        is_wildcard = state.groups.options(client[0]).is_wildcard
+        return is_wildcard or name in state.lite_subscriptions.names(client, parent)
+
     def queries(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter
     ) -> Iterator[QueueQuery]:
@@ -100,9 +114,8 @@ class LiteQueues(PopQueues):
         state, group = self.broker.state, client[0]
         repeated = {}
         for group_queue in state.pops.lite_queues_of_attempt(attempt_id):
-            name = group_queue[1].removeprefix(lite_queue_name(parent, ""))
-            is_wildcard = state.groups.options(group).is_wildcard
-            is_subscribed = is_wildcard or name in state.lite_subscriptions.names(client, parent)
+            name = _lite_name(group_queue, parent)
+            is_subscribed = self._is_subscribed(client, parent, name)
             row = state.lite_topics.get(parent, name)
             if group_queue[0] == group and is_subscribed and row is not None:
                 repeated[name] = row
@@ -110,3 +123,7 @@ class LiteQueues(PopQueues):
 
     def count_left(self, request: PopMessage | PeekMessage, message_filter: MessageFilter) -> int:
         return 0  # The response to a lite pop has no such count.
+
+
+def _lite_name(group_queue: GroupQueue, parent: str) -> str:
+    return group_queue[1].removeprefix(lite_queue_name(parent, ""))

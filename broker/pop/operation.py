@@ -484,7 +484,8 @@ class PopOperation:
         if broker.guard.checks:
             for result, body in zip(results, bodies, strict=True):
                 check_popped_access(broker, self.context, result.part.group_queue[1], body)
-        if self.sequences.is_abandoned(request):
+        leased_queues = (result.part.group_queue for result in results)
+        if self.sequences.is_abandoned(request) or self.queues.has_lost(request, leased_queues):
             self.owners.release_undelivered(self._pops)
             self._respond_empty("the consumer has left")
             return

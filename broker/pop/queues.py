@@ -2,7 +2,7 @@
 
 import math
 import random
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
@@ -33,6 +33,7 @@ from dledger_py.broker.produce.message_types import PRIORITY, is_fifo, topic_typ
 from dledger_py.broker.state import names
 from dledger_py.broker.state.feature_level import KEYED_POPS
 from dledger_py.broker.state.names import DERIVED_TOPIC_LENGTH_MAX
+from dledger_py.broker.state.pops import GroupQueue
 from dledger_py.broker.state.positions import needs_subscription
 from dledger_py.remoting.commands.heartbeats import TAG_EXPRESSION
 from dledger_py.remoting.commands.pop import (
@@ -164,6 +165,10 @@ class PopQueues:
         state, group, topic = self.broker.state, request.consumer_group, request.topic
         is_known = topic in state.topics and group in state.groups
         return is_known and not needs_subscription(state, group, topic)
+
+    def has_lost(self, request: PopMessage, group_queues: Iterable[GroupQueue]) -> bool:
+        """Check whether the consumer has lost its right to one of the queues that it has leased."""
+        return False
 
     def queries(
         self, request: PopMessage | PeekMessage | Notification, message_filter: MessageFilter

@@ -5,8 +5,15 @@ import pytest
 from dledger_py.broker.pop import lite_clients
 from dledger_py.broker.state.commands import lite as lite_commands
 from dledger_py.remoting.commands.lite import OffsetOption, OffsetType, SubscriptionAction
-from tests.broker.pop.ordering_harness import LITE_GROUP, PARENT, OrderingHarness
+from tests.broker.pop.ordering_harness import (
+    LITE_GROUP,
+    PARENT,
+    OrderingHarness,
+    lite_deliveries,
+    lite_pop,
+)
 
+ADD = SubscriptionAction.PARTIAL_ADD
 REMOVE, REPLACE = SubscriptionAction.PARTIAL_REMOVE, SubscriptionAction.COMPLETE_ADD
 
 
@@ -58,6 +65,35 @@ def test_an_evicted_client_is_notified_and_keeps_its_messages_in_flight(with_lit
     assert (names(harness, "x"), harness.pop_lite("y")) == ("b", [])
     harness.ack_lite(in_flight)
     assert harness.consume_lite("y") == [b"a2"]
+
+
+@pytest.mark.parametrize("step", ["lease", "read"])
+@pytest.mark.parametrize("client, action", [("y", ADD), ("x", REMOVE)], ids=["evicted", "left"])
+def test_a_pop_in_progress_delivers_nothing_after_its_subscription_has_ended(
+    with_lite, client, action, step
+):
+    harness = with_lite(sub_model="Exclusive")
+    harness.subscribe("x", "a", "b")
+    harness.send_lite("a1 b1")
+    old, harness.ledger.cached = harness.connect(), step == "lease"
+    (harness.put if step == "lease" else harness.ask)(lite_pop("x"), by=old)
+    harness.apply(
+        lite_commands.ChangeLiteSubscription(
+            stamped_ms=harness.now_ms,
+            group=LITE_GROUP,
+            client_id=client,
+            parent=PARENT,
+            action=action.value,
+            names=("a",),
+        )
+    )
+    harness.ledger.cached = True
+    harness.cold_reads.run()
+    harness.end_iteration()
+    assert lite_deliveries(old.answers[0]) == []
+    harness.subscribe("y", "a")
+    received = harness.pop_lite("y") + harness.pop_lite("x")
+    assert [(delivery.body, delivery.failures) for delivery in received] == [(b"a1", 0), (b"b1", 0)]
 
 
 @pytest.mark.parametrize("event", ["exclusive", "unsubscribe"])
