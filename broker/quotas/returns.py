@@ -8,7 +8,9 @@ Another member may have delivered the message: a follower, or the previous leade
 too low, the messages that follow the group's committed offsets are therefore presumed to have been
 delivered. They are charged to the receive quotas, as if this member had delivered them.
 
-Invariant: Every byte of credit has been charged to the receive quotas.
+Invariant: Every byte of credit has been charged to the receive quotas. A user without a receive
+quota can earn any amount, so the rate of its exempt returns is limited instead. Sends do not count
+towards that limit, so a busy producer cannot stall the user's consumers.
 
 A consumer that cannot return a message cannot commit its offset. The presumption is needed because
 Java consumers send a copy precisely when a send-back has failed, often after a leader change. A
@@ -24,9 +26,10 @@ from typing import Final
 from attrs import define, field
 
 from dledger_py.broker.errors import ArchiveUnavailable
-from dledger_py.broker.quotas.budgets import Budgets, longest_wait
+from dledger_py.broker.quotas.budgets import Budget, Budgets, QuotaKey, longest_wait
 from dledger_py.broker.state import names
 from dledger_py.broker.state.pops import IN_FLIGHT_MAX
+from dledger_py.broker.state.quotas import Quota
 from dledger_py.broker.state.tables import Tables
 from dledger_py.broker.store.consume_queues import ConsumeQueues
 from dledger_py.remoting.commands.send import SendMessage
@@ -46,6 +49,12 @@ COPY_GROWTH_MAX: Final = 3
 again, and add about 250 bytes of properties to a record that may have only 200.
 """
 
+RATE_FACTOR: Final = 3
+"""How many times its send quota a user without a receive quota may return."""
+
+RATE_MIN: Final = Quota(messages_per_second=1_000, bytes_per_second=1024 * 1024)
+"""The lowest such limit, because a user that only consumes may have a tiny send quota."""
+
 _LOOKUP_MESSAGES: Final = 256  # The units that are read from a consume queue at a time.
 _PRODUCER_DELAYS: Final = (None, "0", "1", "2")  # Apache's consumers request level 3 or higher.
 
@@ -59,6 +68,7 @@ class _Credit:
     """The bytes that were added in the current period."""
     presumed_until: dict[tuple[str, str, int], int] = field(factory=dict)
     """The offset up to which messages have been presumed delivered, by group, topic and queue."""
+    rate_limit: Budget | None = None
 
     def add(self, size_bytes: int) -> None:
         self.size_bytes += size_bytes
@@ -88,18 +98,25 @@ class Returns:
             return False
         topics = (props.find(request.properties, props.RETRY_TOPIC) or "", request.topic)
         group = names.group_of_retry_topic(request.topic)
-        return self.exempt(user, group, topics, size_bytes // COPY_GROWTH_MAX)
+        return self.exempt(user, group, topics, size_bytes, growth=COPY_GROWTH_MAX)
 
-    def exempt(self, user: str, group: str, topics: Iterable[str], size_bytes: int) -> bool:
+    def exempt(
+        self, user: str, group: str, topics: Iterable[str], size_bytes: int, *, growth: int = 1
+    ) -> bool:
         """Spend credit on a message from one of `topics`. Return False if it counts as a send."""
         credit = self._credit_of(user)
         if credit is None:
             return True
-        if credit.size_bytes < size_bytes:
-            self._presume_deliveries(credit, user, group, topics, size_bytes)
-        if credit.size_bytes < size_bytes:
+        rate_limit, cost_bytes = self._rate_limit(credit, user), size_bytes // growth
+        if rate_limit is not None and rate_limit.wait_ms():
             return False
-        credit.size_bytes -= size_bytes
+        if credit.size_bytes < cost_bytes:
+            self._presume_deliveries(credit, user, group, topics, cost_bytes)
+        if credit.size_bytes < cost_bytes:
+            return False
+        credit.size_bytes -= cost_bytes
+        if rate_limit is not None:
+            rate_limit.charge(1, size_bytes)
         return True
 
     def expire(self) -> None:
@@ -120,6 +137,19 @@ class Returns:
         if credit is None:
             credit = self._credits[user] = _Credit()
         return credit
+
+    def _rate_limit(self, credit: _Credit, user: str) -> Budget | None:
+        """Return the refilled budget for exempt returns, or None if a receive quota limits them."""
+        quotas, now_ms = self._state.user_quotas, self._budgets.monotonic_ms()
+        send_quota = quotas.get(user, "send")
+        if send_quota is None or quotas.get(user, "receive") is not None:
+            return None
+        rates = zip(send_quota, RATE_MIN, strict=True)
+        quota = Quota(*(rate and max(RATE_FACTOR * rate, rate_min) for rate, rate_min in rates))
+        if credit.rate_limit is None or credit.rate_limit.quota != quota:
+            credit.rate_limit = Budget(QuotaKey("user", user, "send"), quota, now_ms)
+        credit.rate_limit.refill(now_ms)
+        return credit.rate_limit
 
     def _presume_deliveries(
         self, credit: _Credit, user: str, group: str, topics: Iterable[str], needed_bytes: int

@@ -134,6 +134,21 @@ def test_a_message_cannot_be_returned_over_and_over(broker, shop, give_back):
     assert Code.SYSTEM_BUSY == shop.answers[-1].code or broker.context.quotas.busy
 
 
+@returns
+@pytest.mark.parametrize("receive_quota", [None, 10**9])
+def test_returns_are_limited_for_a_user_without_a_receive_quota(
+    broker, shop, give_back, receive_quota
+):
+    limit(broker, "user", "shop", size=receive_quota, direction="receive")
+    broker.send(bytes(200_000))
+    returned = []
+    for _second in range(2):
+        records = [decode_records(broker.ask(pull(), by=shop).body)[0] for _ in range(10)]
+        returned.append(sum(give_back(broker, shop, record) for record in records))
+        advance(broker, 1200)
+    assert returned == ([10, 10] if receive_quota else [6, 6])
+
+
 def test_presumed_deliveries_count_against_the_receive_quota(broker, shop):
     broker.send(*[BODY] * 20)
     commit(broker, 0)
