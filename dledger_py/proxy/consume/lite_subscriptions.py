@@ -31,7 +31,6 @@ from dledger_py.remoting.commands.lite import (
     SubscriptionChange,
     SubscriptionChanges,
 )
-from dledger_py.remoting.wire.codes import ResponseCode
 
 NAMES_MAX: Final = 100_000  # per request; a broker group cannot hold more subscriptions than this
 REMOVAL_TIMEOUT_S: Final = 2.0  # Clients wait 3 s for the response to their termination request.
@@ -83,8 +82,7 @@ class LiteSubscriptionHandler:
             try:
                 await self.proxy.brokers.call(caller, broker, ChangeLiteSubscriptions(), body)
             except ProxyError as error:
-                is_invalid = error.broker_code == ResponseCode.INVALID_PARAMETER
-                errors.append(ProxyError(pb.BAD_REQUEST, str(error)) if is_invalid else error)
+                errors.append(error)
 
         async with trio.open_nursery() as nursery:
             for broker in brokers:

@@ -26,6 +26,12 @@ INTENDED = (
         "the mistake is the client's; Apache's says INTERNAL_SERVER_ERROR",
     ),
     Intended(
+        "RecallMessage: late",
+        CODE,
+        "BAD_REQUEST",
+        "repeating the call cannot help; Apache's says INTERNAL_SERVER_ERROR",
+    ),
+    Intended(
         "ReceiveMessage: illegal tags",
         MESSAGE,
         "expression format is not correct",
@@ -162,6 +168,12 @@ LITE_INTENDED = (
         MESSAGE,
         ".* (is not a lite group|receives all lite topics).*",
         "our message explains what is wrong with the group",
+    ),
+    Intended(
+        "SyncLiteSubscription: wildcard, add",
+        CODE,
+        "BAD_REQUEST",
+        "this is the client's mistake, but Apache's reports INTERNAL_SERVER_ERROR",
     ),
     Intended(
         "SyncLiteSubscription: empty offset option",
