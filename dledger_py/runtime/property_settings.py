@@ -22,6 +22,11 @@ from dledger_py.runtime.settings import FileSetting, Key, TranslatedFile
 TYPO_RATIO: Final = 0.8
 """The similarity above which an unknown key is treated as a misspelling of a known one."""
 
+IGNORED_TYPO_RATIO: Final = 0.9
+"""The same for a key that matches a pattern of ignored keys. It is higher, because real keys can be
+similar too: `storePathDLedgerCommitLog` scores 0.84 against `storePathCommitLog`.
+"""
+
 UNKNOWN_SHOWN_MAX: Final = 20
 
 _ONLY_TOML: Final = re.compile(r"^\s*(\[|\w+_\w+\s*=)", re.MULTILINE)
@@ -155,11 +160,12 @@ class PropertyFormat:
                     None,
                 )
                 if ignored_keys is None:
+                    self._reject_typo(properties.entries[key], TYPO_RATIO)
                     unknown_keys.append(key)
                 else:
+                    if key not in ignored_keys.pattern.split("|"):
+                        self._reject_typo(properties.entries[key], IGNORED_TYPO_RATIO)
                     reasons.setdefault(ignored_keys.reason, []).append(key)
-        for key in unknown_keys:
-            self._reject_typo(properties.entries[key])
         self.combine(properties)
         properties.notes += [f"{', '.join(keys)}: {reason}" for reason, keys in reasons.items()]
         if unknown_keys:
@@ -168,9 +174,10 @@ class PropertyFormat:
                 f"ignoring keys that are not RocketMQ server settings: {key_list}"
             )
 
-    def _reject_typo(self, entry: Property) -> None:
+    def _reject_typo(self, entry: Property, ratio: float) -> None:
         known_keys = [*self.key_mappings, *self.combined]
-        similar_keys = difflib.get_close_matches(entry.key, known_keys, n=1, cutoff=TYPO_RATIO)
+        similar_keys = [key for key in known_keys if key.lower() == entry.key.lower()]
+        similar_keys += difflib.get_close_matches(entry.key, known_keys, n=1, cutoff=ratio)
         if similar_keys:
             raise ValueError(
                 f"line {entry.line}: unknown key {entry.key}; did you mean {similar_keys[0]}?"

@@ -153,6 +153,10 @@ def test_name_servers_can_be_set_in_the_environment_as_in_rocketmq(load) -> None
         ),
         (MEMBER.replace("dLegerSelfId=n1", ""), "enableDLegerCommitLog requires dLegerSelfId"),
         ("brokerNmae=a\nlistenPort=1", "line 1: unknown key brokerNmae; did you mean brokerN"),
+        ("flushDiskTyp=SYNC_FLUSH", "unknown key flushDiskTyp; did you mean flushDiskType"),
+        ("flushdisktype=SYNC_FLUSH", "did you mean flushDiskType"),
+        ("authenticationEnable=true", "did you mean authenticationEnabled"),
+        ("storePathRootDri=/data", "did you mean storePathRootDir"),
         ("fileReservedTime=48 # h", "line 1: fileReservedTime = '48 # h': a comment must be on"),
         ("brokerClusterName=Orders  # ours", "a comment must be on its own line"),
         ("brokerName=\nlistenPort=1", "line 1: brokerName has no value; remove the line"),
@@ -193,6 +197,13 @@ def test_the_format_of_a_file_is_recognised_by_its_content(load) -> None:
         .config.groups[0]
         .broker_name
     )
+
+
+@pytest.mark.parametrize(
+    "key", ["brokerIP2", "brokerConfigPath", "storePathDLedgerCommitLog", "mappedFileSizeTimerLog"]
+)
+def test_an_ignored_key_may_resemble_a_translated_one(load, key: str) -> None:
+    assert any(key in note for note in load(f"brokerName=a\n{key}=1").notes)
 
 
 def test_a_mixture_of_both_formats_is_rejected(load) -> None:
