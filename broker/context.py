@@ -212,6 +212,11 @@ class BrokerContext:
         self.long_polls = LongPolls(on_hold=self._wake_ticker)
         self.pull_pacer = PullPacer(self.long_polls, self.queues)
         self.lost_pulls = LostPulls(self.client_table)
+        self.queues_popped_whole: set[tuple[str, str, int]] = set()
+        """The queues that hold message groups, but whose latest ordered pop was not keyed.
+
+        Only the leader knows them, because a pop that is blocked writes nothing to the log.
+        """
         self.held_pops = HeldPops(
             environment=self.environment,
             limits=self.limits,

@@ -20,6 +20,7 @@ from dledger_py.broker.errors import ArchiveUnavailable, MessagesTrimmed
 from dledger_py.broker.message_states import leases, lite_progress
 from dledger_py.broker.message_states.delayed import DelayedCounts, DelayedMessages, state_for_group
 from dledger_py.broker.message_states.positions import (
+    is_blocked_by_any_key,
     is_unread,
     may_consume,
     pull_offsets,
@@ -177,7 +178,11 @@ class _GroupCount:
             row.add_ready(gaps.count(pulled, end), (topic, queue_id, pulled))
         else:
             return
-        if is_unread(self.broker, topic, queue_id) or not is_allowed:
+        if (
+            is_unread(self.broker, topic, queue_id)
+            or not is_allowed
+            or is_blocked_by_any_key(self.broker, group_queue)
+        ):
             row.block_ready()
         self._rows[names.popped_topic(group, topic)].extend(row)
 

@@ -28,6 +28,14 @@ def is_unread(broker: BrokerContext, topic: str, queue_id: int) -> bool:
     return config is not None and queue_id >= config.read_queues and not names.is_retry_topic(topic)
 
 
+def is_blocked_by_any_key(broker: BrokerContext, group_queue: GroupQueue) -> bool:
+    """Check whether one message group blocks a queue that is now popped in order as a whole."""
+    if group_queue not in broker.queues_popped_whole:
+        return False
+    queue = broker.state.pops.get(group_queue)
+    return queue is not None and queue.order.blocked_until_ms() > broker.now_ms()
+
+
 def may_consume(broker: BrokerContext, group: str, topic: str) -> bool:
     """Check that a group is enabled and a topic is readable. Pop retries follow their topic."""
     settings = broker.state.groups.get(group)

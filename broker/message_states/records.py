@@ -8,6 +8,7 @@ from dledger_py.broker.context import BrokerContext
 from dledger_py.broker.message_states import leases
 from dledger_py.broker.message_states.delayed import delivery_ms, destination
 from dledger_py.broker.message_states.positions import (
+    is_blocked_by_any_key,
     is_broadcasting,
     is_unread,
     may_consume,
@@ -35,6 +36,7 @@ def record_state(broker: BrokerContext, group: str, record: Record, unit: Units)
     if result.state is MessageState.READY and (
         is_unread(broker, record.topic, record.queue_id)
         or not may_consume(broker, group, record.topic)
+        or is_blocked_by_any_key(broker, (group, record.topic, record.queue_id))
     ):
         return evolve(result, state=MessageState.BLOCKED)
     return result

@@ -96,6 +96,8 @@ class PopSelection:
         """
         broker, (group, topic, _queue_id) = self.broker, query.group_queue
         queue = broker.state.pops.get(query.group_queue)
+        if query.ordered:
+            self._record_kind_of_order(query, queue)
         if not broker.state.pops.has_room(group, broker.state):
             broker.limits.record("pops_in_flight", f"group {group}")
             raise InFlightLimitReached
@@ -272,6 +274,16 @@ class PopSelection:
     def forget(self) -> None:
         """Drop all cursors after a leader change."""
         self._cursors.clear()
+        self.broker.queues_popped_whole.clear()
+
+    def _record_kind_of_order(self, query: QueueQuery, queue: PopQueue | None) -> None:
+        queues = self.broker.queues_popped_whole
+        if query.keyed or queue is None or not queue.order.by_key:
+            queues.discard(query.group_queue)
+            return
+        if len(queues) >= CURSORS_MAX:
+            queues.clear()
+        queues.add(query.group_queue)
 
     def _index(self, group_queue: GroupQueue) -> QueueIndex:
         return self.broker.lite_index if _is_lite(group_queue) else self.broker.queues

@@ -212,3 +212,19 @@ async def test_messages_that_a_group_may_not_consume_are_blocked(harness, kind, 
     assert (ready, 2 - ready) == (counts.ready, counts.blocked)
     assert (ready, 2 - ready) == (states["ready"], states["blocked"])
     assert bool(ready) == (counts.oldest_ready_ms is not None)
+
+
+async def test_a_retry_blocks_its_queue_while_the_group_pops_in_order_per_queue(harness):
+    keyed, by_queue = KINDS["keyed"](harness), KINDS["ordered"](harness)
+    keyed.send(b"a1")
+    keyed.fail(*keyed.receive(1))
+    keyed.send(b"b1")
+    assert 1 == (await total(harness)).ready
+
+    assert [] == by_queue.receive(1)
+    assert StateCounts(retrying=1, blocked=1) == await total(harness)
+    assert {"retrying": 1, "blocked": 1} == await record_states(by_queue)
+
+    keyed.send(b"c1")
+    keyed.ack(*keyed.receive(1))
+    assert 1 == (await total(harness)).ready
