@@ -84,9 +84,12 @@ class LiteReset:
 
     def _add_move(self, name: str, row: LiteTopic) -> None:
         request, target = self.request, self.request.offset
+        current = offset_in(self.broker.state, request.group, request.topic, row)
         if target is None or target == -1:
             target = self.broker.lite_index.offset_at(row, self.index_offset)
-        if target != offset_in(self.broker.state, request.group, request.topic, row):
+            if request.timestamp < 0:  # The group may have finished later messages meanwhile.
+                target = max(target, current)
+        if target != current:
             self._moves.append((name, target))
 
     def _scan(self) -> None:

@@ -542,12 +542,17 @@ class Pops:
             self._unindex_attempt(group_queue, queue)
 
     def purge(self, group_queue: GroupQueue, end: int, stamped_ms: int) -> None:
-        """Like `drop`, but keep the leases of ordered messages. `end` is the end of the queue."""
+        """Like `drop`, but keep the leases of ordered messages.
+
+        `end` is the end of the queue. In a lite topic, messages from `end` on may be in flight.
+        """
         queue = self._queues.get(group_queue)
         self.drop(group_queue)
         if queue is None or not queue.order.held:
             return
-        kept = PopQueue(end, order=queue.order, in_flight=len(queue.order.held), purged_end=end)
+        held = queue.order.held
+        next_offset = max(end, next(reversed(held)) + 1)
+        kept = PopQueue(next_offset, order=queue.order, in_flight=len(held), purged_end=end)
         kept.order.deferred.clear()
         for sequence in (kept.order, *kept.order.by_key.values()):
             sequence.attempt_id = ""  # A repeated pop must not receive the messages again.

@@ -495,6 +495,32 @@ async def test_a_purged_job_blocks_its_key_until_it_ends_and_is_not_retried(shop
     await shop.wait_for()
 
 
+@pytest.mark.parametrize("end", ["ack", "nack"])
+@pytest.mark.slow
+async def test_a_purged_job_blocks_its_lite_topic_until_it_ends_and_is_not_retried(shop, end):
+    shop = evolve(shop, name=f"{shop.name}-lite")
+    await shop.client.create_topic(shop.name, message_type="LITE")
+    await groups.update(shop.admin, shop.name, {}, attributes=f"+lite.bind.topic={shop.name}")
+    async with shop.client.lite_consumer(shop.name, shop.name) as consumer:
+        await consumer.subscribe("room")
+        await consumer.subscribe("hall")
+        await shop.send("running", lite_topic="room")
+        running = await anext(consumer)
+        await shop.send("purged", lite_topic="room")
+        await job_actions.purge(shop.admin, shop.name, shop.name)
+        await shop.send("next", lite_topic="room")
+        await shop.send("other", lite_topic="hall")
+        message = await anext(consumer)
+        assert b"other" == message.body
+        message.ack()
+        await shop.wait_for(blocked=1)
+        running.ack() if end == "ack" else running.nack(retry_after=HOUR_S)
+        message = await anext(consumer)
+        assert b"next" == message.body
+        message.ack()
+    await shop.wait_for()
+
+
 @pytest.mark.parametrize(
     ("before", "after"), [({}, ORDERED), ({}, BY_QUEUE), (ORDERED, {}), (BY_QUEUE, {})]
 )

@@ -14,7 +14,7 @@ from dledger_py.broker.state.effects import (
     LiteSubscriptionChanged,
     QueueFreed,
 )
-from dledger_py.broker.state.feature_level import LITE_TOPICS
+from dledger_py.broker.state.feature_level import JOB_ACTIONS, LITE_TOPICS
 from dledger_py.broker.state.lite_subscriptions import (
     CLIENT_SUBSCRIPTIONS_MAX,
     SUBSCRIPTIONS_MAX,
@@ -234,7 +234,10 @@ class CleanUpLiteTopics:
 
 @frozen(kw_only=True)
 class ResetLiteOffsets:
-    """Move a consumer group's offsets in some lite topics. Those that do not exist are ignored."""
+    """Move a consumer group's offsets in some lite topics. Those that do not exist are ignored.
+
+    From feature level 8, a skipped message keeps its lease, as in `PurgeMessages`.
+    """
 
     stamped_ms: int
     group: str
@@ -247,27 +250,33 @@ class ResetLiteOffsets:
             detail = f"consumer group {self.group!r} does not exist"
             return Applied(Declined(reason=Reason.UNKNOWN_GROUP, detail=detail))
         effects: list[Effect] = []
+        purged_ms = self.stamped_ms if tables.feature_level.has(JOB_ACTIONS) else None
         for name, offset in self.offsets:
-            effects += reset_lite_offset(tables, self.group, self.parent, name, offset)
+            effects += reset_lite_offset(tables, self.group, self.parent, name, offset, purged_ms)
         return Applied(Done(changed=bool(effects)), effects)
 
 
 def reset_lite_offset(
-    tables: Tables, group: str, parent: str, name: str, offset: int
+    tables: Tables, group: str, parent: str, name: str, offset: int, purged_ms: int | None = None
 ) -> list[Effect]:
     """Move a group's offset in a lite topic, and invalidate the handles of its popped messages.
 
     The offset is clamped to the lite topic's range. Nothing happens if the lite topic does not
-    exist or the group is already at that offset.
+    exist or the group is already at that offset. With `purged_ms`, a move forwards is a purge at
+    that time, which keeps the leases.
     """
     row = tables.lite_topics.get(parent, name)
     if row is None:
         return []
     key: GroupQueue = (group, lite_queue_name(parent, name), row.queue_id)
     offset = max(0, min(offset, row.next_offset))
-    if tables.progress(key) == offset:
+    if (progress := tables.progress(key)) == offset:
         return []
-    tables.pops.drop(key)
+    if purged_ms is not None and offset > (progress or 0):
+        tables.pops.purge(key, offset, purged_ms)
+        offset = queue.progress if (queue := tables.pops.get(key)) else offset
+    else:
+        tables.pops.drop(key)
     tables.put_progress(key, offset)
     return [QueueFreed(*key)]
 
